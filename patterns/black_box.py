@@ -84,8 +84,8 @@ class BlackBoxMachine(PatternMachine[None]):
     def __init__(self, workers: int) -> None:
         if workers < 1:
             raise ConfigurationError("a Black Box needs the endpoint of at least one worker")
-        self.dropped = dict.fromkeys(map(worker_socket, range(workers)), 0)
-        self._sockets = tuple(self.dropped)
+        self._sockets = tuple(map(worker_socket, range(workers)))
+        self.dropped = dict.fromkeys(self._sockets, 0)
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         if socket != FEED or not frames:
@@ -96,8 +96,10 @@ class BlackBoxMachine(PatternMachine[None]):
         return [SendMessage(self._sockets[worker], frames)]
 
     def count_lost(self, socket: str, messages: int) -> None:
+        """Count the queued messages that were discarded when a worker's connection ended."""
         self.dropped[socket] += messages
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
+        """Count a message that could not be queued, because its worker is absent or its queue is full."""
         self.dropped[socket] += 1
         return []

@@ -179,6 +179,7 @@ class WorkerHandle(Handle[list[bytes]]):
             [endpoint],
             options=options,
             max_frame_bytes=max_frame_bytes,
+            # A codec that decodes values can read a large frame from a memoryview, which saves a copy.
             gives_views=self._codec.has_values,
             send_buffer_bytes=MAX_UNSENT_PARTS_BYTES,
         )
@@ -371,6 +372,7 @@ class WorkerState(enum.Enum):
 
 
 class WorkerEvent(enum.Enum):
+    # Each value labels an arrow of the state diagram in the documentation, as "cause" or "cause / action".
     REQUEST = "request / deliver it"
     REPLY = "done / send the reply"
     LOST = "queue silent, or disconnects"
@@ -396,7 +398,8 @@ WORKER_STATES: Final = StateTable(
     ],
 )
 
-MAX_WAITING: Final = 100  # A busy worker buffers at most this many requests.
+# A busy worker buffers at most this many requests. The queue's own limit is ``Limits.waiting``.
+MAX_WAITING: Final = 100
 WorkerEffects = list[Effect[list[bytes]]]
 
 
@@ -545,8 +548,10 @@ class WorkerMachine(PatternMachine[list[bytes]]):
             self.state = WORKER_STATES.after(self.state, WorkerEvent.DISMISSED)
             return []
         self.state = WORKER_STATES.after(self.state, WorkerEvent.LOST)
+        # After the first DISCONNECT, reconnect at once. Back off only if it is repeated.
         if self._consecutive_disconnects < 2:
             return self._reconnect(now, WorkerEvent.RETRY)
+        # A pausing worker sends no heartbeats, so this timer marks the end of the pause.
         self._heartbeat_at = now + self._backoff.pause_s(self._consecutive_disconnects - 1, self._rng)
         return []
 
@@ -675,6 +680,7 @@ class WorkerQueueMachine(QueueMachine):
         # The keys are the workers' routing ids.
         self._workers: dict[bytes, RegisteredWorker] = {}
         self._heartbeat_at: float | None = None
+        # ``QueueStatistics`` describes these counters, which cover all services.
         self._waiting = self._replies = self._lost = self._dropped = 0
         self._heartbeat = codec.encode(WorkerMessage(WorkerCommand.HEARTBEAT))
 
@@ -740,6 +746,7 @@ class WorkerQueueMachine(QueueMachine):
         return self._remove(now, worker)
 
     def metered_peers(self, socket: str) -> dict[bytes, bool] | None:
+        """Tell the driver for which workers to call ``progress``: the busy ones, which map to True."""
         if socket != WORKERS:
             return None
         return {routing_id: worker.request is not None for routing_id, worker in self._workers.items()}
@@ -774,6 +781,7 @@ class WorkerQueueMachine(QueueMachine):
             self._waiting -= expired
             if not service.workers and not service.waiting:
                 del self._services[service.name]
+        # ``start`` schedules the next round of heartbeats.
         return [*effects, *self.start(now)]
 
     def next_deadline(self) -> float | None:

@@ -41,8 +41,8 @@ from zmesh.patterns.machine.protocol import (
 )
 from zmesh.patterns.machine.settings import Pulse, setting
 
-TIMEOUT_S: Final = 10.0
-REFRESH_S: Final = 600.0
+TIMEOUT_S: Final = 10.0  # By default, a call waits this long for the server.
+REFRESH_S: Final = 600.0  # By default, a client loads a new snapshot at this interval.
 
 
 @exported_from("zmesh.patterns")
@@ -61,6 +61,7 @@ class CloneClientState(enum.Enum):
 
 
 class CloneClientEvent(enum.Enum):
+    # Each value labels an arrow of the state diagram in the documentation, as "cause" or "cause / action".
     LOADED = "KTHXBAI / use the snapshot"
     SILENT = "silent / ask the next server"
     STALE = "reconnect, gap or refresh / request a snapshot"
@@ -103,7 +104,9 @@ class CloneClientMachine(PatternMachine[bool]):
     The client loads a new snapshot after a reconnect, after a gap in the updates, and every ``refresh_s``. It wakes the
     user's code with ``DeliverItem(True)`` when a call completes, or when ``changed`` gets its first key.
 
-    ``identity`` is 16 random bytes. A passive server sets ``is_standby`` to also replicate the keys' expiry times.
+    ``servers`` is the number of servers, of which the client follows one at a time. ``identity`` is 16 random bytes
+    that name the client's private topic. In a pair of servers, the passive one follows the active one with this same
+    machine. It sets ``is_standby`` to also replicate the keys' expiry times.
     """
 
     def __init__(
@@ -127,7 +130,7 @@ class CloneClientMachine(PatternMachine[bool]):
         self.number = 0  # This is the sequence number of the last update.
         self.is_complete = False  # True once a full snapshot has been loaded.
         self.refused = 0
-        self._servers = servers
+        self._server_count = servers
         self._server = 0
         self._random = random
         self._subtree = subtree
@@ -140,12 +143,11 @@ class CloneClientMachine(PatternMachine[bool]):
         self._early_updates: list[Update] = []  # These updates arrived while the snapshot was loading.
         self._asked_at = 0.0  # The latest snapshot was first requested at this time.
 
-        # These four deadlines say when to repeat that request, to give up on a silent server, to load a fresh snapshot,
-        # and to look for unconfirmed changes to resend.
-        self._repeat_at = 0.0
-        self._silent_at = 0.0
-        self._refresh_at = 0.0
-        self._resend_at = math.inf
+        # ``handle_timeout`` acts on these deadlines.
+        self._repeat_at = 0.0  # Repeat an unanswered snapshot request.
+        self._silent_at = 0.0  # Give up on a silent server.
+        self._refresh_at = 0.0  # Load a fresh snapshot.
+        self._resend_at = math.inf  # Look for unconfirmed changes to resend.
 
         # These calls are waiting for the first snapshot. The dict maps each call's id (its ticket) to its deadline.
         self._waiting: dict[int, float] = {}
@@ -191,7 +193,7 @@ class CloneClientMachine(PatternMachine[bool]):
         update = decode_update(frames)
         if update is None:
             # The other server of a pair subscribes to this client's changes too, which is no error.
-            if socket not in map(change_socket, range(self._servers)):
+            if socket not in map(change_socket, range(self._server_count)):
                 self.refused += 1
             return []
         if socket == snapshot_socket(self._server):
@@ -215,7 +217,7 @@ class CloneClientMachine(PatternMachine[bool]):
 
     def backlog_bytes(self, socket: str) -> float:
         """Return a socket's buffer limit. Snapshots are unlimited, since the client stores the whole map anyway."""
-        return math.inf if socket in map(snapshot_socket, range(self._servers)) else BACKLOG_BYTES
+        return math.inf if socket in map(snapshot_socket, range(self._server_count)) else BACKLOG_BYTES
 
     def overflowed(self, now: float, socket: str) -> list[Effect[bool]]:
         """Load a new snapshot, because the receive buffer has overflowed and updates were dropped.
@@ -232,7 +234,7 @@ class CloneClientMachine(PatternMachine[bool]):
         if now >= self._silent_at:
             self._change_state(CloneClientEvent.SILENT)
             silent = self._server
-            self._server = (self._server + 1) % self._servers
+            self._server = (self._server + 1) % self._server_count
             return [
                 *effects,
                 ReopenSocket(update_socket(silent)),
@@ -331,6 +333,7 @@ class CloneClientMachine(PatternMachine[bool]):
         self._silent_at = now + self._pulse.silence_s
         if update.key == HUGZ:
             return []
+        # After a gap, reload at once. If the last request is too recent, ``_apply_live_update`` schedules the reload.
         if self._follows_gap(update) and now >= self._asked_at + self._pulse.heartbeat_s:
             effects = self._reload(now)
             self._early_updates.append(update)

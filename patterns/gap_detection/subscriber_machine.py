@@ -4,7 +4,10 @@
 ``SeveralPublishersMachine`` runs one of them for each publisher.
 
 A *repair* is the retransmission of lost messages. A *run* is one lifetime of a publisher, and sequence numbers are
-valid only within one run. ``HeaderKind`` explains the messages HELLO, BEGIN, END, TAIL and GONE.
+valid only within one run.
+
+The publisher confirms a subscription with HELLO. It lists its topics with one BEGIN each, and ends each page of that
+list with END. TAIL announces a topic's next sequence number, and GONE says that messages can no longer be repaired.
 """
 
 from __future__ import annotations
@@ -49,6 +52,7 @@ from zmesh.patterns.machine.protocol import (
 )
 from zmesh.patterns.machine.settings import Pulse, check_counts, setting, topics_of
 
+# By default, each topic's buffer has this size.
 WINDOW_BYTES: Final = 4 * 1024 * 1024
 # A subscriber reads up to this many messages in one batch. Batching halves the driver's time per message.
 READ_AHEAD: Final = 64
@@ -66,6 +70,7 @@ class NumberedSubscriberState(enum.Enum):
 
 
 class NumberedSubscriberEvent(enum.Enum):
+    # Each value labels an arrow of the state diagram in the documentation, as "cause" or "cause / action".
     HELLO = "subscription in force / ask for the topics"
     END = "all topics known"
     SILENT = "silent / reopen, subscribe"
@@ -165,8 +170,10 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         tracker = self._topics.get(frames[0]) if len(frames) > 2 else None
         if tracker is not None and len(frames[1]) == HEADER.size:
             # Fast path: deliver the message at once if no messages are missing and the topic's buffer has room.
+            # The letter is the byte that encodes the ``HeaderKind``.
             letter, run, number = HEADER.unpack(frames[1])
             is_message_of_this_run = letter == MESSAGE_LETTER and run == self._run
+            # ``expected`` is the next number to deliver, and ``known_end`` the first that is not known to be published.
             is_next = is_message_of_this_run and number == tracker.expected == tracker.known_end
             if is_next and tracker.held_bytes < self._window_bytes and self.state is _LISTENING:
                 body = frames[2:]
@@ -228,6 +235,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             self._repeat_topic_query_at = math.inf
             # Reconnecting can lose messages, and the subscriber cannot detect that loss before it knows each topic's
             # starting sequence number. Until then, keep the socket if it is still connected.
+            # The starting numbers are known once ``_reads_new_topics_from_start`` is true.
             return [ReopenSocket(PUBLISHER, unless_connected=not self._reads_new_topics_from_start), *self.start(now)]
         effects = self._ask_for_topics(now) if now >= self._repeat_topic_query_at else []
         if now >= max(self._topic_deadline, self._no_repair_before):
@@ -258,6 +266,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         tracker.held_bytes = held_bytes if held_bytes > 0 else 0
         if item.topic not in self._full_topics:
             return False
+        # With the freed space, the tracker may want to request repairs again, so look at its deadline anew.
         self._update_topic(item.topic, effects=())
         return item.topic not in self._full_topics
 
@@ -380,6 +389,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
 
         deadline = tracker.next_deadline()
         self._full_topics.pop(topic, None)
+        # A tracker with unread messages and no timer may be waiting for room, so ``take`` must check it again.
         if deadline is None and tracker.held_bytes:
             self._full_topics[topic] = None
         elif deadline is not None:

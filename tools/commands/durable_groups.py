@@ -21,7 +21,11 @@ COLUMNS = ("DURABLE GROUP", "QUEUE", "RUNNING", "BACKLOG", "OLDEST EVENT", "AGE"
 
 
 def group_reports(topics: Sequence[TopicSummary], *, may_summarize: bool) -> list[Report]:
-    """The table of the topics' durable groups, the longest backlog first. In JSON, each topic has its groups."""
+    """Return the table of the topics' durable groups, the longest backlog first.
+
+    With ``may_summarize``, a long table is cut short. The report has no event name, so ``--json`` omits it: in JSON,
+    each topic's own report includes its groups.
+    """
     groups = dict.fromkeys(group for topic in topics for group in topic.durable_groups)
     if not groups:
         return []
@@ -29,7 +33,7 @@ def group_reports(topics: Sequence[TopicSummary], *, may_summarize: bool) -> lis
     rows = [COLUMNS, *map(_row, by_backlog)]
     lines = first_rows(rows) if may_summarize else table(rows)
     # An empty line separates this table from that of the topics.
-    return [Report("", ["", *lines])]
+    return [Report(event="", lines=["", *lines])]
 
 
 def _row(group: DurableGroupSummary) -> list[str]:

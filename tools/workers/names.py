@@ -18,18 +18,21 @@ if TYPE_CHECKING:
 
 # A node's name has at most 31 characters after the slash, which must also hold "-worker-" and the number.
 MAX_PREFIX_CHARS: Final = 18
-# The usual range from port 7650 has room for 100 nodes. Workers beyond this number take random ports.
+# A node without a configured port takes one of the 100 *usual* ports from 7650 on. Only this many workers do so, which
+# leaves room for the machine's other nodes. Further workers listen on port 0, and so get a random port.
 WORKERS_AT_USUAL_PORTS: Final = 65
-# This file lies beside a former worker's journal while a delivery process has it open (``former_workers.py``).
+# If a worker no longer runs, a *delivery process* sends the durable messages that are left in its journal
+# (``former_workers.py``). This file lies beside the journal while that process has it open.
 DELIVERY_PID_FILE: Final = "delivery.pid"
 
 
 def worker_prefix(node_id: str) -> str:
     """The names of a supervisor's workers, without their numbers. A machine may have several supervisors."""
-    machine, _, own = node_id.partition("/")
-    if len(own) > MAX_PREFIX_CHARS:
-        own = f"{own[: MAX_PREFIX_CHARS - 8]}{zlib.crc32(own.encode()):08x}"
-    return f"{machine}/{own}-worker-" if own else f"{machine}/worker-"
+    machine, _, local_name = node_id.partition("/")
+    if len(local_name) > MAX_PREFIX_CHARS:
+        # Shorten the name. A checksum of 8 hex digits keeps similar names apart.
+        local_name = f"{local_name[: MAX_PREFIX_CHARS - 8]}{zlib.crc32(local_name.encode()):08x}"
+    return f"{machine}/{local_name}-worker-" if local_name else f"{machine}/worker-"
 
 
 def worker_number(supervisor: str, node_id: str) -> int:
@@ -47,14 +50,15 @@ def worker_settings(network: AgentNetwork, settings: NodeSettings, name: str) ->
     from zmesh.node.network import node_of
 
     host, port = parse_listen(settings.listen)
-    has_usual_ports = port is None and worker_number(network.node_id, name) <= WORKERS_AT_USUAL_PORTS
+    takes_usual_port = port is None and worker_number(network.node_id, name) <= WORKERS_AT_USUAL_PORTS
     return dataclasses.replace(
         settings,
         name=name,
         home=network.config.home.absolute(),
         mesh=network.info().mesh,
         join=None,
-        listen=settings.listen if has_usual_ports else endpoint_of(host, 0),
+        listen=settings.listen if takes_usual_port else endpoint_of(host, 0),
+        # An address with a port would lead to the supervisor, and not to this worker.
         advertise=tuple(address for address in settings.advertise if not _has_port(address)),
         bootstrap=(endpoint_of(*node_of(network).local_address),),
         discover=(),

@@ -21,6 +21,11 @@ class ProcessDirectory:
     Singletons, keyed agents and jobs store the name of their process under a long lease. For a quick failover, other
     nodes revoke that lease as soon as the process seems dead. The answers here may be wrong, which costs time and
     never safety: all such work is fenced.
+
+    - ``is_up``: the registry lists the process, and it seems alive.
+    - ``is_gone``: it seems dead, or its node has restarted.
+    - ``has_ended``: it is gone, and no recent partition explains that. Its leases may be revoked.
+    - ``is_unknown``: the registry has never listed it.
     """
 
     def __init__(
@@ -31,7 +36,12 @@ class ProcessDirectory:
         on_healed: Callable[[], None],
         may_be_busy: Callable[[str], bool],
     ) -> None:
-        """``on_healed`` tells callers to ask ``has_ended`` again, if a recent partition had made it return False."""
+        """Create the directory.
+
+        Just after a partition, ``has_ended`` may withhold its verdict. ``on_healed`` is then called once it is worth
+        asking again. ``may_be_busy`` returns whether a silent node could merely be stalled by a function that it
+        serves.
+        """
         self._runtime = plane.runtime
         self._links = plane.links
         self._registry = registry
@@ -68,8 +78,9 @@ class ProcessDirectory:
         name, _, incarnation = process.partition(" ")
         self._asked_about.add(name)
         current = self._registry.incarnation_of(name)
-        # The registry does not list this incarnation. The process is gone only if a later one has replaced it.
         if not current or str(current) != incarnation:
+            # The registry does not list this incarnation. So the process is known only if a later one has replaced it,
+            # and then it is gone. Otherwise it may just be too new to be listed.
             return self._is_known(process)
         link = self._links.get(name)
         is_cut = link is not None and link.connection.is_reconnecting and self._registry.table.is_suspected(name)
@@ -80,7 +91,10 @@ class ProcessDirectory:
         return not self.is_gone(process) and self._is_known(process)
 
     def are_enough_up(self, processes: Iterable[str]) -> bool:
-        """Whether at least ``MAX_REVOKERS`` of the processes are up, so that this one need not revoke leases itself."""
+        """Whether at least ``MAX_REVOKERS`` of the processes are up.
+
+        A worker passes the processes whose names sort before its own. If enough are up, it leaves the revoking to them.
+        """
         return len(list(islice(filter(self.is_up, processes), MAX_REVOKERS))) == MAX_REVOKERS
 
     def is_unknown(self, process: str) -> bool:
@@ -114,6 +128,7 @@ class ProcessDirectory:
         """
         name, _, incarnation = process.partition(" ")
         current = self._registry.incarnation_of(name)
+        # A name without a valid incarnation counts as an earlier process of its node.
         return bool(current) and (not incarnation.isdecimal() or int(incarnation) <= current)
 
     async def _notify_when_healed(self) -> None:

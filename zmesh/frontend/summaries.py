@@ -15,7 +15,9 @@ from zmesh.serialization.mismatch import Mismatch
 SHOWN_ITEMS: Final = 16
 SHOWN_FIELDS: Final = 50
 SHOWN_CHARACTERS: Final = 400
-# Decoding a larger list or JSON text would block the event loop. Arrays and bytes are decoded in constant time.
+SHOWN_CHARACTERS_BESIDE_VALUE: Final = 64
+# Decoding a larger payload could block the event loop. MessagePack with at most ``MAX_DECODED_ITEMS`` items is exempt,
+# because its size then comes from values that are quick to decode, such as bytes or numpy arrays.
 MAX_DECODED_BYTES: Final = 1024 * 1024
 MAX_DECODED_ITEMS: Final = 2000
 MAX_SUMMARY_CHARACTERS: Final = 4000
@@ -24,8 +26,8 @@ MAX_SUMMARY_CHARACTERS: Final = 4000
 def summarize(payload: bytes, encoding: Encoding) -> str:
     """Return a one-line summary. An encoded value is shown as JSON, with long arrays, lists and strings cut short.
 
-    A payload without an ``encoding`` is shown as text. If it also decodes as MessagePack, that reading is appended as
-    "(as packed: ...)".
+    Opaque bytes (``Encoding.BYTES``, which is falsy) are shown as text. If they also decode as MessagePack, that
+    reading is appended as "(as packed: ...)".
     """
     decoded = _value_summary(payload, is_json=encoding == Encoding.JSON)
     if encoding and decoded is not None:
@@ -33,7 +35,7 @@ def summarize(payload: bytes, encoding: Encoding) -> str:
     # A character has at most four bytes in UTF-8.
     text = payload[: 4 * SHOWN_CHARACTERS].decode(errors="backslashreplace")
     # Less of the text is shown if the decoded value follows it.
-    max_characters = SHOWN_CHARACTERS if decoded is None else 4 * SHOWN_ITEMS
+    max_characters = SHOWN_CHARACTERS if decoded is None else SHOWN_CHARACTERS_BESIDE_VALUE
     if len(text) > max_characters or len(payload) > 4 * SHOWN_CHARACTERS:
         text = f"{text[:max_characters]}... ({len(payload):,} bytes)"
     if encoding:

@@ -14,8 +14,8 @@ from zmesh.base.public import exported_from
 from zmesh.frontend.errors import Overloaded
 
 MIB: Final = 1024 * 1024
-# Garbage is collected after this many new objects. With Python's default of 700, collections take a quarter of a busy
-# gateway's time.
+# The gateway's servers make Python collect garbage only after this many new objects. With the default of 700,
+# collections take a quarter of a busy gateway's time.
 COLLECT_AFTER: Final = 20_000
 
 
@@ -36,7 +36,7 @@ class Limits(Struct, frozen=True, kw_only=True):
 class LoadLimiter:
     """Enforces the ``Limits`` of one gateway.
 
-    Each token has a token bucket for its requests, and gets status 429 when the bucket is empty. The number of open
+    Each access token has a bucket of requests that refills steadily. An empty one means status 429. The number of open
     requests and the bytes of their payloads are limited for all clients together, with status 503.
     """
 
@@ -61,7 +61,7 @@ class LoadLimiter:
             self.release(body.size)
 
     def count(self, name: str) -> None:
-        """Count a request with this token. Raises ``Overloaded``."""
+        """Count a request against the rate limit of the access token called ``name``. Raises ``Overloaded``."""
         now = monotonic()
         rate = self._limits.requests_per_s
         burst = self._limits.burst

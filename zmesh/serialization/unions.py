@@ -4,6 +4,13 @@ A *member* is one alternative of a union, such as ``Cat`` in ``Cat | Dog``. Memb
 *shape*, such as "str" or "object". If several members accept a map, a class name in the map decides. Without a name,
 members whose *constants* (tags and ``Literal`` fields) contradict the map are dropped, and the others are ranked by how
 many of its keys they use. The loader then tries the candidates in that order.
+
+Types are nodes of ``graph.py``. ``Alternatives`` is a union, and its ``leaves`` are its members, with nested unions
+flattened. A member's ``core`` is its type without the ``Wrapper`` nodes for aliases and metadata. A ``Record`` is a
+class with fields or a ``TypedDict``, and ``Delegated`` wraps a type that pydantic validates.
+
+A map names its class under ``CLASS_KEY``. That is either one name, or a list such as ``["Animal", "zoo:Dog",
+"zoo:Animal"]``: a short name, and then the full names of the instance's class and its bases.
 """
 
 from __future__ import annotations
@@ -61,10 +68,14 @@ def candidates_for(union: Alternatives, value: Any, *, is_json: bool) -> list[Ty
 
 
 def member_of(union: Alternatives, value: Any) -> Type | None:
-    """The member of which a value is an instance. For a dict, it is the member that uses most of its keys."""
+    """Return the member of which a value to be encoded is an instance, or None.
+
+    For a dict, that is the member that uses most of its keys.
+    """
     members = members_for(union.leaves, value)
     if members and isinstance(value, dict):
-        # The dict may stand for one of the union's classes. If that class fits best, the result is None.
+        # A caller may pass a dict in place of an instance, so the union's classes compete too. If one of them fits
+        # best, the result is None, because the dict is not an instance of it.
         if not any(isinstance(member.core, Dictionary) for member in members):
             members += [member for member in union.leaves if isinstance(member.core, Record) and member not in members]
         possible = [
@@ -81,7 +92,10 @@ def _has_required_keys(kind: Type, value: dict[Any, Any]) -> bool:
 
 
 def member_name(member: Type) -> str:
-    """The name of a member in a tag, such as ``set[Path]``. It has no modules, since a stub may have its own."""
+    """The name by which a sender tells the receiver which member it means, such as ``set[Path]``.
+
+    Modules are left out, because the two sides may declare the same class in different modules.
+    """
     return _QUALIFIER.sub("", name_of(member.core.annotation))
 
 
@@ -94,6 +108,7 @@ def is_whole(value: object) -> bool:
 def wrong_shape(expected: str, value: object) -> Mismatch:
     if is_packed_array(value):
         return Mismatch("", f"expected `{expected}`, got a numpy array: pass its tolist()")
+    # "ext" stands for an extension type of MessagePack.
     shape = SHAPES.get(type(value), "ext")
     value = float(value) if isinstance(value, decimal.Decimal) else value
     if value is None:
@@ -115,6 +130,7 @@ def _distance(kind: Type, value: object) -> int:
 
     Paths and bytes come last with 2, because nearly any string would fit them.
     """
+    # The JSON decoder may return a ``Decimal`` for a float, to keep all its digits.
     cls = {decimal.Decimal: float, tuple: list}.get(type(value), type(value))
     if getattr(kind, "cls", None) is cls:
         return 0
@@ -132,7 +148,8 @@ def _members_for_map(members: list[Type], value: dict[Any, Any], *, prefers_dict
         named = _named_members(members, value)
         if named:
             return named
-        # An unknown name in a list is ignored, but a single name must be one of the members.
+        # No member has the name. That is an error for a single name. For a list of names, the map's keys decide
+        # instead.
         if isinstance(value[CLASS_KEY], str):
             choices = [repr(record.cls.__name__) for record in records.values()]
             raise not_among(choices, value[CLASS_KEY]).inside(CLASS_KEY)
@@ -172,10 +189,13 @@ def _classes_of(kind: Type) -> list[type]:
 def _rank(kind: Type, value: dict[Any, Any], prefers_dicts: bool) -> tuple[int, bool, bool]:
     """Rank a type for a map. The result is (number of keys used, is a dict, has exactly these keys).
 
+    A higher rank is a better fit.
+
     The last two items break ties, but only for MessagePack (``prefers_dicts``). A MessagePack sender names any instance
     that could be mistaken for a dict, so an unnamed map is more likely a dict. It also writes all fields of an unnamed
     instance, so a class with exactly these keys is the next best match.
     """
+    # A type without fixed keys, such as a dict or pydantic's ``RootModel``, uses all keys of the map.
     if not isinstance(kind, Record) or kind.is_root:
         return len(value), prefers_dicts and isinstance(kind, Dictionary), prefers_dicts
     if kind.tag_field and kind.tag_field not in value:
@@ -200,6 +220,7 @@ def _refuse_constant(records: list[Record], value: dict[Any, Any]) -> None:
 
 
 def _shape_name(kind: Type) -> str:
+    """Name a type for an error message. If it accepts several shapes, "str" or "float" is preferred."""
     if isinstance(kind, Scalar) and kind.cls in TIME_EXAMPLES:
         name, _ = TIME_EXAMPLES[kind.cls]
         return name

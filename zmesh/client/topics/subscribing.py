@@ -43,6 +43,8 @@ class ReattachingStream:
 
     async def receive(self, timeout_s: float | None) -> EventBatch | None:
         """Return the next batch, or None at the end of the stream. Raises ``TimeoutError`` after ``timeout_s``."""
+        # The client briefly holds back published events, to send them in bursts. Send them now, because the program may
+        # be about to wait for an answer to them.
         self._bursts.skip_linger()
         deadline = inf if timeout_s is None else self.clock() + timeout_s
         while True:
@@ -74,6 +76,10 @@ class ReattachingStream:
             await self.aclose()
 
     def keep_empty_batches(self) -> None:
+        """Make ``receive`` return empty batches too, which an on-demand stream omits.
+
+        A closing subscriber needs them, to acknowledge its last event without asking for another.
+        """
         self._request.is_on_demand = False
 
     async def aclose(self) -> None:

@@ -18,20 +18,20 @@ from zmesh.frontend.schemas import DEFINITIONS
 
 _COMPONENTS: Final = "#/components/schemas/"
 # The value of a keyword in the first tuple is a schema. The value of one in the second is a list of schemas.
-_WITH_SCHEMA: Final = ("items", "additionalProperties", "propertyNames", "not")
-_WITH_SCHEMAS: Final = ("anyOf", "oneOf", "allOf", "prefixItems")
+_SCHEMA_KEYWORDS: Final = ("items", "additionalProperties", "propertyNames", "not")
+_SCHEMA_LIST_KEYWORDS: Final = ("anyOf", "oneOf", "allOf", "prefixItems")
 # Each function gets these parameters of the general operation ``request``, because most calls need them.
 _COMMON_PARAMS: Final = ("timeout_s", "idempotent")
 
 
-def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]) -> None:
-    """Add an operation for each function to ``description``, the gateway's OpenAPI document.
+def add_functions(document: dict[str, Any], functions: Iterable[FunctionInfo]) -> None:
+    """Add an operation for each function to ``document``, the gateway's OpenAPI document.
 
     A concrete path such as ``/v1/request/add`` takes precedence over the template ``/v1/request/{to}`` in OpenAPI.
     """
-    general = description["paths"]["/v1/request/{to}"]["post"]
+    general = document["paths"]["/v1/request/{to}"]["post"]
     params = [each for each in general["parameters"] if each["name"] in _COMMON_PARAMS]
-    schemas = _Schemas(description["components"]["schemas"])
+    schemas = _Schemas(document["components"]["schemas"])
     names: set[str] = set()
     for info in functions:
         name = "_".join(["call", *re.findall(r"[A-Za-z0-9]+", info.name)])
@@ -42,15 +42,17 @@ def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]
         # The schema comes from another agent. If it is nested too deeply, skip the function.
         with contextlib.suppress(RecursionError):
             operation = _operation(info, name, schemas, general["responses"]["default"]["content"])
-            description["paths"][f"/v1/request/{quote(info.name, safe='')}"] = {
-                "post": operation | {"parameters": params}
-            }
+            document["paths"][f"/v1/request/{quote(info.name, safe='')}"] = {"post": operation | {"parameters": params}}
             if info.durable:
-                _add_jobs(description["paths"], info, name.removeprefix("call"), operation, schemas.of(info.result))
+                _add_jobs(document["paths"], info, name.removeprefix("call"), operation, schemas.of(info.result))
 
 
 def _add_jobs(paths: dict[str, Any], info: FunctionInfo, suffix: str, call: dict[str, object], result: object) -> None:
-    """Add the two operations on jobs that have the function's own types: spawning, and waiting for the result."""
+    """Add the two operations on jobs that have the function's own types: spawning, and waiting for the result.
+
+    ``suffix`` ends their ids, as "_resize" does in "spawn_resize". ``call`` is the operation that calls the function
+    directly, and ``result`` is the schema of its result.
+    """
     path = f"/v1/jobs/{quote(info.name, safe='')}"
     spawn = paths["/v1/jobs/{function}"]["post"]
     wait = paths["/v1/jobs/{function}/{id}/result"]["get"]
@@ -73,6 +75,7 @@ def _folded(name: str) -> str:
 def _operation(info: FunctionInfo, name: str, schemas: _Schemas, problem: object) -> dict[str, object]:
     """Describe the call of one function. ``name`` is the operation's id, and ``problem`` the content of any error."""
     summary, _, more = info.description.partition("\n\n")
+    # "call_get_user" becomes "GetUser".
     title = "".join(word[:1].upper() + word[1:] for word in name.split("_")[1:])
     arguments = schemas.of({**info.arguments, "title": f"{title}Arguments"})
     result = schemas.of(info.result)
@@ -138,13 +141,15 @@ class _Schemas:
         """Copy a schema, and rewrite its subschemas. ``references`` maps each old ``$ref`` to its new target."""
         if not isinstance(given, dict):
             return {}
+        # Keywords such as "$defs" and "$ref", and the mapping of a discriminator, refer to the original schema's
+        # layout.
         schema = {key: value for key, value in given.items() if not key.startswith("$") and key != "discriminator"}
         if str(given.get("$ref")) in references:
             schema["$ref"] = references[given["$ref"]]
-        for key in _WITH_SCHEMA:
+        for key in _SCHEMA_KEYWORDS:
             if isinstance(schema.get(key), dict):
                 schema[key] = self._rewritten(schema[key], references)
-        for key in _WITH_SCHEMAS:
+        for key in _SCHEMA_LIST_KEYWORDS:
             if isinstance(schema.get(key), list):
                 schema[key] = [self._rewritten(each, references) for each in schema[key]]
         if isinstance(schema.get("properties"), dict):

@@ -2,7 +2,11 @@
 
 Each assistant has its own token, and its agent has the token's name. The agent stays when the assistant disconnects.
 Messages therefore wait for it, and it needs no session. Each message is a separate POST. The answer of a tool is sent
-as events.
+as server-sent events.
+
+Several versions of MCP are served. The ``CURRENT`` one has no handshake: each request names its version, under the
+metadata key ``VERSION``. The earlier versions, ``WITH_INITIALIZE``, begin with an ``initialize`` request. The oldest of
+those, ``WITH_BATCHES``, also allow several messages in one POST.
 """
 
 from __future__ import annotations
@@ -48,12 +52,12 @@ from zmesh.gateway.services.gateway import Gateway
 
 # This header only distinguishes the requests of programs that share a token.
 SESSION: Final = "mcp-session-id"
-WRONG_HEADER: Final = -32020
-# A request without a version header is assumed to use this version.
+WRONG_HEADER: Final = -32020  # This JSON-RPC error code means that a header contradicts the body.
+# A request without a version header is assumed to use the newest version that has batches.
 DEFAULT_VERSION: Final = WITH_BATCHES[0]
 
 # A request is identified by its token's name, its session and its id.
-Key = tuple[str, str, object]
+RequestKey = tuple[str, str, object]
 
 
 class AssistantTable:
@@ -64,7 +68,7 @@ class AssistantTable:
         # This maps a token's name to its caller, its assistant and that assistant's agent.
         self._known: dict[str, tuple[Caller, Assistant, Agent]] = {}
         self._registering = asyncio.Lock()
-        self._open: dict[Key, asyncio.Task[None]] = {}
+        self._open: dict[RequestKey, asyncio.Task[None]] = {}
 
     async def of(self, caller: Caller, groups: list[str]) -> Assistant:
         """The assistant with this token, which also joins these groups. Raises ``NetworkError``."""
@@ -78,7 +82,7 @@ class AssistantTable:
             owner, assistant, agent = self._known[caller.name]
             if owner.has_same_token(caller) and self._gateway.is_registered(agent):
                 return assistant
-            # A new token has the same name, or the network has joined again. The old agent may be closed already.
+            # A new token has the same name, or the node has rejoined the mesh. The old agent may be closed already.
             with contextlib.suppress(NetworkError):
                 assistant.close()
                 await agent.close()
@@ -89,16 +93,16 @@ class AssistantTable:
         self._gateway.close_when_token_ends(caller, agent, assistant.close)
         return assistant
 
-    def track(self, key: Key, task: asyncio.Task[None]) -> None:
+    def track(self, key: RequestKey, task: asyncio.Task[None]) -> None:
         """Remember the task that serves a request, until it ends or a later request has the same id."""
         self._open[key] = task
         task.add_done_callback(partial(self._forget, key))
 
-    def _forget(self, key: Key, task: asyncio.Task[None]) -> None:
+    def _forget(self, key: RequestKey, task: asyncio.Task[None]) -> None:
         if self._open.get(key) is task:
             del self._open[key]
 
-    def cancel(self, key: Key) -> None:
+    def cancel(self, key: RequestKey) -> None:
         """Cancel a request that the assistant has abandoned."""
         if key in self._open:
             self._open[key].cancel()
@@ -282,7 +286,7 @@ def _check_headers(request: Request, message: Message, version: str) -> None:
     for header, value in expected.items():
         if _decoded(request.headers.get(header, "")) != value:
             raise RpcError(WRONG_HEADER, f"the header {header} does not match the message in the request body")
-        # For an unknown version, check only the version header, because its other headers are not known.
+        # The version header comes first. Stop after it for an unknown version, whose other headers may differ.
         if version != CURRENT:
             break
     check(message, version)
@@ -304,4 +308,5 @@ async def no_login_page(_: Request) -> Response:
 
 
 routes: Final = [Route("/mcp", receive, methods=["POST"]), Route("/mcp", notify, methods=["GET"])]
+# These routes need no token.
 open_routes: Final = [Route("/.well-known/{rest:path}", no_login_page)]

@@ -37,10 +37,10 @@ class RegisterArguments(Struct, forbid_unknown_fields=True):
     id: int | str | None = None
     capabilities: tuple[str, ...] = ()
     metadata: dict[str, str] = {}
-    # With one message at a time, the others wait in the mailbox, where their priorities and ttls still count. And a
-    # message that crashes the program uses up only its own attempts.
+    # By default, the client gets one message at a time. The others wait in the mailbox, where their priorities and TTLs
+    # still apply. If a message crashes the client, no other message loses one of its delivery attempts.
     concurrency: Annotated[int, Meta(ge=1, le=MAX_CONCURRENCY)] = 1
-    raw: bool = False
+    raw: bool = False  # If true, the client gets each payload as bytes, without decoding.
     replaceable: bool = False
 
 
@@ -87,7 +87,9 @@ class ZeromqAgent:
             concurrency=arguments.concurrency,
         )
         agent.on_missed(lambda missed: buffer.miss(missed.count))
-        offers = ClientSubscriptions(caller, agent, tasks, lambda _: None)
+        # ``ClientSubscriptions`` also manages the capabilities that an agent offers, and *pauses* the forbidden ones.
+        # The heartbeats tell the client the reasons, so no callback is needed.
+        offers = ClientSubscriptions(caller, agent, tasks, on_pause=lambda _: None)
         return cls(agent, buffer, offers, caller.network, arguments)
 
     async def deliver(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
@@ -130,6 +132,7 @@ class ZeromqAgent:
         """Whether another agent has taken the id of this replaceable one while the client was unreachable."""
         registry = self._network.registry
         agent_id = self.agent.agent_id
+        # Find all agents that hold this id. Their *homes* are the nodes on which they are registered.
         homes = filter(registry.table.is_present, registry.table.index.homes_of(agent_id))
         holders = [registry.agents_of(home)[agent_id] for home in homes]
         if UNREACHABLE_KEY not in self.agent.metadata:

@@ -47,7 +47,11 @@ class DataPlane:
         least_wait_s: float = 0.0,
         idle_interval_s: float = IDLE_INTERVAL_S,
     ) -> None:
-        """``find`` asks for the address of a node, which arrives through ``LinkTable.set_peer``."""
+        """Create the components. Most arguments go into the ``NodeRuntime``, which all components share.
+
+        ``find`` asks for the address of a node, which arrives through ``LinkTable.set_peer``. ``access`` enforces the
+        access policy, and ``sealer`` encrypts payloads end to end. ``least_wait_s`` is a lower bound on timeouts.
+        """
         self.runtime = NodeRuntime(
             loop,
             transports,
@@ -73,8 +77,10 @@ class DataPlane:
         self._inbound = transports.new_inbound(self.links)
         for check in (self.requests.expire, self.mailboxes.handlers.handle_timeout):
             self.runtime.timers.add(check)
-        # No deadline of a link is shorter than this interval.
-        self.runtime.timers.add(self.links.tick, PROBE_WAIT.first_s / 2)
+        # Traffic wakes the timers constantly, so limit how often that makes them check all links. No timeout of a link
+        # is shorter than this spacing, which is half of the wait before a silent peer is probed.
+        self.runtime.timers.add(self.links.tick, spacing_s=PROBE_WAIT.first_s / 2)
+        # A timer that fires late tells the open requests that the event loop was stalled.
         self.runtime.timers.on_fire.append(self.requests.record_delay)
 
     def start(self) -> None:
@@ -94,4 +100,4 @@ class DataPlane:
     def set_incarnation(self, incarnation: int) -> None:
         """Continue as if this node had been restarted: every session with a peer restarts."""
         self.runtime.set_incarnation(incarnation)
-        self.links.set_incarnation(f"node {self.runtime.node_id} has reset all its sessions, as after a restart")
+        self.links.set_incarnation(reason=f"node {self.runtime.node_id} has reset all its sessions, as after a restart")

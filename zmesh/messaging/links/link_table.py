@@ -3,6 +3,9 @@
 A *link* delivers records reliably between this node and one *incarnation* of a peer, which is one run of the peer's
 process. It has a numbered *session* in each direction. To *settle* a link is to send its pending records and the
 acknowledgement that it owes.
+
+A process numbers its sessions upwards from its incarnation, so the two can be compared: a session with a number below
+the peer's incarnation belongs to an earlier process. Such a session is *over*, and only serves to detect late frames.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ from zmesh.messaging.protocol.session import SessionMatch, match_session
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PeerAddress
 
+# A ``ProtocolViolation`` has this reason if a message exceeds the size limit.
 OVERSIZE: Final = "oversize_message"
 # A peer can send this much before it receives its first acknowledgement.
 MAX_BYTES_BEFORE_ACK: Final = INITIAL_CREDIT_BYTES + MAX_PART_BYTES
@@ -67,7 +71,7 @@ class LinkTable:
         self.ended_sessions = EndedSessions()
         self.by_node: dict[str, Link] = {}  # Only this class may change the dictionary.
         self.pacer = SendPacer(runtime, self)
-        # These peers let several frames share an acknowledgement, and ask for it when they cannot wait.
+        # These peers accept one delayed acknowledgement for several frames. If they need it sooner, they say so.
         self.sharing_acks: dict[str, None] = {}
         self._finder = AddressFinder(find, runtime.clock)
         self._peer_disconnected = peer_disconnected
@@ -92,12 +96,12 @@ class LinkTable:
         self._closed_sessions: dict[str, InboundSession] = {}
         self._last_session = runtime.incarnation - 1
         self._clocks = PeerClocks(runtime, self.get)
-
-        # Each of the following callbacks gets the peer's node id. ``on_link`` is called when a link is created.
-        self.on_link: list[Callable[[str], None]] = []
         # A preamble is a callback that sends records ahead of a link's next one (see ``Outbox.set_preamble``). This
         # flag stays false until any link has had one, so that publishing can skip the search for preambles.
         self.uses_preambles = False
+
+        # Each of the following callbacks gets the peer's node id. ``on_link`` is called when a link is created.
+        self.on_link: list[Callable[[str], None]] = []
         # ``on_renewed`` is called when a session is replaced although neither node has restarted. Messages of the old
         # session may have been lost, and each node has dropped its state for the other, so the callbacks must
         # resynchronize with the peer. They run before any record of the new session is read.
@@ -127,7 +131,7 @@ class LinkTable:
         return self.by_node.get(node_id) or self._new_link(node_id, self._incarnations.get(node_id, 0))
 
     def flush(self) -> None:
-        """Send the pending records and published frames of all links."""
+        """Send the pending records of all links, and their *repairs*: published frames that the peer has missed."""
         for link in self.by_node.values():
             if link.record_groups or link.repairs:
                 link.flush()
@@ -249,6 +253,7 @@ class LinkTable:
             link = self._link_of(str(node_id), frame)
             if link is None:
                 return False
+        # If the peer's clock was reported as differing from this machine's, check whether it still does.
         if node_id in self._clocks.skews_ms:
             self._clocks.compare(node_id, frame)
         now = self.runtime.clock()
@@ -393,6 +398,7 @@ class LinkTable:
             self._closed_sessions.pop(node_id, None)
             # Keep the inbound session, so that nothing is delivered twice if the peer returns.
             self._closed_sessions[node_id] = link.inbound
+            # The entry was inserted anew at the end, so the first one is the oldest.
             if len(self._closed_sessions) > MAX_CLOSED_SESSIONS:
                 del self._closed_sessions[next(iter(self._closed_sessions))]
             link.close(PeerLost(reason))
@@ -448,7 +454,10 @@ class LinkTable:
         return self._new_link(link.node_id, 0)  # The peer's incarnation is unknown until it responds.
 
     def set_incarnation(self, reason: str) -> None:
-        """Restart all sessions. Call this after this node's incarnation has increased."""
+        """Restart all sessions, after this node's incarnation in ``runtime`` has increased.
+
+        Unacknowledged messages fail with ``PeerLost(reason)``.
+        """
         self._last_session = max(self._last_session, self.runtime.incarnation - 1)
         for node_id in list(self.by_node):
             self.close(node_id, reason)

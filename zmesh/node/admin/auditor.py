@@ -9,6 +9,9 @@ truncated or rewritten. A *ruling* is a signed decision of the mesh's certificat
 
 If the log turns out to be damaged, the node raises the *alarm*, which is the problem ``AUDIT_CHANGED``. The alarm lasts
 until an administrator signs a *reset*, which ends the damaged log and starts a new one.
+
+An access policy is either enforced or *observed*. An observed policy is a dry run: the node counts what that policy
+would refuse, but allows it. A mesh can observe one policy while it enforces another.
 """
 
 from __future__ import annotations
@@ -51,10 +54,11 @@ logger = logging.getLogger("zmesh.audit")
 
 # How often the counters and the authority's new rulings are turned into entries.
 SUMMARY_INTERVAL_S: Final = 5.0
-# An idle node writes its summary after this many idle intervals. Even an idle node has to poll, because other threads
-# and processes change the counters and the rulings.
+# A node without traffic runs its periodic checks at a shared *idle interval*, and writes a summary once in this many of
+# them. Even an idle node has to poll, because other threads and processes change the counters and the rulings.
 SUMMARY_IDLE_INTERVALS: Final = 5
 # A checkpoint is the end of the log, countersigned by other nodes. It follows this long after the first new entry.
+# The retry of a failed checkpoint, and the first verification after the start, use the same delay.
 FIRST_CHECKPOINT_S: Final = 60.0
 # The minimum interval between checkpoints. Entries after the last one could be cut off unnoticed.
 CHECKPOINT_S: Final = 600.0
@@ -93,8 +97,8 @@ class Auditor:
 
     Rare events, such as a member that joins, become an entry at once. A timer turns counters and new rulings into
     entries, has the ``Witness`` countersign the end of the log, and verifies the whole log every hour. ``AuditLog``
-    does the writing, on a thread of its own. Nothing happens on a node that has no log, such as a command or a
-    simulated node.
+    does the writing, on a thread of its own. Nothing happens on a node that has no log, such as a simulated node, or
+    the temporary node of a ``zmesh`` command.
     """
 
     def __init__(
@@ -123,12 +127,12 @@ class Auditor:
         self._known_rulings: dict[bytes, Ruling] = {}
         self._is_reading_rulings = False
 
-        # A summary logs the difference between the node's counters and these, which count what is logged already.
-        # Their keys are the kind of incident, the (node, what, observed) of a ``Refusal``, and (node, agent id).
-        self._logged_incidents: Counter[str] = Counter()
-        self._logged_refusals: Counter[tuple[str, str, str]] = Counter()
-        self._logged_impostors: Counter[tuple[str, int]] = Counter()
+        # These count what is logged already. A summary logs how far the node's own counters are ahead of them.
+        self._logged_incidents: Counter[str] = Counter()  # by kind
+        self._logged_refusals: Counter[tuple[str, str, str]] = Counter()  # by (node, what, observed)
+        self._logged_impostors: Counter[tuple[str, int]] = Counter()  # by (node, the agent id that it has used)
         self._counts_at_last_summary: Mapping[str, int] = {}
+        # Frontends, such as the gateway, count here what they refuse their clients. The policy has its own counters.
         self.refusals = RefusalCounter()
         self._next_summary_at = 0.0
 
@@ -205,6 +209,7 @@ class Auditor:
             self._record_policy(notice)
 
     def _record_policy(self, notice: PolicyNotice) -> None:
+        """Write the entry for a new policy. Its *order* is the authority's signed instruction to apply it."""
         order = notice.order
         enforced, observed = texts_of(order)
         if enforced and observed:
@@ -245,12 +250,14 @@ class Auditor:
     def _is_listed_as_dead(self, node_id: str) -> bool:
         return node_id in self._registry.table.nodes and not self._registry.is_alive(node_id)
 
-    def own_record_changed(self, before: NodeRecord, now: NodeRecord) -> None:
+    def own_record_changed(self, before: NodeRecord, after: NodeRecord) -> None:
         """Handle a change of this node's own record."""
-        if before.maintenance is not now.maintenance:
-            self.record(AuditEvent.MAINTENANCE_BEGUN if now.maintenance else AuditEvent.MAINTENANCE_ENDED, now.node_id)
-        if before.certificate != now.certificate:
-            self.record(AuditEvent.CERTIFICATE_RENEWED, now.node_id)
+        if before.maintenance is not after.maintenance:
+            self.record(
+                AuditEvent.MAINTENANCE_BEGUN if after.maintenance else AuditEvent.MAINTENANCE_ENDED, after.node_id
+            )
+        if before.certificate != after.certificate:
+            self.record(AuditEvent.CERTIFICATE_RENEWED, after.node_id)
 
     def incident(self, incident: Incident) -> None:
         """Handle an incident that this node reports to its operator."""
@@ -273,7 +280,11 @@ class Auditor:
     # -- counters and rulings ------------------------------------------------------------------------------------------
 
     def _tick(self, now: float) -> float:
-        """Write the summary, and start a verification or a checkpoint if one is due. Returns when to run again."""
+        """Write the summary, and start a verification or a checkpoint if one is due. Returns when to run again.
+
+        The timers also call this whenever the node is active, so a busy node writes a summary every
+        ``SUMMARY_INTERVAL_S``. An idle node is not woken until ``idle_at``.
+        """
         if now < self._next_summary_at:
             return self._next_summary_at
         idle_at = self._runtime.timers.next_idle_check(now, SUMMARY_IDLE_INTERVALS)
@@ -321,6 +332,7 @@ class Auditor:
         refused = Counter(
             {(refusal.node, refusal.what, refusal.observed): refusal.count for refusal in access.refusals()}
         )
+        # Nodes that have left have passed their counts on to this one, after logging them themselves.
         refused -= access.logged_elsewhere
         for (node, what, observed), total in refused.items():
             before = self._logged_refusals[node, what, observed]
@@ -330,6 +342,7 @@ class Auditor:
             unlogged = total - before if total > before else total
             outcome = "refused"
             rule = "no line of the policy allows it"
+            # If only an observed policy objects, the request was carried out.
             if access.is_observing or observed == REFUSES:
                 outcome = "allowed"
                 rule += ", which is only observed"
@@ -399,10 +412,13 @@ class Auditor:
             event = AuditEvent.MEMBER_FORGOTTEN
             self.record(event, ruling.by, release.name, outcome="allowed", rule=rule, detail=detail)
         elif amendment is not None and amendment.kind is AmendmentKind.ROLES:
+            # The ruling is named "MACHINE/roles". Its roles may include a mark for an ephemeral machine, which is no
+            # role.
             name = ruling.name.partition("/")[0]
             roles = " and ".join(without_mark(amendment.roles)) or "no role"
             self.record(AuditEvent.ROLES_CHANGED, ruling.by, name, outcome="allowed", rule=rule, detail=roles)
         elif amendment is not None and amendment.kind is AmendmentKind.WITHDRAWAL:
+            # The ruling is named "invitation/ID".
             label = ruling.name.replace("/", " ")
             self.record(AuditEvent.INVITATION_WITHDRAWN, ruling.by, label, outcome="allowed", rule=rule)
 
@@ -453,8 +469,8 @@ class Auditor:
         """Return the checkpoints that other nodes keep of this machine's log, and the nodes that have answered."""
         names = {machine_of(self._runtime.node_id), *(node.node_id for node in self._home.local_nodes())}
         found = [await self.witness.remembered(name, among, log) for name in sorted(names)]
-        asked = sorted({name for _, answered in found for name in answered})
-        return [checkpoint for checkpoints, _ in found for checkpoint in checkpoints], asked
+        responders = sorted({name for _, answered in found for name in answered})
+        return [checkpoint for checkpoints, _ in found for checkpoint in checkpoints], responders
 
     async def check(self, among: Sequence[str] | None = None) -> AuditVerdict:
         """Verify this machine's log, and raise the alarm if it is damaged.
@@ -464,7 +480,7 @@ class Auditor:
         files = self._files
         identity = self._home.identity
         log = await in_thread(files.log_id)
-        remembered, asked = await self._witnessed_checkpoints(among, log)
+        remembered, responders = await self._witnessed_checkpoints(among, log)
         verdict = await in_thread(check_log, files, identity.mesh_id, identity.authority_public, remembered)
         if verdict.problem is not None and self._log is not None:
             reason = (
@@ -475,7 +491,7 @@ class Auditor:
             self._runtime.incidents.begin(
                 IncidentKind.AUDIT_CHANGED, source=machine_of(identity.node_id), reason=reason
             )
-        return replace(verdict, asked=tuple(asked))
+        return replace(verdict, asked=tuple(responders))
 
     async def _check_for_damage(self) -> None:
         # If the log cannot be read, writing it fails too, and that is reported.
@@ -529,6 +545,8 @@ class Auditor:
         identity = self._home.identity
         with suppress(KeystoreError):
             signed = await in_thread(log_reset_of, self._files, identity.mesh_id, identity.authority_public)
+            # ``reset.log`` is the log that the latest reset began. If that is the damaged log, the reset is older than
+            # the damage, and the alarm stays.
             if signed is not None and self._damaged_log not in (None, signed.reset.log):
                 self._end_alarm()
 

@@ -40,7 +40,7 @@ logger = logging.getLogger("zmesh.discovery")
 LEASE_S: Final = 15.0
 # An entry is renewed three times per lease, so that a failed renewal can be retried in time.
 RENEW_S: Final = 5.0
-# Each request to the server has this timeout.
+# The server has this long to answer each request.
 ANSWER_S: Final = 5.0
 # A failed registration or listing is retried with this backoff.
 RETRY: Final = Backoff(1.0, 8.0)
@@ -78,9 +78,11 @@ class ServiceCatalog(Protocol):
 class CatalogDiscovery:
     """Keeps this node's entry in a catalog, and reports the other nodes there. It retries while that fails.
 
-    ``describe`` returns the announcement to register; None if this node should not be listed. ``found`` is called for
-    each node of this mesh, ``gone`` when its entry has ended, ``nearby`` for nodes of other meshes, and ``failed`` with
-    a message for the user when the catalog stops working. All are called on the event loop.
+    ``own`` only identifies this node and its mesh. ``describe`` returns the current announcement to register. Pass None
+    instead if this node should not be listed. ``least_wait_s`` is the user's lower bound on timeouts.
+
+    ``found`` is called for each node of this mesh, ``gone`` when its entry has ended, ``nearby`` for nodes of other
+    meshes, and ``failed`` with a message for the user when the catalog stops working. All are called on the event loop.
     """
 
     def __init__(
@@ -108,6 +110,7 @@ class CatalogDiscovery:
         self._registered: Announcement | None = None
         # This node counts as listed if the latest listing contains it.
         self._is_listed = False
+        # The lock is held while the entry is being written, so that ``stop`` can wait for that.
         self._writing = asyncio.Lock()
         self._listed_names: frozenset[str] = frozenset()
         self._has_answered = asyncio.Event()
@@ -115,7 +118,7 @@ class CatalogDiscovery:
         self._is_stale = asyncio.Event()
         # This maps each failing operation ("entry" or "listing") to its latest error.
         self._errors: dict[str, str] = {}
-        # The latest attempt at each of these operations succeeded.
+        # An operation is in this set if its latest attempt succeeded. An untried one is neither working nor failing.
         self._working_operations: set[str] = set()
         # A failure is reported only once, until all operations work again.
         self._is_reported = False

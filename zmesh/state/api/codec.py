@@ -1,4 +1,4 @@
-"""How values are converted for storage. Keys hold bytes, and CRDTs hold plain data."""
+"""How values are converted for storage. A simple key stores its value as bytes, and a CRDT as ``PLAIN_DATA``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ import msgspec
 
 from zmesh.errors import MessageTooLarge, UsageError
 
-# The types of the values of a key and of a CRDT. At run time, Python 3.11 has no defaults for type variables.
+# ``B`` is the type of a key's value, and ``T`` that of a CRDT's values. Only type checkers see their defaults, which
+# Python 3.11 does not support.
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
@@ -32,7 +33,7 @@ VALUE_BYTES: Final = 1024 * 1024
 class ValueCodec:
     """Stores values that have no declared type as they are. ``zmesh.node.state_codec`` has the codec for types.
 
-    The methods that convert raise ``UsageError`` for a value of another type.
+    In that subclass, the methods that convert raise ``UsageError`` for a value of another type.
     """
 
     is_canonical = True
@@ -82,7 +83,7 @@ _decode = msgspec.msgpack.Decoder(strict=False).decode
 PLAIN_DATA: Final = "None, bool, int, float, str, bytes, and lists and dicts of these, with strings as keys"
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 # Subclasses of these types are accepted too, because their decoded values compare equal.
-_EQUAL: Final = (int, float, str, bytes, bytearray, memoryview)
+_SCALAR_BASES: Final = (int, float, str, bytes, bytearray, memoryview)
 
 
 def encode_value(value: Any) -> bytes:
@@ -113,7 +114,7 @@ def _non_plain_part(value: object) -> object | None:
             parts += [element for element in part if type(element) not in _SCALARS]
         elif isinstance(part, dict):
             parts += [element for element in part.values() if type(element) not in _SCALARS]
-        elif part is not None and not isinstance(part, _EQUAL):
+        elif part is not None and not isinstance(part, _SCALAR_BASES):
             return part
     return None
 

@@ -3,14 +3,17 @@
 Such a value is split into *chunks*. Its own key holds a *reference* to them, and a *manifest* records the upload, so
 that unused chunks can be found and deleted (``state/large_values.py``). Each upload has its own ID.
 
-For a job's key ``~job/NAME/PATH``, chunk 0 is at ``~job/NAME/chunk/0/PATH ID``, and the manifest is at
-``~job/NAME/chunk/manifest/PATH ID``.
+Jobs and actors (keyed agents) can have such values. Below, NAME is the function or the actor, and PATH is the rest of
+the value's key. The keys of chunks and manifests end with a space and the upload's ID, which the table omits.
 
-For an actor's state ``NAME/PATH``, chunk 0 is at ``~job/~state/chunk/0/NAME/PATH ID``, and the manifest is at
-``~job/NAME/state/PATH ID``.
+| value of | its own key        | chunk 0                           | manifest                          |
+|----------|--------------------|-----------------------------------|-----------------------------------|
+| a job    | ``~job/NAME/PATH`` | ``~job/NAME/chunk/0/PATH``        | ``~job/NAME/chunk/manifest/PATH`` |
+| an actor | ``NAME/PATH``      | ``~job/~state/chunk/0/NAME/PATH`` | ``~job/NAME/state/PATH``          |
 
-All these keys are below ``JOBS``, also those of an actor's state. Voters of earlier versions apply the access policy
-there, whereas they would let any node read a reserved prefix that they do not know.
+The access policy explains this layout. Whoever may call NAME may read its manifests, whereas a chunk needs the same
+permissions as its value's key. Even an actor's chunks are below ``~job/``, because the Raft store may run on nodes with
+an older zmesh. Those protect ``~job/``, but would let any node read the keys below a new prefix.
 """
 
 from __future__ import annotations
@@ -25,11 +28,12 @@ from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 JOBS: Final = "~job/"
 CHUNKS: Final = "chunk/"
 STATE_CHUNKS: Final = f"{JOBS}~state/"
-# A value of 16 MiB fits together with its encoding, and with small arguments or fields beside it.
+# One key holds at most ``VALUE_BYTES``, and all chunks of a value together hold at most this much. Users are promised
+# 16 MiB. The rest is room for the encoding, and for small arguments or fields beside the value.
 MAX_VALUE_BYTES: Final = 16 * KIB * KIB + 64 * KIB
 # In JSON, the same bytes are Base64 text.
 MAX_JSON_VALUE_BYTES: Final = MAX_VALUE_BYTES * 4 // 3
-# One transaction deletes all chunks of a value. The JSON of a job's result may need this many.
+# The limit lets one transaction delete all chunks of a value, and suffices for the JSON of a job's largest result.
 MAX_CHUNKS: Final = 100
 # The first byte is invalid in MessagePack, JSON and UTF-8, so an earlier version fails to decode a reference.
 _MARK: Final = b"\xc1this large value needs zmesh 0.6 or later"
@@ -61,6 +65,7 @@ class ChunkReference(NamedTuple):
 
 def reference_in(value: bytes) -> ChunkReference | None:
     """The reference with which a stored value ends, or None for an ordinary value."""
+    # A reference is the mark followed by the fields, so look for the mark just before the fields.
     if not value.endswith(_MARK, 0, -_FIELDS.size):
         return None
     reference = ChunkReference(*_FIELDS.unpack(value[-_FIELDS.size :]))
@@ -95,7 +100,7 @@ def needs_chunks(value: bytes) -> bool:
 
 
 def checked_size(data: bytes, what: str, *, is_json: bool = False) -> bytes:
-    """Return an encoded value of a job or a keyed agent. Raises ``MessageTooLarge``."""
+    """Return an encoded value of a job or an actor. Raises ``MessageTooLarge``."""
     limit_bytes = MAX_JSON_VALUE_BYTES if is_json else MAX_VALUE_BYTES
     if len(data) > limit_bytes:
         raise MessageTooLarge(

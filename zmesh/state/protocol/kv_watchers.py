@@ -9,7 +9,7 @@ from zmesh.state.protocol.kv_store import (
 
 
 class Watchers:
-    """Finds the watchers of a key. The cost of an event depends on the key's own watchers, not on the number of all.
+    """``of(key)`` finds the watchers of a key. Its cost depends on the key's own watchers, not on the number of all.
 
     The caller numbers the watchers.
     """
@@ -18,6 +18,7 @@ class Watchers:
 
     def __init__(self) -> None:
         self._watched: dict[int, Read] = {}
+        # These map each watched key or prefix to its watchers. The inner dictionaries serve as ordered sets.
         self._keys: dict[str, dict[int, None]] = {}
         self._prefixes: dict[str, dict[int, None]] = {}
         # This counts the watched prefixes by their length, so a key is looked up only once for each length.
@@ -27,7 +28,7 @@ class Watchers:
         return len(self._watched)
 
     def add(self, watcher: int, watched: Read) -> None:
-        """Add a watcher of a key, or of all keys with a prefix."""
+        """Add a watcher of one key (``watched`` is a ``Get``), or of all keys with a prefix (a ``Range``)."""
         self._watched[watcher] = watched
         if isinstance(watched, Get):
             self._keys.setdefault(watched.key, {})[watcher] = None

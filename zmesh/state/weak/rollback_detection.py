@@ -24,8 +24,9 @@ from zmesh.state.protocol.placement import PlacementCandidate, majority, replica
 MAX_PARTNERS: Final = 192
 # A partner that was absent for this many starts of this node counts as permanently gone.
 PARTNER_STARTS: Final = 8
-# Fresh replica ids are rate-limited, because each stays in the contexts forever, and a program may restart constantly.
-FRESH_AT_ONCE: Final = 16
+# A shard remembers every replica id forever, so a program that restarts constantly must not take a fresh one each time.
+# A node may take about this many in a burst, and then one per ``FRESH_EVERY_MS``.
+FRESH_BURST: Final = 16
 FRESH_EVERY_MS: Final = 86_400_000
 
 OnDone = Callable[[Exception | None], None]
@@ -49,7 +50,8 @@ class DiskMarker(msgspec.Struct, array_like=True, frozen=True):
     serial: int = 0  # The serial grows as the file changes. The Raft store has the same value or a lower one.
     # Each partner comes with the number of times that this node has started since it last saw the partner.
     partners: tuple[tuple[PlacementCandidate, int], ...] = ()
-    # The leaky bucket that limits fresh replica ids will be empty at this time.
+    # Each fresh replica id moves this time ``FRESH_EVERY_MS`` further into the future. No more are allowed while it is
+    # ``FRESH_BURST`` such steps ahead of the clock.
     fresh_until_ms: int = 0
 
 
@@ -61,21 +63,21 @@ class DiskHistory:
     """
 
     def __init__(self, own: str, disk: MarkerDisk, wall_ms: Callable[[], int]) -> None:
-        self._own = own
+        self._node_id = own
         self._disk = disk
         self._wall_ms = wall_ms
         try:
             marker = msgspec.msgpack.decode(disk.marker, type=DiskMarker)
         except msgspec.DecodeError:
             marker = DiskMarker()
-        # These nodes were partners during earlier runs of this node.
+        # The *former* partners are those of earlier runs of this node, except for the permanently gone ones.
         self.former = [candidate for candidate, starts in marker.partners if starts < PARTNER_STARTS]
         aged = tuple((candidate, starts + 1) for candidate, starts in marker.partners if starts < PARTNER_STARTS)
         self._marker = replace(marker, partners=aged)
         # The Raft store had this serial when the node started.
         self._published_serial = 0
-        # This is true once the leaky bucket has been charged for this process's fresh replica id.
-        self._is_fresh_paid = False
+        # A process has one fresh replica id, which counts against the rate limit only once.
+        self._is_fresh_counted = False
         if marker.partners:
             self._store()
 
@@ -84,10 +86,10 @@ class DiskHistory:
 
     # -- acknowledged writes -------------------------------------------------------------------------------------------
 
-    def is_behind(self, witnessed: int) -> bool:
-        """Whether the disk is older than the one whose serial the Raft store has."""
-        self._published_serial = witnessed
-        return witnessed > self._marker.serial
+    def is_behind(self, published_serial: int) -> bool:
+        """Remember the serial that the Raft store has for this disk, and return whether the disk's own is lower."""
+        self._published_serial = published_serial
+        return published_serial > self._marker.serial
 
     async def next_serial(self) -> int:
         """Store a new serial for the Raft store, or return 0 if the disk fails. The disk must be up to date."""
@@ -108,7 +110,9 @@ class DiskHistory:
         """Remember the nodes that may get this node's writes now."""
         # Each partner maps to the number of starts since it was last seen. With 0, it was seen during this run.
         absences = dict(self._marker.partners)
-        new = [candidate for candidate in candidates if candidate.node != self._own and absences.get(candidate) != 0]
+        new = [
+            candidate for candidate in candidates if candidate.node != self._node_id and absences.get(candidate) != 0
+        ]
         if not new:
             return
         absences |= dict.fromkeys(new, 0)
@@ -121,7 +125,8 @@ class DiskHistory:
     ) -> bool:
         """Whether an absent node may be the only one to know some of this node's dots in a shard.
 
-        The shard may have been placed on all ``candidates``, or on one of the ``subsets`` of them.
+        ``candidates`` are the nodes that are up and can store shards. Earlier runs may have chosen the replicas from
+        fewer nodes, such as one per machine. ``subsets`` has those selections, and each of them is checked too.
         """
         up = {candidate.node: candidate for candidate in candidates}
         absent_partners = [candidate for candidate in self.former if candidate.node not in up]
@@ -132,14 +137,14 @@ class DiskHistory:
     @property
     def may_write_fresh(self) -> bool:
         """Whether this process may write under a fresh replica id."""
-        return self._is_fresh_paid or self._marker.fresh_until_ms < self._wall_ms() + FRESH_AT_ONCE * FRESH_EVERY_MS
+        return self._is_fresh_counted or self._marker.fresh_until_ms < self._wall_ms() + FRESH_BURST * FRESH_EVERY_MS
 
     def wrote_fresh(self) -> None:
         """Record that this process has written under its fresh replica id, which counts against the rate limit once."""
-        if not self._is_fresh_paid:
-            self._is_fresh_paid = True
-            paid_until_ms = max(self._marker.fresh_until_ms, self._wall_ms()) + FRESH_EVERY_MS
-            self._marker = replace(self._marker, fresh_until_ms=paid_until_ms)
+        if not self._is_fresh_counted:
+            self._is_fresh_counted = True
+            until_ms = max(self._marker.fresh_until_ms, self._wall_ms()) + FRESH_EVERY_MS
+            self._marker = replace(self._marker, fresh_until_ms=until_ms)
             self._store()
 
 
@@ -151,7 +156,7 @@ class IncompleteShards:
     """
 
     def __init__(self, own: str) -> None:
-        self._own = own
+        self._node_id = own
         self._shards: dict[int, None] = {}
         # Maps each shard to the nodes that it has synchronised with since the start, even before a rollback is noticed.
         self._synchronised_with: dict[int, dict[str, None]] = {}
@@ -169,11 +174,15 @@ class IncompleteShards:
         self._shards |= dict.fromkeys(shards)
 
     def has(self, message: Message) -> TypeGuard[ReadRequest | Push]:
-        """Whether a message is a quorum request for one of these shards."""
+        """Whether a message is a read or a write for an incomplete shard, whose copy must not count for a quorum."""
         return isinstance(message, ReadRequest | Push) and message.shard in self
 
     def disclaimed(self, digest: Digest) -> list[Digest]:
-        """Split a digest so that incomplete shards carry no epoch, and a new replica does not count them."""
+        """Split a digest, which describes this node's copies to a peer, into the complete and the incomplete shards.
+
+        An *epoch* numbers a placement of the shards. A new replica uses a digest's epoch to count the copies that it
+        has caught up with. An incomplete copy must not count, so its digest gets the epoch 0, which means none.
+        """
         if not self._shards:
             return [digest]
         whole = tuple(described for described in digest.shards if described.shard not in self)
@@ -184,17 +193,18 @@ class IncompleteShards:
     def synchronised(self, shard: int, node: str) -> None:
         """Record that the copy now has everything that ``node`` had."""
         synchronised_with = self._synchronised_with.setdefault(shard, {})
+        # The limit only bounds the memory. An incomplete shard is exempt, because it may be waiting for this very node.
         if len(synchronised_with) < MAX_PARTNERS or shard in self:
             synchronised_with[node] = None
 
     def awaited(self, shard: int, groups: Groups) -> list[str]:
         """Return the unsynchronised replicas of each group that the copy has not yet heard enough from."""
-        if not any(self._own in group for group in groups):
+        if not any(self._node_id in group for group in groups):
             return []  # If this node becomes a replica, it gets the shard as any new one does.
         synchronised_with = self._synchronised_with.get(shard, {})
         awaited = dict[str, None]()
         for group in groups:
-            others = [node for node in group if node != self._own]
+            others = [node for node in group if node != self._node_id]
             # Any set of this many replicas overlaps with every majority.
             needed = min(len(group) - majority(group) + 1, len(others))
             if sum(node in synchronised_with for node in others) < needed:

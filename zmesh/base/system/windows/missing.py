@@ -46,7 +46,7 @@ wait_for_signal = _refuse
 drop_connection_requests = _ignore
 limit_probe_interval = _ignore
 raise_file_limit = _ignore
-read_from_disk = _ignore
+read_from_disk = _ignore  # On POSIX, this only asks that later reads bypass the cache.
 register_at_fork = _ignore
 set_mode = _ignore
 trim_heap = _ignore
@@ -61,7 +61,7 @@ def has_abstract_sockets() -> bool:
 
 
 class _UnknownPeer:
-    """A loopback connection does not tell which process is at its other end."""
+    """The stub of ``PeerProcess``. A loopback connection does not tell which process is at its other end."""
 
     pid = 0
     uid = -1

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 _POINTER_TYPECODE: Final = "Q" if struct.calcsize("P") == 8 else "I"
 _MAX_WAIT_S: Final = 86_400
+# The fields are the socket, the requested events and the returned events. "0P" pads to the alignment of a pointer.
 _WSAPOLLFD: Final = struct.Struct("Phh0P")
 _POLLRDNORM: Final = 0x100
 _POLLERR_OR_POLLHUP: Final = 0x1 | 0x2
@@ -105,6 +106,7 @@ def has_hung_up(descriptor: int) -> bool:
 def watch_sockets(loop: asyncio.AbstractEventLoop) -> None:
     import asyncio
 
+    # The default event loop of Windows only inherits the abstract ``add_reader``, which raises an error.
     is_unimplemented = getattr(loop.add_reader, "__func__", None) is asyncio.AbstractEventLoop.add_reader
     if is_unimplemented:
         add_socket_methods(loop, SocketWatcher(loop, _select))
@@ -115,7 +117,9 @@ def watch_sockets(loop: asyncio.AbstractEventLoop) -> None:
 CONNECT_IN_PROGRESS: Final = errno.EWOULDBLOCK
 # Windows denies access to a port that another socket has exclusively, or that Hyper-V has reserved.
 PORT_TAKEN_ERRORS: Final = (errno.EADDRINUSE, errno.EACCES)
+# Windows has no SIGPIPE, so ``send`` needs no flag against it.
 NO_SIGPIPE: Final = 0
+# The flag stands for Linux's TCP_USER_TIMEOUT. ``limit_unacknowledged`` uses TCP_MAXRT as a substitute.
 CAN_LIMIT_UNACKNOWLEDGED: Final = False
 DISCOVERY_ADVICE: Final = "allow Python through Windows Firewall, and set this network's profile to Private"
 ADDRESS_COMMAND: Final = "`ipconfig`"
@@ -152,6 +156,7 @@ def duplicate_socket(descriptor: int) -> socket.socket:
 
 
 # -- private sockets ---------------------------------------------------------------------------------------------------
+# A private socket connects only processes of one user. In place of a Unix socket, Windows uses TCP over loopback.
 # At the socket's path, the listener keeps a private file with its loopback port and its secret. It locks that file, so
 # that clients need not try the port of a dead node: Windows takes seconds to report a refused connection.
 

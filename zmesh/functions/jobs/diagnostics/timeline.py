@@ -1,4 +1,4 @@
-"""The latest steps of a job with previews of their results, so that listing them does not read the whole history.
+"""Stores summaries of a job's latest steps, so that ``Job.steps`` need not read the job's whole history.
 
 The store cannot read a key without its value, so listing steps would also fetch their results. That is fine for a job
 with little data. Once a job exceeds ``MAX_UNINDEXED_BYTES``, the transaction that stores a step also writes a short
@@ -23,7 +23,7 @@ MAX_UNINDEXED_BYTES: Final = 64 * KIB
 # A preview must be short, because the previews of all listed steps share one transaction with the job's result.
 PREVIEW_BYTES: Final = 300
 # The ``repr`` of a larger result would block the event loop.
-MAX_PREVIEWED_BYTES: Final = 64 * KIB
+MAX_REPR_INPUT_BYTES: Final = 64 * KIB
 # The ring's keys are below a job's data: this prefix, followed by a position.
 JOB_RECENT: Final = "recent "
 
@@ -41,22 +41,22 @@ class Timeline:
 
     def __init__(self, data_prefix: str) -> None:
         self._prefix = data_prefix + JOB_RECENT
-        self._keys: set[str] = set()
+        self._step_keys: set[str] = set()
         self._unwritten: deque[_NumberedStep] = deque(maxlen=TIMELINE_STEPS)
         self._bytes = 0
 
     def add(self, key: str, step: JobStep, size: int) -> None:
         """Count a step that is stored under this key, or is about to be."""
-        if key not in self._keys:
-            self._unwritten.append((len(self._keys), step))
-            self._keys.add(key)
+        if key not in self._step_keys:
+            self._unwritten.append((len(self._step_keys), step))
+            self._step_keys.add(key)
             self._bytes += size
 
     def next_write(self) -> Put | None:
         """Return the write to add to the job's next transaction, if any. Call ``mark_written`` after the commit."""
         if self._bytes <= MAX_UNINDEXED_BYTES or not self._unwritten:
             return None
-        return Put(f"{self._prefix}{len(self._keys) % TIMELINE_STEPS}", _encode(list(self._unwritten)))
+        return Put(f"{self._prefix}{len(self._step_keys) % TIMELINE_STEPS}", _encode(list(self._unwritten)))
 
     def mark_written(self) -> None:
         if self._bytes > MAX_UNINDEXED_BYTES:
@@ -64,8 +64,11 @@ class Timeline:
 
 
 def preview_of(result: object, size: int) -> str:
-    """The ``JobStep.result`` for a result of this stored size. Unlike its stored form, a ``repr`` hides secrets."""
-    is_complete = size <= MAX_PREVIEWED_BYTES
+    """Return the text for ``JobStep.result``. ``size`` is the size of the stored result in bytes.
+
+    The text is made from the ``repr``, in which a class can mask its secrets. The stored form would reveal them.
+    """
+    is_complete = size <= MAX_REPR_INPUT_BYTES
     text = f"<{type(result).__name__}>"
     try:
         if is_complete:

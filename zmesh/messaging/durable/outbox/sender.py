@@ -3,13 +3,16 @@
 The path of a message is ``DurableOutbox.submit``, ``store`` at the end of the tick, ``_committed`` after the fsync,
 and then ``shipping.py``. The receiver's answers come back through ``DurableOutbox.receive_ack``.
 
-A *tick* is one iteration of the event loop. Messages are numbered within a *sequence*, the messages to one agent at one
-priority. Consecutive messages share a row of the journal, and are called a *span*. A *work item* is a message with a
-*target* (a capability or a queue group), which any of several agents may handle.
-
-An *event* is a work item for a queue group. While no member has room for it, it waits in the queue's *backlog*, under
-a made-up agent id, the queue's *address*. ``HELD`` is the address of events for groups that are not known yet. To
-*reserve* means to count work items against an agent's prefetch limit before they are committed.
+- A *tick* is one iteration of the event loop.
+- A *sequence* is the numbered messages to one agent at one priority.
+- A *span* is a run of consecutive messages that share a row of the journal. ``StoredSpan`` is that row, which variables
+  call ``stored`` even before its commit. ``SubmittedSpan`` adds the senders' futures. ``SentSpan`` is only the numbers.
+- A *work item* is a message that any of several agents may handle. Its *target* is a capability or a queue group. To
+  *reserve* work items is to count them against an agent's prefetch limit before they are committed.
+- An *event* is a work item for a queue group. While no *member* (an agent of that group) has room for it, it waits in
+  the queue's *backlog*, under a made-up agent id, the queue's *address*. ``HELD`` is the address of events for groups
+  that are not known yet.
+- An *ephemeral* machine may vanish with its disk, so it forwards its messages to a permanent one (``forwarding/``).
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ CATCH_UP_S: Final = 0.05
 
 def new_producer_id() -> int:
     """Return 48 random bits, with which the ids of this process's messages begin. The result is never 0."""
+    # Take 12 hex digits of a random message id. A simulation replaces that source, so that its runs are repeatable.
     _, new_id = message_sources.get()
     return int(new_id()[-12:], 16) or 1
 
@@ -95,6 +99,7 @@ class DurableOutbox:
         link for the batches to this node itself.
         """
         self._runtime = runtime
+        # The locator knows each agent's node, its *home*, and which features that node supports.
         self._locator = locator
         self._limit_bytes = limit_bytes
         self._journal_id = journal.journal_id
@@ -102,15 +107,19 @@ class DurableOutbox:
         self.table = OutboxTable(journal, runtime.wall_ms())
         self._spans = OutboxSpans(runtime.loop, self.table)
         self._shipper = Shipper(runtime, self._spans, locator, self.producer_id, link_to, loopback)
+        # The state machine decides what to send and resend. ``Shipper.apply`` carries out its effects.
         self.machine = self._shipper.machine
-        # The workload counts the unfinished work items of each agent.
+        # The workload counts the unfinished work items of each agent. It is unrelated to the queues' ``backlogs``.
         self._workload = self._shipper.backlog
         self._receipts = self.receipts = self._shipper.receipts
         self.acks = acks
         # On an ephemeral machine, this is offered each new span, and returns whether it will store the span elsewhere.
         self.divert: Callable[[SubmittedSpan], bool] | None = None
+        # The work queue follows work items until they are handled, and takes them back from lost or slow agents.
         self._work_queue = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
+        # Messages that only an ephemeral receiver has stored are *kept* here until it has finished with them.
         self.kept = KeptMessages(runtime, self._spans, self._shipper, self._work_queue, locator)
+        # If this disk was rolled back, messages may have numbers that were used before, and need new ones.
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self.producer_id)
 
         self._submitted: list[SubmittedSpan] = []  # These spans were submitted in this tick.
@@ -118,6 +127,7 @@ class DurableOutbox:
         self._extendable: dict[int, SubmittedSpan] = {}  # Maps an agent to the span that ``append`` may extend.
         self._published_ms = 0  # All publications in ``_submitted`` have this timestamp.
 
+        # The assigner finds agents for the work items that have none.
         self.assigner = Assigner(runtime, self, self._spans, self._shipper, locator, self._work_queue, self._renumberer)
         self.backlogs = self.assigner.backlogs
 
@@ -165,6 +175,7 @@ class DurableOutbox:
         """
         size = len(payload)
         tracing = self._runtime.tracing
+        # The class names of a typed event travel in the trace headers, even if tracing is off.
         trace = tracing.event_headers(options.classes) if options.classes or tracing.is_on else None
         priority = int(options.priority)
         spans = self._spans
@@ -213,7 +224,8 @@ class DurableOutbox:
                 encoding=options.encoding,
             )
             if event_id is not None:
-                # Another member of a queue may get the event when it is sent again, so the id names the queue.
+                # The event must have the same id if it is sent again, even to another member of its queue. So the id
+                # contains the queue's address instead of the member's agent id.
                 receiver = address_of(target) if target and to_agent != HELD else to_agent
                 stored.message_id = f"{event_id.producer_id:012x}:{receiver:x}:{priority}:{event_id.number:x}"
             span = self._open_spans[to_agent, priority] = SubmittedSpan(stored, options)
@@ -280,7 +292,7 @@ class DurableOutbox:
         return self.submit_and_reserve(resent_span(letter, to_agent, self._runtime.wall_ms(), target))
 
     def send_unsent(self, letter: StoredSpan) -> asyncio.Future[Receipt]:
-        """Store a dead letter of ``InboxTable.dead_letter_unsent`` for the agent that it was meant for."""
+        """Send a message that became a dead letter before it was sent, because the policy forbade its delivery."""
         return self.submit_and_reserve(unsent_span(letter))
 
     def take_over(self, received: StoredSpan, to_agent: int) -> asyncio.Future[Receipt]:
@@ -340,7 +352,8 @@ class DurableOutbox:
             self._renumberer.call_when_done(partial(self.store, may_wait=False))
             return
         submitted = self._submitted
-        # Only new and adopted messages have options. All others must go to the agent that was chosen for them.
+        # Only spans from ``submit`` and ``adopt`` have ``options``, and only their events may still be redirected to a
+        # backlog. All other spans must go to the agent that was chosen for them.
         new_events = [span.stored for span in submitted if span.options and is_queue(span.stored.target)]
         if may_wait and any(map(self.backlogs.is_catching_up, new_events)):
             self._runtime.loop.call_later(CATCH_UP_S, partial(self.store, may_wait=False))
@@ -364,6 +377,7 @@ class DurableOutbox:
 
     def _commit(self, submitted: list[SubmittedSpan]) -> None:
         """Number the spans, and begin their transaction. Events whose member cannot take them go to the backlog."""
+        # As in ``store``, having ``options`` marks a span as new.
         new_events = [span.stored for span in submitted if span.options and is_queue(span.stored.target)]
         # Release all reservations first, so that each span is checked only against the spans before it.
         for stored in new_events:
@@ -499,11 +513,18 @@ class DurableOutbox:
         self._spans.held_bytes += change
 
     def postpone_earlier_versions(self) -> None:
-        """Keep withholding messages from nodes of earlier versions, because a sender is still taking them back."""
+        """Restart the delay before forwarded messages go to nodes older than version 0.8.
+
+        Such a node would mistake this node for their sender. The delay lets the real sender take them back first.
+        """
         self._shipper.recalled_at = self._runtime.clock()
 
     def forwarded_batch(self, tickets: list[str]) -> ForwardedBatch:
-        """Return a batch without spans. If it has ``tickets``, it is a ``ServerRequest``."""
+        """Return a batch without spans, for the node that stores this node's forwarded messages.
+
+        ``tickets`` identify spans that were forwarded earlier. They make the batch a request about those spans, usually
+        to delete them (see ``ServerRequest``).
+        """
         return ForwardedBatch(self._journal_id, messages=[], producer_id=self.producer_id, recalled=tickets)
 
     # -- changes of the mesh, timers and acks --------------------------------------------------------------------------
@@ -534,6 +555,7 @@ class DurableOutbox:
         """Process the answers and questions of a receiving node. Raises ``ProtocolViolation``."""
         self._receive_positions(node_id, ack)
         # Only messages of this process have receipts. Others under the same numbers are from before a rollback.
+        # ``UNKNOWN`` is the producer id in the reports of older nodes, which do not record one.
         for span, outcome, error in _outcomes_as_spans(ack.handled, (self.producer_id, UNKNOWN)):
             self._receipts.ended(span, outcome, error)
         self._work_queue.receive_progress(node_id, ack)
@@ -553,6 +575,7 @@ class DurableOutbox:
     def _receive_positions(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process up to which numbers a node has stored its sequences."""
         now = self._runtime.clock()
+        # With an assignee, acknowledged work items stay in the outbox, so that they can still move to another agent.
         assignee = node_id if self._locator.supports_reassignment(node_id) else ""
         for acked in ack.acked:
             # An ack for an unsent number reveals a conflict. That happens if the receiver has no producer ids, or if

@@ -135,14 +135,18 @@ class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class ForwardedBatch(DurableBatch, frozen=True):
     """Spans that the receiving node is to deliver for their sender, each with its own ``options``."""
 
-    # A batch without spans is a request about spans that were forwarded earlier, usually to delete them. This field
-    # then has the *tickets* that identify those spans (see ``ServerRequest``). The list is empty if the batch has spans
-    # to store. A batch that arrives with None is an ordinary ``DurableBatch``.
+    # All batches are decoded as this class, and this field tells three kinds apart:
+    # - None: an ordinary ``DurableBatch``.
+    # - Empty: the batch has spans to store and deliver.
+    # - Otherwise: a request about spans that were forwarded earlier, usually to delete them. The entries are the
+    #   *tickets* that identify those spans (see ``ServerRequest``).
     recalled: Annotated[list[str], Meta(max_length=MAX_DURABLE_BATCH)] | None = None
 
 
 class _ReceivedDurableBatch(ForwardedBatch, frozen=True):
-    messages: Annotated[list[TracedDurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+    """The type for decoding, which has every optional field that a sender may include."""
+
+    messages: Annotated[list[TracedDurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]  # type: ignore[assignment]  # it narrows the item type
 
 
 class SequencePosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -268,7 +272,7 @@ class Bookmark(msgspec.Struct, array_like=True, frozen=True, gc=False):
     node_id: WireNodeName
     stored: WireNumber = 0  # The node has stored the messages up to this number.
     ended: WireNumber = 0  # All messages up to this number have ended.
-    # These are the numbers of the messages that became dead letters. No journal holds more than this list allows.
+    # These are the numbers of the messages that became dead letters. A journal keeps no more than this many.
     failed: Annotated[list[WireNumber], Meta(max_length=10_000)] = []
 
 
@@ -276,7 +280,7 @@ class BookmarkAction(enum.IntEnum):
     """The purpose of a ``BookmarkMessage``."""
 
     STORE = 0
-    FETCH = 1  # The only bookmark names the wanted sequence and node.
+    FETCH = 1  # The message has one bookmark, which names the wanted sequence and node.
     ANSWER = 2
 
 
@@ -295,15 +299,17 @@ class LetterAck(DurableBatchAck, frozen=True):
     bookmarks: BookmarkMessage | None = None
 
 
+# A ``LateDecoder`` is built at its first use, which keeps the import fast.
 _batch_decoder = LateDecoder(_ReceivedDurableBatch)
 _ack_decoder = LateDecoder(DurableBatchAck)
 _letter_ack_decoder = LateDecoder(LetterAck)
 # An encoded ``DurableBatchAck`` starts with this byte, which is MessagePack's header for an array of its length.
+# An ack of any other length is decoded as a ``LetterAck``, which has more fields.
 _PLAIN_ACK: Final = bytes([0x90 + len(DurableBatchAck.__struct_fields__)])
 
 
-def encode_durable(post: DurableBatch | DurableBatchAck) -> bytes:
-    return encode(post)
+def encode_durable(batch_or_ack: DurableBatch | DurableBatchAck) -> bytes:
+    return encode(batch_or_ack)
 
 
 def decode_durable_batch(data: bytes) -> ForwardedBatch:

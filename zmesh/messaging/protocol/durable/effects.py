@@ -27,14 +27,14 @@ class RemovalCause(enum.Enum):
     reassigned to another agent.
     """
 
-    ACKED = "kept"
+    ACKED = "kept"  # The receiver keeps the message from now on.
     EXPIRED = "expired"
     HANDLED = "handled"
     REFUSED = "refused"
     MOVED = "moved"
 
 
-# A queue or heap is not worth compacting until it has more than this many obsolete entries.
+# The state machines leave obsolete entries in their queues and heaps. Up to this many are not worth a compaction.
 SPARE: Final = 64
 
 
@@ -107,7 +107,7 @@ class ReceivedSpan(NamedTuple):
     last: int
     # The messages are stored in this row of the journal.
     row: int = 0
-    # The time is by the node's monotonic clock.
+    # The messages expire at this time of the node's monotonic clock.
     expires_at: float | None = None
     # The journal has recorded this many delivery attempts. Attempts are counted per message, so a message with a
     # nonzero count gets a span of its own.
@@ -144,7 +144,7 @@ def parts_by_attempts(span: ReceivedSpan, attempts: Mapping[int, int]) -> list[R
 
 
 def parts_in(first: int, last: int, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int, bool]]:
-    """Split the range ``first`` to ``last`` at the boundaries of ``ranges``.
+    """Split the range ``first`` to ``last`` at the boundaries of ``ranges``, which must be sorted and inclusive.
 
     Yields (first, last, is_inside) for each part. ``is_inside`` is true if the part lies within one of ``ranges``.
     """
@@ -182,9 +182,10 @@ class DeliverSpan(Struct, frozen=True):
     If ``must_count_first`` is true, the driver must commit the attempt count to the journal before the handler starts.
     This keeps a message that crashes its process from being retried forever.
 
-    First attempts usually skip that commit. Instead, a restarted node sets ``must_count_first`` for the oldest
-    ``COUNTED_AT_START`` messages of each sequence. The message that caused a crash must be among them, so the driver
-    must commit the deletion of handled messages before that many pile up.
+    First attempts usually skip that commit, so after a crash the journal does not show which message was running. A
+    restarted node therefore suspects the oldest ``COUNTED_AT_START`` messages of each sequence, and sets
+    ``must_count_first`` for them. That catches the culprit only if fewer handled messages precede it in the journal.
+    So the driver must commit the deletion of handled messages before that many pile up.
     """
 
     span: ReceivedSpan

@@ -1,16 +1,26 @@
-"""The state machine of anti-entropy. The docstring of this package explains the protocol.
+"""The state machine of anti-entropy, which makes the copies of a shard equal. ``__init__.py`` has the whole protocol.
 
 The kinds of copies:
 
-- A *replica* is a copy of a shard that the placement assigns to a node. An *epoch* numbers that placement.
+- A *replica* is a copy of a shard that the placement assigns to a node. An *epoch* numbers that placement, and is
+  0 until one is known.
 - An *observer* is a copy on any other node that uses the shard. It gets changes from one replica, its *home*.
 - An observer is *filtered* if it has asked its home for only some changes. ``ShardCopy.announced`` then has those
-  *interests*, and is otherwise None. The home may also describe only that part of the shard, in a *projection*.
+  *interests*, and is otherwise None. In a comparison, the observer names the part that it needs, its *scope*. The home
+  may then describe only that part, in a *projection*.
 - A replica is *dormant* if it is empty and unused in a large mesh. It answers other nodes, but starts no comparisons.
 
-Copies are compared by *digests*, and repaired by downloading a *listing* of items. A *replica id* is the name under
-which a node writes, and a *dot* identifies one write. A *ticket* numbers a request for acknowledgements. ``number`` is
-always a shard's number.
+How the copies exchange data:
+
+- A node writes under a *replica id*, and a *dot* identifies one write. A copy's *context* is all dots that it has seen.
+- Changes are pushed as a *delta*, which the receiver *joins* (merges) into its copy. A push that needs acknowledgements
+  carries *tickets*, which number those requests.
+- Copies are compared by *digests*, which have the context and ``total``, a hash of all items. A copy is repaired by
+  downloading a *listing* of items.
+- ``Unobserve`` means "forget what you know of my copy, and stop waiting for it". So it not only ends an observation,
+  but also answers a message about a shard that this node lacks or cannot serve.
+
+``number`` is always a shard's number.
 """
 
 from __future__ import annotations
@@ -75,7 +85,7 @@ COMPARE_S: Final = 2.0
 QUIET_ROUNDS: Final = 5
 
 # Each observer delays the next batch by this much, up to ``MAX_BATCH_S``. That makes 200 pushes per second and shard.
-BATCH_S_PER_READER: Final = 0.005
+BATCH_S_PER_OBSERVER: Final = 0.005
 MAX_BATCH_S: Final = 0.5
 
 # This deadline has always passed.
@@ -128,8 +138,11 @@ class AntiEntropy:
         self.allows_dormancy = False  # The driver sets this. See ``_is_dormant``.
         self._last_digest_serial = 0
         self._compare_at = 0.0
+        # This counts the rounds of comparisons. Each machine starts at another number, which staggers their work.
         self._round = self._machine_hash
         self._placement = KnownPlacement()
+        # Besides the effects, the queue has the ``connected`` nodes and their ``histories``: the contexts that were
+        # exchanged over each connection, so that later digests need only contain the differences.
         self._effects = EffectQueue(self._placement, settings)
         self._downloads = ShardDownloads(self.copies, self._effects, settings)
         self.quorums = QuorumExchange(self.copies, self._placement, self._effects, settings)
@@ -184,7 +197,8 @@ class AntiEntropy:
     ) -> list[Effect]:
         """Set the replicas of each shard, and those ``before`` while shards are moving.
 
-        ``fallback_replicas`` hold the shards that have no reachable replica, as long as that lasts.
+        ``fallback_replicas`` hold the shards that have no reachable replica, as long as that lasts. By default, no
+        shard has any.
         """
         is_new_epoch = epoch > self._placement.epoch
         self._placement.epoch = epoch
@@ -262,7 +276,8 @@ class AntiEntropy:
     def follow(self, number: int, needs: Collection[Need] | None) -> list[Effect]:
         """Set which changes of a shard this node's users need. Until then, and with None, they get all.
 
-        If that makes the copy ``is_behind``, a user of a new need should wait until it has caught up.
+        A *need* names a key, or one element of it. If the home has filtered out changes that are needed now, this sets
+        ``ShardCopy.is_behind``, and the user should wait until the copy has caught up.
         """
         copy = self._open(number)
         copy.needs = needs_in_scope(needs or ())
@@ -329,10 +344,15 @@ class AntiEntropy:
         return self._effects.histories[node].abbreviate(message, self._last_digest_serial, self._settings.many_writers)
 
     def expand(self, now: float, sender: str, message: Message) -> Message:
-        """Undo the sender's ``abbreviate``. Call it first, and then ``receive`` or ``refuse``, for the effects."""
+        """Undo the sender's ``abbreviate``.
+
+        Call this for each incoming message, and pass the result to ``receive`` or ``refuse``. Those also return the
+        effects of this call.
+        """
         if not isinstance(message, Digest):
             return message
         digest, unknown = self._effects.histories[sender].expand(message)
+        # These shards were abbreviated against a context that is unknown here, so the sender must start afresh.
         for number in unknown:
             self._effects.reply(sender, Unobserve(number))
             if number in self.copies:
@@ -390,6 +410,7 @@ class AntiEntropy:
                     for node, sent_round in copy.asked.items()
                     if (self._round - sent_round) * COMPARE_S < LOST_AFTER_S
                 }
+                # Remind the home of this observer, unless the home is slow and still owes an answer.
                 self._update_home(copy, is_reminder=copy.home not in copy.asked)
 
                 # A copy that waits to be dropped skips no round, because it needs the replicas' digests for that.
@@ -405,6 +426,7 @@ class AntiEntropy:
                 self._compare(node, copies)
             self._drop_unneeded(now)
 
+        # Downloads and batches have deadlines of their own, between the rounds.
         self._downloads.advance(now)
         for copy in self.copies.values():
             if copy.observers.unsent:
@@ -474,6 +496,7 @@ class AntiEntropy:
         recipients = copy.recipients(source, needs_acks=bool(tickets))
         if not delta or not (recipients or copy.observers):
             return
+        # A versioned value is sent together with its *siblings*, the concurrent values of the same key.
         delta = with_siblings(copy.shard, delta)
         if recipients:
             self._effects.send_delta(copy, delta, recipients, tickets)
@@ -486,8 +509,9 @@ class AntiEntropy:
         unsent = copy.observers.unsent
         if not unsent or now < copy.push_at:
             return
+        # ``unsent`` has one entry for each observer with queued changes.
         if len(unsent) > self._settings.few_readers:
-            copy.push_at = now + min(len(unsent) * BATCH_S_PER_READER, MAX_BATCH_S)
+            copy.push_at = now + min(len(unsent) * BATCH_S_PER_OBSERVER, MAX_BATCH_S)
         for node in list(unsent):
             self._flush_observer(copy, node)
 
@@ -497,12 +521,16 @@ class AntiEntropy:
             self._effects.send_delta(copy, tuple(changes), (node,))
 
     def _receive_patches(self, now: float, sender: str, push: PatchedPush) -> None:
-        """Join the changes one by one, because each may be based on the one before. Reject those without a base."""
+        """Handle a push whose values may be *patches*: edits of the values that they replace.
+
+        The changes are joined one by one, because each may be based on the one before. If a patch's base is missing
+        here, the sender is asked for the whole value.
+        """
         copy = self.copies.get(push.shard)
         rejected = []
         for change in push.delta:
             if copy is None:
-                break
+                break  # ``_receive_push`` below reports the missing copy.
             whole = without_patches(copy.shard, change)
             if whole is None:
                 dots = (*change.removed, *(item.dot for item in change.added))
@@ -531,7 +559,8 @@ class AntiEntropy:
         if copy is not None:
             self._effects.report_joined(copy, sender, copy.shard.join(push.delta))
         else:
-            # The sender must learn of the missing copy before a later piece is acknowledged.
+            # A large delta comes in several pushes. The sender must learn that this one was dropped before it gets an
+            # acknowledgement for a later one.
             self._effects.reply(sender, Unobserve(push.shard), is_urgent=True)
         if push.tickets:
             self.quorums.receive_tickets(sender, push)
@@ -594,7 +623,7 @@ class AntiEntropy:
                 copy.synchronised.pop(sender, None)
             may_differ = needs_listing(own, previous, reported)
             copy.peers[sender] = PeerCopy(reported.context, digest.epoch, may_differ, scope, is_projected)
-            copy.unmerged[sender] = None
+            copy.unmerged[sender] = None  # The sender may have data that is not committed here yet.
             self._effects.report_synchronised(copy)
             # Queued changes go first, or the answer would make the sender download them.
             self._flush_observer(copy, sender)
@@ -602,6 +631,7 @@ class AntiEntropy:
             # Step 3: schedule a download of what is missing. A filtered copy that is no longer used is an exception.
             # It is dropped once the replicas' digests cover its data, and each download of newer data would postpone
             # that. So it downloads only if a removal may have been missed.
+            # Only a filtered copy has ``announced`` interests.
             waits_to_be_dropped = copy.announced is not None and not self._must_keep(now, copy)
             wants_data = not waits_to_be_dropped or copy.peers[sender].may_differ
             has_download = copy.download is not None or copy.download_at is not None

@@ -54,7 +54,7 @@ class LoggedConfiguration(NamedTuple):
 class RaftState:
     """One node's part of the replicated log: its term, vote, log and members, and the effects of the present input.
 
-    The roles change it. At the end of each input, one ``Persist`` writes all changes.
+    The roles, such as leader and follower, change it. At the end of each input, one ``Persist`` writes all changes.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class RaftState:
         self.settings = settings
         self.term, self.vote = stored.hard_state
         self.snapshot = stored.point
-        self.commit = stored.point.index
+        self.commit = stored.point.index  # The entries up to this index are committed.
         # These are the snapshot's configuration and all later ones in the log, oldest first.
         self.configurations = [LoggedConfiguration(stored.point.index, stored.point.configuration)]
         self.log = Log(stored.point.index, stored.point.term)
@@ -104,6 +104,7 @@ class RaftState:
         Without this node that change might never be committed (Ongaro, "Consensus: bridging theory and practice", 2014,
         section 4.2.2).
         """
+        # Not even a voter may lead while its log ends before the floor.
         if (self.log.last_term, self.log.last_index) < self.floor:
             return False
         for index, configuration in reversed(self.configurations):
@@ -124,7 +125,11 @@ class RaftState:
         self.log.append(term, kind, payloads)
 
     def merge(self, first: int, batch: EntryBatch) -> None:
-        """Add the leader's entries from ``first`` on. The message may be old: only another term truncates the log."""
+        """Add the leader's entries from ``first`` on.
+
+        A delayed message may repeat known entries, and must not remove those after them. So the log is truncated only
+        where it has an entry of a different term.
+        """
         log = self.log
         known = log.count_known(first, batch) if first <= log.last_index else 0
         if known == len(batch.payloads):
@@ -162,10 +167,14 @@ class RaftState:
     def snapshot_point(self) -> SnapshotPoint:
         """The position of the state machine."""
         configuration = next(found for index, found in reversed(self.configurations) if index <= self.commit)
+        # A point ends with the fields of a ``Configuration``.
         return SnapshotPoint(self.commit, self.log.term_at(self.commit) or 0, *configuration)
 
     def snapshot_stored(self, point: SnapshotPoint, *, needs_room: bool) -> None:
-        """Record this node's new snapshot on the disk, and drop earlier entries that no follower is likely to need."""
+        """Record this node's new snapshot on the disk, and drop earlier entries that no follower is likely to need.
+
+        ``needs_room`` means that disk space is short. All entries that the snapshot covers are then dropped.
+        """
         if point.index <= self.snapshot.index:
             return
         self.snapshot = point
@@ -355,7 +364,10 @@ class Log:
         return self._payloads[index - self.base_index - 1] if index > self.base_index else b""
 
     def replace(self, index: int, reference: bytes) -> None:
-        """Replace an applied and stored payload with an object of the same length, which the driver can send."""
+        """Free the memory of a large payload that has been applied, and that the driver has stored on the disk.
+
+        ``reference`` stands in for it when the entry is sent. It has the same ``len``, so ``size_bytes`` stays correct.
+        """
         if index > self.base_index:
             self._payloads[index - self.base_index - 1] = reference
 
@@ -418,7 +430,7 @@ class Log:
 
 
 # This stands for the end of the disk's log after a failed write, which may have left entries beyond all known ones.
-UNKNOWN: Final = 1 << 62
+UNKNOWN_END: Final = 1 << 62
 
 
 class _Write(Struct):
@@ -524,13 +536,13 @@ class DiskState:
         return released
 
     def failed(self, token: int, retry_at: float) -> bool:
-        """Process the failure of this write, and so of all later ones. Returns whether it is new."""
+        """Process the failure of this write, and so of all later ones. Returns False if that was known already."""
         if not self._writes or token < self._writes[0].token:
             return False
         self._writes.clear()
         self._held.clear()
         self.written = self.stable
-        self._end = UNKNOWN
+        self._end = UNKNOWN_END
         # No real hard state has this term, so the next write includes the hard state again.
         self._submitted_hard_state = HardState(-1)
         self.retry_at = retry_at
