@@ -5,6 +5,9 @@ routing id. Any peer can impersonate a server by claiming its id first. This cli
 socket per server, with the same wire format.
 
 Requests are sent only to servers that answer pings, so that no request is queued for a server known to be dead.
+
+The public classes come first. Each has a *driver*, which connects its sockets to one of the state machines below. The
+driver identifies each waiting caller by a number, its *ticket*.
 """
 
 from __future__ import annotations
@@ -237,6 +240,8 @@ class FreelanceServerState(enum.Enum):
 
 
 class FreelanceServerEvent(enum.Enum):
+    """What changes the state of a server. The values label the arrows of the manual's diagram: "event / action"."""
+
     ANSWERS = "answers a ping"
     SILENT = "silent / reopen unless busy, ask others what it was asked"
 
@@ -346,6 +351,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
             untried = [endpoint for endpoint in present if endpoint not in request.tried_servers]
 
         can_fail_over = request.needs_failover and untried
+        # ``transmissions`` has an entry for each time that the request was sent.
         may_send = len(request.transmissions) < self._tries or can_fail_over
         if not present or not may_send:
             return []
@@ -398,7 +404,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         if server.state is FreelanceServerState.ABSENT:
             effects += self._handle_reachable_server(now, socket, server)
         elif server.connection.overflow:
-            # The socket's send queue was full, and may have room again.
+            # ``overflow`` has the requests that ``unsent`` has deferred. The send queue may have room for them now.
             for request_id in server.connection.take_deferred(self._requests):
                 if not self._requests[request_id].awaited_servers:
                     effects += self._send(now, request_id, self._requests[request_id])
@@ -448,6 +454,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
             for endpoint, server in self._servers.items():
                 if server.pinged_at is not None and now >= server.pinged_at + self._pulse.silence_s:
                     effects += self._handle_silent_server(now, endpoint, server)
+            # Send the next round of pings.
             effects += self.start(now)
 
         while self._requests:
@@ -597,10 +604,10 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
             return []
         self._unanswered += 1
         # Lazy Pirate's envelope ends with an empty frame. From any other client, such a frame is part of the body.
-        end = 2  # The envelope of Freelance has a routing id and a correlation id.
+        body_start = 2  # The envelope of Freelance has a routing id and a correlation id.
         if protocol is ClientProtocol.LAZY_PIRATE:
-            end = frames.index(b"", 1) + 1
-        return [DeliverItem(FreelanceRequest(frames[:end], frames[end:]))]
+            body_start = frames.index(b"", 1) + 1
+        return [DeliverItem(FreelanceRequest(frames[:body_start], frames[body_start:]))]
 
     def reply(self, now: float, request: FreelanceRequest, body: Frames) -> list[Effect[FreelanceRequest]]:
         """Send the reply to a request. Call either this method or ``abandon`` exactly once per request."""

@@ -4,7 +4,8 @@ Workers register under a service name, and the broker routes each request to a w
 supports protocol version 1 (rfc.zeromq.org/spec/7, 7/MDP) and version 2 (18/MDP), which adds streamed replies. It also
 answers service discovery requests (8/MMI).
 
-The worker and the broker reuse the state machines of ``paranoid_pirate.py``.
+The worker and the broker reuse the state machines of ``paranoid_pirate.py``. Each public class has a *driver*, which
+connects its state machine to the sockets.
 """
 
 from __future__ import annotations
@@ -87,6 +88,7 @@ class _MajordomoBroker(QueueHandle):
             send_buffer_bytes=MAX_UNSENT_PARTS_BYTES,
         )
         self._machine = MajordomoBrokerMachine(pulse, limits)
+        # Clients and workers share one socket. The reused state machines know it by the name ``WORKERS``.
         self._drive(self._machine, {WORKERS: config}, context)
 
 
@@ -183,6 +185,7 @@ class _MajordomoClient(Handle[list[bytes]]):
         return self._raw_codec if service.startswith(MANAGEMENT) else self._codec
 
     def _join(self, codec: FrameCodec, parts: list[list[bytes]]) -> Body:
+        """Combine the parts of a reply into the single result of ``request``."""
         if len(parts) == 1:
             return codec.decode(parts[0])
         if codec.has_values:
@@ -231,6 +234,8 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
                 yield codec.decode(part)
 
     def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
+        # ``turn`` is the driver's reentrant lock. Holding it for the whole reply makes other threads wait, whereas
+        # ``_stream`` holds it only to send.
         with self._driver.turn():
             return list(self._stream(name, frames))
 
@@ -239,10 +244,10 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
             if self._requesting_pid == os.getpid():
                 raise UsageError(ONE_AT_A_TIME)
             self._driver.act(self._machine.ask, name, frames)
-            self._driver.discard_arrived()
+            self._driver.discard_arrived()  # Drop the unread parts of an earlier reply.
             self._requesting_pid = os.getpid()
         try:
-            while part := self._driver.expect():
+            while part := self._driver.expect():  # An empty list marks the end of the reply.
                 yield part
         finally:
             if self._driver.is_open:
@@ -276,12 +281,13 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
         return [part async for part in self._stream(name, frames, self._raw_codec)]
 
     async def _stream(self, name: bytes, frames: Frames, codec: FrameCodec) -> AsyncGenerator[Body, None]:
+        # If this task has just broken out of a stream, the event loop needs a moment to close that stream's generator.
         await until_free(lambda: self._requesting_task is asyncio.current_task())
         if self._requesting_task is asyncio.current_task():  # The task already holds the lock, and would deadlock.
             raise UsageError(ONE_AT_A_TIME)
         async with self._driver.lock:
             self._requesting_task = asyncio.current_task()
-            self._driver.discard_arrived()
+            self._driver.discard_arrived()  # Drop the unread parts of an earlier reply.
             self._driver.act(self._machine.ask, name, frames)
             try:
                 while part := await self._driver.next():
@@ -353,7 +359,7 @@ class MajordomoCodec(WorkerCodec):
 
     def encode(self, message: WorkerMessage) -> list[bytes]:
         code = self._codes.get(message.command)
-        if code is None:
+        if code is None:  # Version 1 has no PARTIAL command.
             return []
         if message.command in (WorkerCommand.REQUEST, WorkerCommand.PARTIAL, WorkerCommand.REPLY):
             return [*self._header, code, *message.address, b"", *message.body]
@@ -451,6 +457,7 @@ class MajordomoBrokerMachine(QueueMachine):
         return receive(now, frames[0], frames[1:])
 
     def metered_peers(self, socket: str) -> dict[bytes, bool]:
+        """Tell the driver which peers to watch for large messages in transit, which it reports to ``progress``."""
         peers: dict[bytes, bool] = {}
         for queue in self._versions.values():
             peers |= queue.metered_peers(socket) or {}

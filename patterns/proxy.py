@@ -3,6 +3,9 @@
 Both sides connect to the proxy, so programs can come and go without knowing each other's addresses. The proxy works
 like ``zmq_proxy``, but can also be stopped, and counts its messages. (P. Hintjens, The ZeroMQ Guide, chapter 2, "Shared
 Queue" and "The Dynamic Discovery Problem".)
+
+Each proxy has a state machine without I/O, a private base class that configures the sockets, and public subclasses for
+blocking code and asyncio. Their ``_drive`` creates the *driver*, which connects the machine to the sockets.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ SUBSCRIBERS: Final = "subscribers"
 CLIENTS: Final = "clients"
 SERVERS: Final = "servers"
 
+# By default, this many requests may wait for a server, each for this long.
 MAX_WAITING: Final = 10_000
 WAITING_S: Final = 30.0
 
@@ -162,8 +166,10 @@ class RequestProxyMachine(PatternMachine[None]):
         self._max_waiting = waiting
         self._waiting_s = waiting_s
         self._waiting: deque[tuple[float, Frames]] = deque()  # Holds (expiry time, request), oldest first.
-        # If the last request could not be sent, ``unsent`` queues it with this expiry time.
+        # If the driver cannot send a request, it passes only the frames back to ``unsent``. So the expiry time of the
+        # latest request is kept here.
         self._last_sent_expires_at = 0.0
+        # The oldest queued request is sent again at this time.
         self._try_at: float | None = None
         self._requests = self._answers = self._dropped = 0
 

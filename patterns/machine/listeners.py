@@ -36,8 +36,9 @@ MAX_OWN_FILES: Final = 1000  # Limits the size of ``_own_files``.
 
 # This maps each socket file that this process has created to its ZeroMQ socket. ``_has_listener`` uses it to see
 # whether the socket is closed. Connecting to the file would not show that reliably, because ZeroMQ closes sockets in
-# the background.
+# the background. The keys come from ``_identity``.
 _own_files: Final[dict[tuple[int, int, int], weakref.ref[zmq.Socket[Any]]]] = {}
+# This lock guards changes of ``_own_files`` and ``_authenticating``.
 _lock = threading.Lock()
 
 
@@ -143,12 +144,16 @@ def disconnect_clients(context: zmq.Context[Any], addresses: Collection[str]) ->
     """
     with _lock:
         listeners = list(_authenticating.items())
-    open_here = [bound for listener, bound in listeners if listener.context is context and not listener.closed]
-    endpoints = [endpoint for bound in open_here for endpoint in bound]
+    endpoint_lists = [
+        bound_at for listener, bound_at in listeners if listener.context is context and not listener.closed
+    ]
+    endpoints = [endpoint for bound_at in endpoint_lists for endpoint in bound_at]
     if not endpoints or not HAS_UNIX_SOCKETS:
         # Either no socket is listening, or this is Windows, which cannot list a process's sockets.
         return
     hosts = {_host(address) for address in addresses}
+    # ZeroMQ cannot close a single accepted connection. So search all of this process's file descriptors for the
+    # clients' connections, and shut those down directly.
     for descriptor in open_descriptors():
         with contextlib.suppress(OSError), duplicate_socket(descriptor) as connection:
             if connection.family not in (socket.AF_INET, socket.AF_INET6, socket.AF_UNIX):

@@ -32,7 +32,11 @@ class ClientProtocol(enum.Enum):
 
 
 def protocol_of(frames: Frames) -> ClientProtocol | None:
-    """Identify the client of a message that a ROUTER has received. Returns None if the client is unknown."""
+    """Identify the client of a message that a ROUTER has received. Returns None if the client is unknown.
+
+    The first frame is the routing id. zmesh's clients mark themselves with the prefix ``ACCEPTS_ERRORS``: Freelance on
+    its correlation id, and Lazy Pirate and Majordomo on their routing id.
+    """
     match frames:
         case [_, b"PING"]:
             return ClientProtocol.FREELANCE
@@ -60,7 +64,10 @@ def _protocol_of_envelope(request: Frames) -> ClientProtocol | None:
 
 
 def reject(socket: str, frames: Frames, server: str, expected: ClientProtocol) -> list[SendMessage]:
-    """Return the answer to a message that ``server`` cannot handle, if the message belongs to another pattern."""
+    """Return the answer to a message that ``server`` cannot handle, if the message belongs to another pattern.
+
+    ``socket`` names the socket to answer on. ``server`` is the server's class name, and ``expected`` its own protocol.
+    """
     protocol = protocol_of(frames)
     if protocol is None or protocol is expected:
         return []
@@ -84,6 +91,7 @@ def _error_reply(protocol: ClientProtocol, request: Frames, reason: str) -> Fram
             return [b"MDPC02", b"\x03", service, *error]
         case ClientProtocol.MAJORDOMO, [b"", _, service, *_]:
             return [b"", b"MDPC01", service, *error]
+    # Only Lazy Pirate is left. Its reply repeats the frames before the empty delimiter.
     envelope = request[: request.index(b"")]
     return [*envelope, b"", *error]
 

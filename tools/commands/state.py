@@ -3,6 +3,9 @@
 The commands use the eventually consistent store, or with ``--strong`` the linearizable one. A value has a *kind*, such
 as "versioned" for plain bytes, the type of a CRDT, or "strong". One key can hold values of several kinds. Concurrent
 writes to a versioned value are all kept, as its *siblings*.
+
+Each command yields its output as ``Report(event, lines, fields)``: the lines are for people, and the name of the event
+and the fields are for ``--json``.
 """
 
 from __future__ import annotations
@@ -54,10 +57,11 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
     if is_strong:
         item = await state.get_strong(key)
         if item is not None:
-            found["strong"], _ = item
+            found["strong"], _revision = item
     else:
         found = await state.contents(key)
     if not found:
+        # The setting ``strong`` has the address of an etcd cluster, if one replaces the Raft store.
         store = "the Raft store" if context.network.config.strong is None else "the etcd store"
         if is_strong:
             where = f"looked in {store}"
@@ -76,11 +80,13 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
     "state put",
     "set a key to a value",
     KEY,
+    # The framework passes an argument named "text" to the function as bytes, in ``payload``.
     Argument("text", "the value; - reads it from standard input", "VALUE", str),
     Argument("--ttl", "expire the key after this time", "SECONDS", seconds),
     STRONG,
 )
 async def put(context: CommandContext, key: str, payload: bytes, ttl: float | None, is_strong: bool) -> Reports:
+    # In both stores, the version is reported as 0 if the user may write the key, but not read it.
     if is_strong:
         revision = (await _state_of(context).put_strong(key, payload, ttl_s=ttl)).version
         line = f"written, as revision {revision}" if revision else "written"

@@ -15,6 +15,8 @@ These are the forms of a word:
 
 ``parse_assignment`` splits one word, ``arguments_of`` assigns the words to parameters, and ``_from_text`` converts each
 value. Every schema is treated as a union, whose *members* are its alternatives. A plain type has one member.
+
+``files`` maps the path of each ``@FILE`` to its contents. ``linked`` resolves the ``$ref`` entries of a schema.
 """
 
 from __future__ import annotations
@@ -66,7 +68,9 @@ _PYTHON_TYPES: Final[Mapping[Any, Any]] = {
     "object": dict,
 }
 _TIME_CLASSES: Final[Mapping[str, type[date | time]]] = {"date-time": datetime, "date": date, "time": time}
+# Matches the "9:" of "9:30", which ISO 8601 writes as "09:".
 _ONE_DIGIT_HOUR: Final = re.compile(r"(?<![^ T])\d:")
+# Matches a duration in hours, minutes and seconds, such as "1:30:00".
 _CLOCK: Final = re.compile(r"(\d+):(\d\d):(\d\d(?:\.\d+)?)")
 _LINE_END: Final = re.compile(r"\r\n?|\n")
 # Matches text that only begins like a JSON array, such as "[INFO] started".
@@ -106,27 +110,28 @@ def arguments_of(
 ) -> dict[str, Any]:
     """The arguments, ready for JSON. Positional values fill the unnamed parameters. Raises ``UsageError``."""
     schema = linked(schema)
-    known = list(schema.get("properties", ()))
-    by_name = _group_by_path(function, known, assignments)
+    parameters = list(schema.get("properties", ()))
+    by_name = _group_by_path(function, parameters, assignments)
     positional = [assignment for assignment in assignments if not assignment.name]
     named_parameters = {path.partition(".")[0] for path in by_name}
-    free = [name for name in known if name not in named_parameters]
+    unassigned = [name for name in parameters if name not in named_parameters]
 
     from_file: dict[str, Any] = {}
-    if positional and known:
-        parameter = free[0] if free else known[0]
+    if positional and parameters:
+        # Even if words name all parameters, the value may be a file of arguments, which those words override.
+        parameter = unassigned[0] if unassigned else parameters[0]
         from_file = _arguments_in_first_value(function, schema, parameter, positional, files)
         if from_file:
             # The file was the only positional value, and is now used up.
             positional = []
 
-    if len(positional) > len(free):
-        surplus = positional[len(free)].text
+    if len(positional) > len(unassigned):
+        surplus = positional[len(unassigned)].text
         raise InvalidArguments(
-            f"{function}: too many arguments at {surplus!r:.60}: it takes {', '.join(known) or 'none'}; quote values "
-            "that contain spaces"
+            f"{function}: too many arguments at {surplus!r:.60}: it takes {', '.join(parameters) or 'none'}; "
+            "quote values that contain spaces"
         )
-    by_name |= {name: [assignment] for name, assignment in zip(free, positional, strict=False)}
+    by_name |= {name: [assignment] for name, assignment in zip(unassigned, positional, strict=False)}
 
     from_words: dict[str, Any] = {}
     for path, given in by_name.items():
@@ -139,16 +144,18 @@ def arguments_of(
     return merged
 
 
-def _group_by_path(function: str, known: list[str], assignments: Sequence[Assignment]) -> dict[str, list[Assignment]]:
-    """Group the named words by their path, such as ``options.depth``. Each must begin with a ``known`` parameter."""
+def _group_by_path(
+    function: str, parameters: list[str], assignments: Sequence[Assignment]
+) -> dict[str, list[Assignment]]:
+    """Group the named words by their path, such as ``options.depth``. Each must begin with one of ``parameters``."""
     by_path: dict[str, list[Assignment]] = {}
     for assignment in assignments:
         if not assignment.name:
             continue
         parameter, dot, field_path = assignment.name.partition(".")
         parameter = parameter.replace("-", "_")
-        if parameter not in known:
-            advice = nearest(parameter, known) if known else "; it takes no arguments"
+        if parameter not in parameters:
+            advice = nearest(parameter, parameters) if parameters else "; it takes no arguments"
             raise InvalidArguments.at(
                 function, parameter, f"unknown{advice} (write a value that contains = as NAME=TEXT)"
             )
@@ -174,9 +181,9 @@ def _merged(base: Any, override: Any) -> Any:
 
 
 def _refuse_misspelt_fields(function: str, schema: Schema, arguments: dict[str, Any]) -> None:
-    for path, meant in unknown_fields(schema, arguments):
-        if meant is not None:
-            raise InvalidArguments.at(function, path, f"unknown; did you mean {meant!r}?")
+    for path, suggestion in unknown_fields(schema, arguments):
+        if suggestion is not None:
+            raise InvalidArguments.at(function, path, f"unknown; did you mean {suggestion!r}?")
 
 
 # -- warnings ----------------------------------------------------------------------------------------------------------
@@ -223,18 +230,18 @@ def _argument_file(
 
     Returns an empty dict if the file should be the value of ``parameter`` instead.
     """
-    known = list(schema["properties"])
+    parameters = list(schema["properties"])
     try:
         fields = parse_json(_decode_file(files[file], file))
     except (ValueError, RecursionError, msgspec.DecodeError):
         return {}
     if not isinstance(fields, dict) or _is_object_for(schema["properties"][parameter], fields):
         return {}
-    unknown = [name for name in fields if name not in known]
+    unknown = [name for name in fields if name not in parameters]
     if not unknown:
         return fields
     # If some keys are parameters and the others resemble parameters, the file has arguments with a spelling mistake.
-    unused = [name for name in known if name not in fields]
+    unused = [name for name in parameters if name not in fields]
     if len(unknown) < len(fields) and all(difflib.get_close_matches(name, unused) for name in unknown):
         advice = f"to pass the whole file as `{parameter}`, write {parameter}=@FILE"
         raise InvalidArguments.at(function, unknown[0], f"unknown in {file!r}{nearest(unknown[0], unused)} ({advice})")
@@ -399,14 +406,14 @@ def _parse_leniently(schema: Schema, text: str) -> Any:
 
 def _normalized_time(members: Sequence[Schema], text: str) -> str:
     """Rewrite a time such as ``2030-12-31 9:30`` or ``1h30m`` in ISO 8601. Other text is returned as it is."""
-    texts = [member for member in members if _allows_type(member, "string")]
-    form = str(texts[0].get("format")).removeprefix("iso-") if len(texts) == 1 else ""
+    string_members = [member for member in members if _allows_type(member, "string")]
+    time_format = str(string_members[0].get("format")).removeprefix("iso-") if len(string_members) == 1 else ""
     word = text.strip()
     with suppress(ValueError, OverflowError):
         # Digits alone are left as they are, because they may be seconds since 1970.
-        if form in _TIME_CLASSES and not word.isdigit():
-            return _TIME_CLASSES[form].fromisoformat(_ONE_DIGIT_HOUR.sub(r"0\g<0>", word)).isoformat()
-        if form == "duration":
+        if time_format in _TIME_CLASSES and not word.isdigit():
+            return _TIME_CLASSES[time_format].fromisoformat(_ONE_DIGIT_HOUR.sub(r"0\g<0>", word)).isoformat()
+        if time_format == "duration":
             if clock := _CLOCK.fullmatch(word):
                 word = clock.expand(r"\1h\2m\3s")
             return str(msgspec.to_builtins(duration(word)))

@@ -1,6 +1,9 @@
 """Draining: taking a node out of service without losing work, for ``AgentNetwork.drain`` and ``zmesh drain``.
 
 ``Drainer`` lets the node finish its work while it stays in the mesh. ``flush_links`` is the last step before it leaves.
+
+A node in *maintenance* has announced that it wants no new work. To *drain* a node is to start maintenance, and then
+wait for the work that it already has.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import explain_refusal
 from zmesh.security.policy.rules import ANYTHING, Act
 
-# This module is loaded on first use: see ``zmesh/state/lazy_start.py``.
+# ``coordination.py`` is loaded on first use: see ``zmesh/state/lazy_start.py``.
 if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination
 
@@ -37,7 +40,7 @@ logger = logging.getLogger("zmesh.coordinator.coordinator")
 
 # How long to wait for another node's reply, in addition to the time that it gets for draining.
 ANSWER_S: Final = 5.0
-# How long a leaving node waits for the connections that its last frames need.
+# How long a leaving node waits for the connections that its last frames need, and how often it checks them.
 CONNECTING_S: Final = 2.0
 CONNECTING_STEP_S: Final = 0.005
 
@@ -126,25 +129,26 @@ class Drainer:
             raise UsageError(f"timeout_s={timeout_s} must be finite and not negative")
         self.set(True)
         loop = self._runtime.loop
-        # Until this time, new work may arrive from nodes that have not seen the announcement yet.
-        settled = loop.time() if self._maintenance_since is None else self._maintenance_since + self._settling_s
+        # Until this time, new work may arrive from nodes that have not seen the announcement yet. ``set`` has just
+        # assigned ``_maintenance_since``, so the test for None only narrows the type.
+        settled_at = loop.time() if self._maintenance_since is None else self._maintenance_since + self._settling_s
         done: asyncio.Future[None] = loop.create_future()
         # For each link, the number up to which the peer must acknowledge records.
-        sent: dict[Link, int] = {}
+        awaited_acks: dict[Link, int] = {}
 
         def check(now: float) -> float:
             """Resolve ``done`` if the node is drained. Returning ``now`` asks the timers to keep polling."""
             left = self.unfinished()
             has_unsent_answers = any(link.answers.deferred and link.is_reachable for link in self._links.all())
             is_working = left.handlers or left.queued or left.work
-            if loop.time() < settled or has_unsent_answers or is_working:
-                sent.clear()
+            if loop.time() < settled_at or has_unsent_answers or is_working:
+                awaited_acks.clear()
                 return now
             # Wait only for the records sent so far. Shared state keeps sending, so some are always unacknowledged.
-            if not sent:
-                sent.update((link, link.next_record) for link in self._links.all())
+            if not awaited_acks:
+                awaited_acks.update((link, link.next_record) for link in self._links.all())
             is_acknowledged = all(
-                link.sending.acked >= number or not link.is_reachable for link, number in sent.items()
+                link.sending.acked >= number or not link.is_reachable for link, number in awaited_acks.items()
             )
             if is_acknowledged and not done.done():
                 done.set_result(None)
@@ -179,12 +183,13 @@ class Drainer:
         wait_s = timeout_s + self._runtime.with_min_wait(ANSWER_S)
         try:
             async with asyncio.timeout(wait_s):
+                # The ticket is the number by which the reply is matched to this request.
                 report = await self._rpc.call(node_id, lambda ticket: AskDrain(ticket, is_on, timeout_ms), DrainReport)
         except TimeoutError:
-            late = ""
+            advice = ""
             if is_on:
-                late = f", but may still start draining: 'zmesh drain {node_id} --end' puts it back into service"
-            raise RequestTimeout(f"node {node_id} did not answer within {wait_s:g} s{late}") from None
+                advice = f", but may still start draining: 'zmesh drain {node_id} --end' puts it back into service"
+            raise RequestTimeout(f"node {node_id} did not answer within {wait_s:g} s{advice}") from None
         if report.refusal:
             raise Refused(report.refusal)
         # The other node may run another version, so ignore unknown counts, and treat missing ones as zero.

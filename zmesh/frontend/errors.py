@@ -1,6 +1,9 @@
 """The frontends' own errors, and the names and statuses under which clients see errors.
 
-``zmesh mcp`` imports this module before the library is loaded.
+A *frontend* serves clients that are not nodes, over HTTP, WebSocket or MCP, for example. The subclasses of
+``HandledElsewhere`` report that a handler has failed in such a client, so this process has no traceback to show.
+
+``zmesh mcp`` imports this module before the rest of zmesh is loaded, so keep its imports light.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from zmesh.errors import HandledElsewhere, NetworkError, Refused, StoreFull, htt
 
 # An overloaded gateway tells clients to retry after this many seconds, unless it has a better estimate.
 BUSY_S: Final = 1
+# The error message for work that a disconnected client has left unfinished.
 GONE: Final = "the gateway's client has disconnected"
 
 
@@ -56,7 +60,7 @@ _API_NAMES: Final[dict[type[NetworkError], str]] = {
     Unauthenticated: "NotLetIn",
     Overloaded: "TooMuch",
     KeyNotFound: "NoSuchKey",
-    StoreFull: "MinorityPartition",
+    StoreFull: "MinorityPartition",  # Clients see the name of its base class.
 }
 _STATUSES: Final[dict[type[NetworkError], int]] = {Unauthenticated: 401, KeyNotFound: 404, ValueChanged: 412}
 

@@ -7,7 +7,8 @@ These terms recur below:
 
 - An *outbox* is the send buffer for one node. It numbers each message as a *record*.
 - A *route* holds a destination, the send options, and the outbox that leads there.
-- An outbox has *room* while flow control lets it take more bytes. Without room, a sender waits.
+- An outbox has *room* while flow control lets it take more bytes, which its ``budget`` counts. Without room, a sender
+  waits.
 - A payload above the outbox's ``whole_bytes`` is split into *chunks*, each of which waits for room.
 - A *label* is a message id and a timestamp that the user chose.
 - A *sealed* message is encrypted end to end.
@@ -147,7 +148,15 @@ class AgentManager:
         control: LoadChannel,
         peers: InitialSync,
     ) -> None:
+        """Create a manager without agents.
+
+        ``agents_changed`` announces this node's agents to the mesh, and ``own_record`` its use of groups. ``control``
+        carries load reports in heartbeats. ``peers`` tracks whether this node has heard from the others since its
+        start.
+        """
         self._runtime = runtime = plane.runtime
+        # With ``tracing.is_on``, messages pass trace headers on. With ``tracing.has_spans``, this process also records
+        # spans of its own.
         self.tracing = runtime.tracing
         self._links = plane.links
         self._mailboxes = plane.mailboxes
@@ -172,6 +181,9 @@ class AgentManager:
         self.queues = Queues(plane, registry, self.router, cycles, self._append)
         self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers)
         self.denials = Denials(runtime, registry, self.groups.memberships)
+        # The pacer decides whether a message is flushed at once: if so, ``take_token`` returns True. During a burst,
+        # messages share a frame instead. ``batching_thread`` is then the id of the event loop's thread, and otherwise
+        # 0.
         self.pacer = plane.links.pacer
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}
@@ -187,6 +199,7 @@ class AgentManager:
         self._announced_at = 0.0
         # This timer discards the cached session keys of end-to-end encrypted messages.
         self._key_expiry: asyncio.TimerHandle | None = None
+        # These agents have cached routes, which ``forget_routes`` must discard.
         self._agents_with_routes: dict[Agent, None] = {}
         # ``send_message`` sends without an ``Agent`` object, so it has a route cache of its own.
         self._message_routes = MessageRoutes(runtime.max_message_bytes)
@@ -215,7 +228,7 @@ class AgentManager:
         random_ids: range = range(10**11, 10**12),
     ) -> Agent:
         """Create an agent on this node, and announce it to the mesh. Raises ``AgentExists`` or ``UsageError``."""
-        is_lasting = agent_id is not None
+        is_lasting = agent_id is not None  # An id that the program chose stays the same after a restart.
         if agent_id is None:
             agent_id = self._free_id(random_ids)
         names = checked_capabilities(capabilities)
@@ -234,6 +247,7 @@ class AgentManager:
         agent = self._agents[agent_id] = Agent(self, mailbox, names, metadata or {}, weight, is_lasting=is_lasting)
         self.health.watch(agent_id, health)
         self.announce(agent_id)
+        # Begin to deliver durable messages to the agent, unless it is still starting.
         self.durable.serve(agent_id, is_present=not self.health.is_starting(agent_id))
         return agent
 
@@ -403,7 +417,7 @@ class AgentManager:
                 sender: entry for sender, entry in self._unlisted_senders.items() if home_of(sender) is None
             }
         self.router.mesh_changed()
-        self.queues.sender.models.clear()
+        self.queues.sender.models.clear()  # These are cached templates of messages to queue groups.
         self.recipients.forget_plans()
         self.durable.mesh_changed()
 
@@ -515,6 +529,7 @@ class AgentManager:
             is_immediate = chosen_has_room and len(payload) <= outbox.whole_bytes
 
             # In case 2, redirect the message to the caller's own agent, unless a routing key ties it to the chosen one.
+            # The ``KEYED`` strategies use such a key.
             own_agent = None if is_immediate else self._cyclic_sender.own_candidate(to)
             if own_agent is not None and not chosen_has_room and to.choice not in KEYED:
                 destination = own_agent
@@ -544,7 +559,7 @@ class AgentManager:
                     options = replace(options, ttl_ms=max(1, int((expires_at - self._runtime.clock()) * 1000)))
                 continue
 
-            # Some strategies count each agent's unacknowledged messages, and so need prompt acknowledgements.
+            # These strategies count each agent's unacknowledged messages, and so need prompt acknowledgements.
             if to.choice in COUNTED:
                 outbox.want_ack()
                 router.sent(destination, outbox, number, 1)
@@ -599,13 +614,14 @@ class AgentManager:
         outbox = route.outbox
         # A handler that sends to its own agent would wait for itself, so ``CyclicSender`` takes its message.
         if outbox is self.local and route.kind is Kind.MESSAGE and not has_room(outbox, route.to_agent):
-            sender = self._mailboxes.of_current_handler()
-            if sender is not None and sender.agent_id == route.to_agent:
-                # ``CyclicSender`` lets a long backlog build up, in which messages could expire or overflow. If either
-                # can happen, the handler waits for room after all, provided that its agent can work meanwhile.
-                backlog_could_lose_message = sender.drops or route.ttl_ms
-                if not backlog_could_lose_message or await self._cyclic_sender.would_block_agent(sender):
-                    return await self._cyclic_sender.send_locally(sender, route, payload, label)
+            own_mailbox = self._mailboxes.of_current_handler()
+            if own_mailbox is not None and own_mailbox.agent_id == route.to_agent:
+                # ``CyclicSender`` lets a long backlog build up, in which messages could expire, or be dropped by a full
+                # mailbox (``drops``). If either can happen, the handler waits for room after all, provided that its
+                # agent can work meanwhile.
+                backlog_could_lose_message = own_mailbox.drops or route.ttl_ms
+                if not backlog_could_lose_message or await self._cyclic_sender.would_block_agent(own_mailbox):
+                    return await self._cyclic_sender.send_locally(own_mailbox, route, payload, label)
 
         if route.to_agent in outbox.full_mailboxes:
             await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
@@ -713,10 +729,10 @@ class AgentManager:
 
     async def broadcast(self, payload: bytes, encoding: Encoding) -> Receipt:
         """Send a message from the system agent to every agent of the mesh."""
-        is_due = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
+        should_flush = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
         options = DEFAULT_OPTIONS if encoding is _BYTES else SendOptions(encoding=encoding)
         receipt = await self.groups.publish(SYSTEM_AGENT, None, payload, options)
-        return await self.pacer.flush(receipt) if is_due else receipt
+        return await self.pacer.flush(receipt) if should_flush else receipt
 
     def send_at_once(self, message: AgentMessage) -> Receipt | None:
         """Append a ready-made message of a burst to the open record group. Returns None if it needs ``send_message``.
@@ -724,12 +740,15 @@ class AgentManager:
         This hot path inlines ``Outbox.append_labelled``, and accepts only values that pass cheap checks.
         """
         route = self._message_routes.by_agent.get(message.to_agent) if type(message.to_agent) is int else None
+        # ``route.payloads`` is None unless the outbox is collecting a record group for this route.
         if route is None or route.payloads is None:
             return None
         is_in_burst = get_ident() == self.pacer.batching_thread
         if not is_in_burst or self.tracing.is_on:
             return None
 
+        # ``is`` also rules out an equal value of another type. A valid message that fails here just takes the slow
+        # path.
         matches_route = (
             type(message.from_agent) is int
             and message.from_agent == route.from_agent
@@ -773,7 +792,7 @@ class AgentManager:
 
     async def _send_message(self, message: AgentMessage) -> Receipt:
         """Broadcast a message without a receiver. Send any other on its cached route, or else on a new one."""
-        is_due = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
+        should_flush = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
         from_agent = message.from_agent
         to = message.to_agent
         label = checked_label(message)
@@ -792,7 +811,7 @@ class AgentManager:
             route = message_route(self._outbox_to(to), from_agent, to, options, trace)
             self._message_routes.remember(route)
             receipt = Receipt(route.outbox, await self._append(route, data, label), message.message_id)
-        return await self.pacer.flush(receipt) if is_due else receipt
+        return await self.pacer.flush(receipt) if should_flush else receipt
 
     # -- replies -------------------------------------------------------------------------------------------------------
 
@@ -801,7 +820,7 @@ class AgentManager:
         self.thread.check()
         max_bytes = self._runtime.max_message_bytes
         if isinstance(payload, AgentMessage):
-            encoding = encoding or payload.encoding
+            encoding = encoding or payload.encoding  # The default, ``Encoding.BYTES``, is false.
             payload = payload.payload
         has_items = is_streamed(payload)
         # A requester that has not asked for a stream gets all items as one answer.

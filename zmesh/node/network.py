@@ -132,11 +132,13 @@ class AgentNetwork(RemoteFactory, Messenger):
         if settings:
             given = ", ".join(f"{name}=..." for name in settings)
             raise TypeError(f"settings belong in a NetworkConfig: write AgentNetwork(NetworkConfig({given}))")
+        # From now on, this process's clients must check whether they are called from within a node's handler.
         LocalNodes.exist = True
         self._environment = planes
         self.config = _checked(config) if config is not None else NetworkConfig()
         """The settings of this node."""
         self._node: Node | None = None
+        # Each join creates a new ``Node``. Topics and remotes keep this handle, which always leads to the current one.
         self._reference = NodeReference(lambda: self._node_on_loop, self)
         self._joining = asyncio.Lock()
         self._incidents: EventStream[Incident] = EventStream()
@@ -170,6 +172,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         """
         addresses = parse_peer_addresses(addresses, "addresses")
         addresses += parse_peer_addresses(bootstrap_nodes, "bootstrap_nodes")
+        # Within this block, a stop signal can end the process even if the startup is stuck on a disk or a name server.
         with starting():
             async with self._joining:
                 if self._node is not None:
@@ -204,6 +207,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         except BaseException:
             self._node = None
             self._reference.close()
+            # ``finished`` completes the cleanup even if this task is cancelled.
             await finished(node.abandon())
             raise
         return node
@@ -250,6 +254,7 @@ class AgentNetwork(RemoteFactory, Messenger):
 
     @property
     def _functions(self) -> FunctionService:
+        # ``load_small`` imports the module on first use, so that the core runs without ``zmesh.functions``.
         service: FunctionService = load_small("zmesh.functions.service").FunctionService.of(self._reference)
         return service
 
@@ -298,6 +303,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         if subscriber_options_of(function) is not None:
             return await serve_subscriber(self, function, agent_id, health, middleware, name, concurrency)
         agent = functions.serve(function, name, concurrency, agent_id, health, middleware)
+        # ``note`` returns the agent, and warns if an earlier definition of the function is still being served.
         return self._joined.definitions.note(function, agent)
 
     def _remote_for(self, function: Target, key: str | None, options: CallOptions) -> object:
@@ -311,13 +317,14 @@ class AgentNetwork(RemoteFactory, Messenger):
         versions, the description is the most common one, or the oldest in case of a tie. A client that asks for a
         ``name`` waits for nodes that are running but slow, and raises ``RequestTimeout`` after ``request_timeout_s``.
         """
-        peers = self._node_on_loop.initial_sync
+        initial_sync = self._node_on_loop.initial_sync
+        # First wait for discovery. Only a client node gives slow nodes extra time to announce their functions.
         if not name:
             await self._functions.catalog.discover_all(self.config.request_timeout_s if self.config.client else 0.0)
         elif self.config.client and not self.registry.is_offered(name):
             await self._functions.catalog.discover(name, self.config.request_timeout_s)
         else:
-            await peers.wait_for_agent(Capability(name))
+            await initial_sync.wait_for_agent(Capability(name))
         return await self._functions.catalog.describe(name)
 
     @property
@@ -380,6 +387,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             payload_views=payload_views,
             concurrency=concurrency,
         )
+        # Every agent gets broadcasts, but only one that passes them to a user's code counts as a listener.
         is_of_gateway = metadata is not None and metadata.get("kind") == "gateway"
         if not is_of_gateway and not is_builtin_echo(agent.agent_id, self._joined.plane.runtime.node_id):
             self._joined.agent_manager.groups.local_members.add_broadcast_listener(agent.agent_id)
@@ -885,6 +893,7 @@ class AgentNetwork(RemoteFactory, Messenger):
     def _policy_changed(self) -> None:
         for key, callback in list(self._policy_listeners.items()):
             try:
+                # An earlier callback may have unsubscribed this one.
                 if key in self._policy_listeners:
                     callback()
             except Exception as error:  # noqa: BLE001  # The other callbacks must still run.
@@ -1051,6 +1060,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         logger.warning(
             "%s: %s (%s)", incident.kind, incident.reason, incident.source, extra={"zmesh_incident": incident}
         )
+        # Use the clock that timestamps messages, because a simulation replaces it.
         wall_ms, _ = message_sources.get()
         incident = replace(incident, at_ms=wall_ms())
         self._past_incidents.append(incident)

@@ -3,6 +3,7 @@
 For example, ``list[Order | None]`` becomes a ``Container``, whose item is an ``Alternatives`` of a ``Record`` and a
 ``Scalar``. A node's *traits* say what can occur anywhere within it, such as floats. Its *shapes* are the kinds of
 encoded data that it accepts, such as "array". Its *core* is the node that remains without aliases and metadata.
+A *model* is a pydantic model. Variables named ``kind`` hold a node, because ``type`` is a builtin.
 
 The graph of a recursive type has cycles. After ``resolver.resolve`` has returned a graph, any thread may use it.
 """
@@ -25,29 +26,37 @@ from zmesh.base.lazy import cached_property
 from zmesh.serialization.constraints import Constraint
 from zmesh.serialization.mismatch import Step
 
-# A type, with all the values that appear in its place. A list of orders has one column for each field of an order.
+# A node, with all the values that appear in its place. In a ``list[Order]``, the column of the field ``price`` has the
+# node for ``float`` and the prices of all orders.
 Column = tuple["Type", Collection[Any]]
 
 # The module name of the generated classes that hold the arguments of a function.
 ARGUMENTS_MODULE: Final = "zmesh.arguments"
 
 # The constants below are the traits. A type inherits the traits of all types within it, so that a traversal can skip
-# the parts that lack a trait. Each comment says what gives a type that trait. For ``UNTYPED``, it is ``Any``, or a
-# class whose contents only pydantic knows.
+# the parts that lack a trait. Each comment says what gives a type that trait.
+
+# ``Any``, or a class whose contents only pydantic knows.
 UNTYPED: Final = "untyped"
 # A class with fields.
 CLASSES: Final = "classes"
 # A class with fields, or a ``TypedDict``.
 RECORDS: Final = "records"
-# A dataclass with a default that msgspec leaves in the class.
+# A dataclass field with a default. msgspec does not copy the default into decoded instances, so zmesh must.
 CLASS_DEFAULTS: Final = "class defaults"
+# A ``datetime`` or a ``time``.
 TIMES: Final = "times"
+# A ``float``.
 FLOATS: Final = "floats"
+# A ``Decimal``.
 DECIMALS: Final = "decimals"
+# A numpy array.
 ARRAYS: Final = "arrays"
+# A type that pydantic validates (``Delegated``).
 PYDANTIC: Final = "pydantic"
 # Constraints that pydantic does not check.
 CONSTRAINTS: Final = "constraints"
+# Constraints on a type that pydantic validates.
 PYDANTIC_CONSTRAINTS: Final = "pydantic constraints"
 # Metadata with which pydantic may change a value.
 VALIDATORS: Final = "validators"
@@ -57,8 +66,10 @@ STRICT: Final = "strict"
 OVERLAPS: Final = "overlaps"
 # A model in which one field's alias is another field's name.
 ALIAS_CLASH: Final = "alias clash"
+# A type that contains itself.
 RECURSIVE: Final = "recursive"
-# Anything that msgspec would ignore. A model hides this trait of its fields, because a hook decodes it.
+# A declaration that msgspec's decoder would ignore. A model does not inherit this trait from its fields, because
+# msgspec leaves the whole model to a ``dec_hook``.
 NOT_FOR_MSGSPEC: Final = "not for msgspec"
 
 # The shapes of plain data, named as in msgspec's errors.
@@ -76,6 +87,7 @@ SHAPES: Final[Mapping[type, str]] = {
     datetime.datetime: "datetime",
     msgspec.msgpack.Ext: "ext",
 }
+# Error messages show this name and this valid example for each class of times.
 TIME_EXAMPLES: Final[Mapping[type, tuple[str, str]]] = {
     datetime.datetime: ("datetime", "2030-12-31T23:59:00Z"),
     datetime.date: ("date", "2030-12-31"),
@@ -83,6 +95,7 @@ TIME_EXAMPLES: Final[Mapping[type, tuple[str, str]]] = {
     datetime.timedelta: ("duration", "PT90S"),
 }
 _ALL_SHAPES: Final = frozenset(SHAPES.values())
+# These classes are read from other shapes than ``SHAPES`` says. For example, a ``float`` also accepts an integer.
 _SCALAR_SHAPES: Final[Mapping[type, set[str]]] = {
     float: {"float", "int"},
     decimal.Decimal: {"str", "float", "int"},
@@ -286,6 +299,7 @@ class Dictionary(Type):
 
     def children(self, value: Any) -> Iterator[tuple[Step, Type, Any]]:
         for key, part in value.items():
+            # In a path, a key is wrapped in a tuple, to tell it from the name of a field and from an index.
             yield (key,), self.key, key
             yield (key,), self.value, part
 
@@ -394,7 +408,10 @@ class Record(Type):
         return record
 
     def is_exact_class_of(self, value: object) -> bool:
-        """Whether an instance is not of a subclass. ``Page[int]`` counts as pydantic's generic model ``Page``."""
+        """Whether a value has exactly this class, and not a subclass.
+
+        pydantic makes ``Page[int]`` a subclass of the generic model ``Page``, but here it counts as ``Page``.
+        """
         if type(value) is self.cls or self.flavor is Flavor.TYPED_DICT:
             return True
         return generic_origin(type(value)) is self.cls
@@ -441,7 +458,10 @@ class Alternatives(Type):
 
     @cached_property
     def leaves(self) -> list[Type]:
-        """The members, with those of a named union in its place. A union with metadata stays one member."""
+        """The members, with nested unions flattened: after ``type A = int | str``, ``A | None`` has three leaves.
+
+        A nested union with metadata stays one leaf.
+        """
         leaves: list[Type] = []
         for member in self.members:
             inner = member
@@ -498,8 +518,8 @@ class Constrained(Wrapper):
 class Delegated(Wrapper):
     """A type that pydantic validates: a model, a class that only pydantic knows, or a type with its metadata.
 
-    If pydantic is not imported or does not support the type, ``constraints`` are checked instead. They are None if they
-    cannot replace pydantic.
+    If pydantic is not imported or does not support the type, ``constraints`` are checked instead. ``constraints`` is
+    None for a type that cannot be validated without pydantic.
     """
 
     def __init__(self, annotation: Any, inner: Type, constraints: list[Constraint] | None = None) -> None:

@@ -28,8 +28,10 @@ from zmesh.testing.conditions import EVERYONE, Conditions, Delay, Rule, between,
 from zmesh.testing.world import Host, LivenessFailure, SimulationFailure, World, WorldStatistics
 
 End = Callable[[], None]
+"""Ends a fault that is in progress."""
 Begin = Callable[[World, "Fault"], End | None]
 """Starts a custom fault: ``begin(world, fault)`` returns a function that ends the fault, or None."""
+# The default minimum and mean of a message's delay.
 PLAIN_DELAY_S: Final = (0.0002, 0.002)
 
 
@@ -182,9 +184,7 @@ class Subject:
 
 # -- running a scenario ------------------------------------------------------------------------------------------------
 
-# First the faults happen; then everything is healed, and the subject must converge.
-
-
+# An outcome keeps this many frames of an exception's traceback.
 FRAMES_SHOWN: Final = 4
 # Garbage is collected only after this many allocations. A simulation has few cycles, so that saves a tenth of the time.
 COLLECT_AFTER: Final = 50_000
@@ -225,6 +225,7 @@ class Outcome:
         kind, _, _ = heading.partition(",")
         if kind.startswith(LivenessFailure.kind):
             what = ""
+        # Replace each number with "#". That also makes the host names "n0" and "n1" equal.
         return re.sub(r"\d[\d.]*|\bn#", "#", f"{kind}: {what}")
 
 
@@ -268,6 +269,7 @@ def _run(world: World, subject: Subject, scenario: Scenario) -> float:
 
 def _set_clocks(world: World, scenario: Scenario) -> None:
     for name, host in world.hosts.items():
+        # ``stream`` derives an independent random generator from the seed and these labels.
         rng = stream(scenario.seed, "clock", name)
         if scenario.skew_s:
             host.clock.step_wall(rng.uniform(-scenario.skew_s, scenario.skew_s))
@@ -348,7 +350,7 @@ def _draw_fault(draw: Draw, at: float, names: Sequence[str], rng: random.Random)
     elif draw.befalls == 0:
         hosts = rng.sample(names, rng.randint(1, len(names) - 1))
     else:
-        hosts = []
+        hosts = []  # A fault that names no hosts affects all of them.
     for_s = rng.uniform(*draw.for_s)
     amount = rng.uniform(*draw.amount)
     return Fault(draw.kind, round(at, 3), round(for_s, 3), tuple(hosts), round(amount, 6))
@@ -388,7 +390,7 @@ class FaultInjector:
         self._kinds = {**KINDS, **(kinds or {})}
         self._endures = endures
         # The running faults are numbered. Each has a function that ends it, and long pauses are also listed separately.
-        self._open: dict[int, End] = {}
+        self._running: dict[int, End] = {}
         self._long_pauses: dict[int, Fault] = {}
         self._count = 0
         # This counts the calls of ``heal``. A fault that was scheduled before the latest call never begins.
@@ -410,7 +412,7 @@ class FaultInjector:
     def heal(self) -> None:
         """End all faults, in the order in which they began, and start or resume every host."""
         self._healings += 1
-        for number in list(self._open):
+        for number in list(self._running):
             self._end(number)
         self._world.network.lift_all()
         for host in self._world.hosts.values():
@@ -432,13 +434,13 @@ class FaultInjector:
         end = begin(self._world, fault)
         if end is not None:
             self._count += 1
-            self._open[self._count] = end
+            self._running[self._count] = end
             if begin is _long_pause:
                 self._long_pauses[self._count] = fault
             self._world.after(fault.for_s, self._end, self._count)
 
     def _end(self, number: int) -> None:
-        end = self._open.pop(number, None)
+        end = self._running.pop(number, None)
         self._long_pauses.pop(number, None)
         if end is not None:
             end()
@@ -506,12 +508,14 @@ def _long_pause(world: World, fault: Fault) -> End:
 
 
 def _slow(world: World, fault: Fault) -> End:
+    """The host takes ``amount`` seconds to process each input."""
     host = world.host(fault.hosts[0])
     host.slow_down(fault.amount)
     return lambda: host.slow_down(0.0)
 
 
 def _drift(world: World, fault: Fault) -> End:
+    """The host's clocks run at the rate ``amount``."""
     host = world.host(fault.hosts[0])
     host.drift(fault.amount)
     return lambda: host.drift(1.0)
@@ -574,10 +578,12 @@ def _apply_rules(world: World, *rules: Rule) -> End:
 
 
 def _cut_out(world: World, fault: Fault) -> End:
+    """The hosts lose their outbound traffic."""
     return _apply_rules(world, *between(*_sides(world, fault.hosts), both_ways=False))
 
 
 def _cut_in(world: World, fault: Fault) -> End:
+    """The hosts lose their inbound traffic."""
     inside, outside = _sides(world, fault.hosts)
     return _apply_rules(world, *between(outside, inside, both_ways=False))
 
@@ -622,6 +628,7 @@ def _flap(world: World, fault: Fault) -> End:
 
 
 def _clog(world: World, fault: Fault) -> End:
+    """Hold the hosts' outbound traffic, and deliver all of it when the fault ends."""
     return _apply_rules(world, Rule(fault.hosts, EVERYONE, clog=True))
 
 

@@ -14,14 +14,21 @@ name or connect to it, so a connection is only used if
   kernel, so no process in between can relay the proofs (``zmesh/security/crypto/handshake.py``);
 - ZeroMQ's ZAP handler admits the key, as for a TCP connection. It is asked again regularly.
 
+The handshake has four packets:
+
 | from the dialler | from the listener |
 |---|---|
 | magic, a new public key | |
 | | another new public key, its proof |
 | its own public key, its proof; and the descriptor of its shared memory, if it has any | |
 | | ``WELCOME``, once the key is admitted |
-| frames: packets that do not begin with a zero byte, and others as described at ``_HEADER`` | ``CAUGHT_UP`` |
-| or topics to subscribe to | the messages published there |
+
+The dialler then either sends frames, or subscribes to topics and receives their messages. A frame may have an
+*attachment*: a second part with bulk data.
+
+A dialler that switches from ZeroMQ to this connection must keep its frames in order. So it sends the same random
+number, a *marker*, over ZeroMQ and in a ``WAIT`` packet. The listener pauses this connection until the marker has
+arrived over ZeroMQ, and then answers ``CAUGHT_UP``.
 """
 
 from __future__ import annotations
@@ -54,7 +61,9 @@ CAUGHT_UP: Final = b"caught up"
 
 # ZAP may hold a request for two seconds, and the other side's event loop may be busy.
 HANDSHAKE_TIMEOUT_S: Final = 5.0
+# This many connections may wait to be accepted.
 BACKLOG: Final = 1024
+# If the listening socket cannot be opened, that is retried at this interval.
 LISTEN_AGAIN_S: Final = 5.0
 # How long accepting pauses when the process has run out of file descriptors.
 ACCEPT_AGAIN_S: Final = 1.0
@@ -74,6 +83,9 @@ READ_ALL_PACKETS: Final = 4096
 # Frames are MessagePack arrays, so none begins with a zero byte. A packet that does has this header: zero, its kind,
 # the lengths of the frame and its attachment, and a slot or a marker.
 _HEADER: Final = struct.Struct("<BBIIQ")
+
+# The kinds of packets with a header follow.
+
 # The frame is in this slot of the shared memory, behind its attachment.
 IN_MEMORY: Final = 1
 # The frame follows in packets of ``CHUNK_BYTES``.
@@ -85,6 +97,7 @@ SUBSCRIBE: Final = 4
 UNSUBSCRIBE: Final = 5
 # The first packet to a subscriber, which carries the descriptor of the shared memory.
 MEMORY: Final = 6
+
 # A subscriber misses new messages while more than this many packets wait for it.
 MAX_WAITING: Final = 1024
 
@@ -197,12 +210,12 @@ class PacketReader:
                 expects_more = self._take_frame(data, None)
                 # A small packet is usually alone, and looking for the next one would delay the answer.
                 return (expects_more or to_the_end or len(data) > STREAMING_PACKET_BYTES) and not self._is_paused
-            self._take_large(data)
+            self._take_chunk_or_header(data)
         except ProtocolViolation as violation:
             self._refuse(violation)
         return not self._is_paused
 
-    def _take_large(self, packet: bytes) -> None:
+    def _take_chunk_or_header(self, packet: bytes) -> None:
         """Handle a packet that is not a whole frame: a chunk, the header of a large frame, or a control packet."""
         if self._missing_bytes:
             self._take_chunk(packet)
@@ -245,8 +258,8 @@ class PacketReader:
         self._chunks = []
         if self._missing_bytes:
             raise ProtocolViolation("malformed_frame", "invalid packet: a chunk is longer than the rest of its frame")
-        border = len(whole) - self._attachment_bytes
-        self._take_frame(whole[:border], whole[border:] if self._attachment_bytes else None)
+        attachment_start = len(whole) - self._attachment_bytes
+        self._take_frame(whole[:attachment_start], whole[attachment_start:] if self._attachment_bytes else None)
 
 
 class PacketWriter:
@@ -273,9 +286,10 @@ class PacketWriter:
         return len(self._waiting)
 
     def share_memory(self, packet: bytes | None = None) -> None:
-        """Send a packet with the descriptor of memory for large frames.
+        """Create the shared memory for large frames, and pass its file descriptor to the peer.
 
-        If there is no memory, they are sent in chunks.
+        The descriptor travels with ``packet``, or by default with a ``MEMORY`` packet. If the memory cannot be created,
+        the packet is sent alone, and large frames are later sent in chunks.
         """
         memory: SharedMemoryWriter | None = None
         # The process may have run out of file descriptors.
@@ -390,6 +404,7 @@ class UnixListener:
             return
         self._connections.incidents.end(IncidentKind.NO_UNIX_SOCKET, source="this node")
         self._listener = listener
+        # A forked child must not keep zmesh's sockets open, so this set lists them until ``close_direct``.
         direct_descriptors.add(listener.fileno())
         self._resume_accepting()
 
@@ -432,7 +447,12 @@ class UnixListener:
 
 
 class _IncomingUnix(IncomingConnection):
-    """A connection from another process, from its first packet on."""
+    """A connection from another process, from its first packet on.
+
+    This class has the handshake and the packets. The base class has what TLS needs too: it admits the peer
+    (``_admit``), passes frames on (``_take_frame``), waits for markers (``_wait_for``), and ends the connection
+    (``end``).
+    """
 
     __slots__ = (
         "_connection",
@@ -474,6 +494,7 @@ class _IncomingUnix(IncomingConnection):
 
     def _read_hello(self) -> None:
         """Read the first packet, which names the dialler's protocol and keys."""
+        # Ask for one extra byte, so that an oversized packet is not silently cut to the valid length.
         hello = self._receive_packet(hello_bytes(MAGIC) + 1)
         if not hello.startswith(MAGIC):
             # The peer speaks a later version of the protocol, or has only probed the socket.
@@ -490,8 +511,8 @@ class _IncomingUnix(IncomingConnection):
     def _read_proof(self) -> None:
         """Read the second packet, with the proof and the shared memory."""
         descriptors: list[int] = []
-        expected = self._proof
-        if expected is None:
+        verifier = self._proof
+        if verifier is None:
             return
         try:
             proof, descriptors, _, _ = socket.recv_fds(self._connection, PROOF_BYTES + 1, 1)
@@ -503,7 +524,8 @@ class _IncomingUnix(IncomingConnection):
             if not proof:
                 self.end()
                 return
-            self._public_key = expected.dialler(proof)
+            # This returns the dialler's key if the proof is valid, and raises ``ValueError`` otherwise.
+            self._public_key = verifier.dialler(proof)
             if descriptors:
                 self._reader.share_memory(SharedMemoryReader(descriptors.pop()))
         except (ProtocolViolation, OSError, ValueError) as error:

@@ -3,6 +3,8 @@
 The prompt of ``zmesh-node`` reads single keys without echo, and draws the typed line itself. This module switches the
 terminal to that mode and back. A debugger must not compete with the prompt for the keys, so it asks the prompt's reader
 for each line, over a socket.
+
+``shlex``, ``termios`` and ``tty`` are imported on first use, so programs that do not need them never load them.
 """
 
 from __future__ import annotations
@@ -33,12 +35,12 @@ def is_interactive(stdin: TextIO, stdout: TextIO) -> bool:
 
 
 def quote_program(path: str) -> str:
-    """A program's path, as the user types it to begin a shell command."""
+    """A program's path, as the user types it to begin a shell command. Only Windows has special rules for it."""
     return quote_argument(path)
 
 
 def quote_argument(argument: str) -> str:
-    """A path or a requirement, as the user types it after a program's name."""
+    """A path or a pip requirement such as ``.[gateway]``, as the user types it after a program's name."""
     import shlex
 
     return shlex.quote(argument)
@@ -67,6 +69,7 @@ class _WaitingReader:
         self._wake_reader, self._wake_writer = os.pipe()
 
     def read(self) -> bytes | None:
+        """Wait for the next bytes. Returns ``b""`` at the end of the input, and None after ``stop``."""
         while True:
             watched = [self._descriptor, self._wake_reader]
             if self._requests is not None:

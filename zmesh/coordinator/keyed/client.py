@@ -66,7 +66,7 @@ LAST_STOP_S: Final = 3.0
 WAIT_S: Final = 0.05
 # Requests fail only once the Raft store has been unavailable for this long, because its node may be restarting.
 ABSENT_S: Final = 3.0
-# One key's window is a 64th of what a node buffers by default for the handlers of one link.
+# By default, a host buffers 64 times this much for each sending node, so one busy key leaves room for the others.
 KEY_WINDOW_BYTES: Final = 256 * 1024
 # Each request counts this much in addition to its size, so that about 256 small requests fill the window.
 REQUEST_OVERHEAD_BYTES: Final = 1024
@@ -109,6 +109,8 @@ class KeyedAgents:
 
         ``trust_s`` is how long each renewal of this node's lease is valid (see ``leases.py``). No requests are sent to
         a process for which ``is_gone`` returns True. Its lease is revoked once ``has_ended`` returns True as well.
+
+        ``factory`` creates the agent for a key. Without one, this node only sends requests, and is no host.
         """
         self.name = checked_lock_name(name)
         """The name of these agents, which is the same on all nodes."""
@@ -167,13 +169,15 @@ class KeyedAgents:
         else:
             check_seconds(timeout_s=timeout_s)
         try:
-            slot = self._slots[crc32(data) % SLOTS]
+            slot = self._slots[crc32(data) % SLOTS]  # This inlines ``slot_of``.
             request = LENGTH_PREFIXES[len(data)] + data + payload
         except TypeError:
             raise UsageError(f"the payload must be bytes, not {type(payload).__name__}: encode it first") from None
         began = self._clock()
         used = self._window_used.get(key, 0)
-        target = slot.target  # The id of the host's agent is 0 while the slot has no live owner.
+        # ``slot.owner`` is the id of the owning host's agent. ``slot.target`` is the same id, or 0 while the slot has
+        # no live owner.
+        target = slot.target
 
         # If the caller is itself a keyed agent, it is in a *turn*: it handles no other message until this one is done.
         # Its request could therefore deadlock, and runs under deadlock detection.
@@ -205,6 +209,7 @@ class KeyedAgents:
                 if used or self._queued:
                     self._admit_queued(key, used)
 
+        # If the store is unavailable, the error records whether the user chose the timeout.
         with marking_user_timeout(user_timeout_s):
             return await self._request_with_retries(key, slot, request, began, timeout_s, idempotent=idempotent)
 
@@ -221,6 +226,7 @@ class KeyedAgents:
             while (left_s := deadline - self._clock()) > 0:
                 if self._is_closed:
                     raise PeerLost("this node has left the mesh")
+                # Take the event before sending, so that a change of the table during the request is not missed.
                 changed = self._table.changed
                 if target := slot.target:
                     try:
@@ -244,7 +250,7 @@ class KeyedAgents:
         raise self._timeout_error(key, timeout_s)
 
     def _limit_timeout(self, began: float, timeout_s: float) -> float:
-        """Limit a timeout to the remaining time of the handler or ``stop()`` that makes the request."""
+        """Limit a timeout to the remaining time of the handler or ``KeyedAgent.stop`` that makes the request."""
         inherited = DEADLINE.get()
         return timeout_s if inherited is None else max(0.0, min(timeout_s, inherited - began))
 
@@ -272,7 +278,7 @@ class KeyedAgents:
         return self._is_leaving or (self._refuses_slots and is_from_keyed_agent)
 
     def _claim_free_slots(self) -> None:
-        """During its grace period, let this node take the slots without an owner, because a request needs one."""
+        """Let this node take ownerless slots for a waiting request, while it finishes its work before a shutdown."""
         if self._host is not None:
             self._host.claim_free_slots()
 
@@ -465,7 +471,7 @@ class KeyedAgents:
             self._host.keep_last_slots(is_on=is_on)
 
     def leave_within(self, timeout_s: float) -> None:
-        """Internal. Prepare for a call of ``close`` within ``timeout_s``, which limits the time of each ``stop()``."""
+        """Internal. Prepare for a ``close`` within ``timeout_s``, which limits the time of each ``KeyedAgent.stop``."""
         self._is_leaving = True
         self.keep_last_slots(is_on=False)
         if self._runner is not None:

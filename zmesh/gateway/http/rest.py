@@ -6,6 +6,9 @@ handlers and of the response structures, so those names are part of the API.
 ``@operation`` (``operations.py``) takes a handler's method, path, class of query parameters, and type of response. A
 dict in place of that type describes a stream of server-sent events, by their names. The *caller* is the owner of the
 request's token.
+
+``suggesting_names`` rewords the errors of its block for the caller: for an unknown destination, it suggests similar
+names.
 """
 
 from __future__ import annotations
@@ -92,8 +95,8 @@ def payload_response(request: Request, payload: bytes, headers: dict[str, str] |
     if there is no room, and ``Unauthenticated`` if the caller's token is no longer valid.
     """
     caller_of(request).check_valid()
-    body: PayloadReservation = request.scope["state"]["body"]
-    body.grow(len(payload))
+    reservation: PayloadReservation = request.scope["state"]["body"]
+    reservation.grow(len(payload))
     media_type = "text/plain; charset=utf-8"
     try:
         payload.decode()
@@ -110,7 +113,7 @@ def payload_response(request: Request, payload: bytes, headers: dict[str, str] |
 async def read_body(request: Request) -> bytes:
     """Read the payload of a request. Raises ``MessageTooLarge``, ``Overloaded``, ``UsageError``."""
     max_bytes = gateway_of(request).network.config.max_message_bytes
-    body: PayloadReservation = request.scope["state"]["body"]
+    reservation: PayloadReservation = request.scope["state"]["body"]
     parts = bytearray()
     declared = request.headers.get("content-length", "0")
     # Refuse a declared excess before the client sends it.
@@ -119,7 +122,8 @@ async def read_body(request: Request) -> bytes:
     try:
         async with asyncio.timeout(BODY_IDLE_TIMEOUT_S) as limit:
             async for part in request.stream():
-                body.grow(len(part))
+                # Count these bytes against the gateway's memory limit.
+                reservation.grow(len(part))
                 parts += part
                 if len(parts) > max_bytes:
                     raise MessageTooLarge(f"the payload exceeds this gateway's limit of {max_bytes:,} bytes")
@@ -282,6 +286,7 @@ async def request(request: Request, params: RequestParams) -> Response:
     # A call in JSON gets a streamed response if the client asks for events, or if the function returns a stream.
     if function is not None and is_json(payload):
         wants_events = EVENTS in request.headers.get("accept", "")
+        # The list has one description, or none if no worker has described the function in time.
         descriptions = await network.functions(function)
         for info in descriptions:
             if wants_events:
@@ -469,6 +474,7 @@ async def listen(request: Request, params: ListenParams) -> Response:
 
 async def _group_events(request: Request, group: str, params: ListenParams) -> Events:
     """Subscribe to a group for as long as the client listens, and yield its messages as events."""
+    # The feed buffers this client's messages. In a burst, it borrows memory from a pool that all clients share.
     pool = gateway_of(request).burst_pool
     feed = ClientFeed(caller_of(request), Overflow.DROP_OLDEST, message_numbers(), pool, sorts_by_priority=True)
 
@@ -487,6 +493,7 @@ async def _group_events(request: Request, group: str, params: ListenParams) -> E
     # A member of a queue group takes one message at a time, and leaves the others to the rest of its group.
     concurrency = None if params.queue is None else 1
     async with feed.subscribed(options, add, {"kind": "gateway"}, concurrency):
+        # Warn a client that has used MQTT's wildcards, which are ordinary characters in zmesh.
         hint = mqtt_hint(group)
         if hint:
             # An event without a name is sent as a comment.
@@ -622,6 +629,7 @@ def _expected_revision(request: Request, params: StrongParams) -> int | None:
         raise UsageError(f"If-None-Match must be * (the key must not exist yet), not {if_none_match!r:.80}")
     # Proxies that compress responses add the prefix W/ to an ETag.
     revision = if_match.strip().removeprefix("W/").strip('"')
+    # A number with fewer than 20 digits fits into 64 bits.
     if not (revision.isascii() and revision.isdecimal() and len(revision) < 20):
         raise UsageError(f"If-Match must be the ETag that the key was read with, not {if_match!r:.80}")
     return int(revision)
@@ -638,6 +646,7 @@ async def put(request: Request, params: PutParams) -> Response:
     store = _state_of(request)
     store.check_write(key)
     payload = await read_body(request)
+    # Conditions are optional. Without either header, the revision is None, and the key is simply overwritten.
     revision = _expected_revision(request, params)
     if params.strong:
         written = await store.put_strong(key, payload, ttl_s=params.ttl_s, revision=revision)
@@ -700,7 +709,7 @@ async def openapi(request: Request) -> Response:
     if token.strip() and gateway.network.is_joined:
         with contextlib.suppress(Unauthenticated):
             caller = authenticate(request)
-            gateway.load.count(caller.name)
+            gateway.load.count(caller.name)  # Applies the token's rate limit.
             add_functions(described, await functions_for(caller))
             del described["info"]["description"]
     return json_response(described)

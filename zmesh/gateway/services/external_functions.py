@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 # This is the maximum number of concurrent calls per function. It bounds the memory that their arguments use.
 MAX_CONCURRENCY: Final = 1000
+# A declaration of arguments counts as a JSON Schema only if it has one of these keywords.
 OBJECT_KEYWORDS: Final = frozenset(
     {"type", "properties", "required", "additionalProperties", "$ref", "allOf", "anyOf", "oneOf"}
 )
@@ -70,7 +71,7 @@ class ExternalFunction:
 
         If the access policy later forbids serving the function, ``on_pause`` is called with the reason.
         """
-        rights.decide(OFFER, name)
+        rights.decide(OFFER, name)  # Raises ``Refused`` if the client may not serve this function.
         self.name = name
         self._declared = declared
         self._invoke = invoke
@@ -104,7 +105,8 @@ class ExternalFunction:
         )
         node.agent_manager.slot_server.add(self.agent.agent_id, self._slots)
         self._history = node.plane.runtime.history.series(name, "calls")
-        self._offer = ClientSubscriptions(rights, self.agent, tasks, on_pause)
+        # This object removes the agent's capability while the client is away, or may not serve the function.
+        self._subscriptions = ClientSubscriptions(rights, self.agent, tasks, on_pause)
 
     @property
     def has_waiting_calls(self) -> bool:
@@ -113,19 +115,19 @@ class ExternalFunction:
 
     def set_away(self, *, is_away: bool) -> None:
         """Pause or resume serving. While ``is_away`` is true, the function is unlisted and gets no calls."""
-        self._offer.set_away(is_away=is_away)
+        self._subscriptions.set_away(is_away=is_away)
 
     def close(self) -> None:
         """Stop serving. This does not end the calls in progress: the owner of this object must make them fail."""
         self.set_away(is_away=True)
-        self._offer.close()
+        self._subscriptions.close()
         self._tasks.spawn(self.agent.close())
 
     async def _handle(self, message: ReceivedMessage) -> bytes | AsyncGenerator[bytes] | None:
         if message.to_agent is None:  # A broadcast is not a call.
             return None
         if message.payload == DESCRIBE:
-            # A request for the description needs no concurrency slot.
+            # A request for the description runs nothing, so free any slot that its caller has reserved.
             self._slots.forgo(message)
             return self._description
         if message.is_stream:
@@ -150,7 +152,8 @@ class ExternalFunction:
         try:
             arguments = self._checked_arguments(message)
             await self._slots.enter(message)
-            # The function may have been paused or closed while the call waited for its slot.
+            # The function may have been paused or closed while the call waited for its slot. Its agent then has no
+            # capability.
             if not self.agent.capabilities:
                 self._slots.leave()
                 raise ExternalWorkerLost

@@ -2,6 +2,9 @@
 
 A right is an *act* on a *target*, such as ``("offer", "resize")``. ``rights.may`` returns whether the client has a
 right, and ``rights.decide`` raises ``Refused`` if it has not.
+
+A *group* is a topic, or a pattern of topics. Joining it needs the act ``WATCH``. Joining it as a member of a queue
+group takes messages away from the other members, and needs ``SUBSCRIBE``. ``act_to_join`` chooses between the two.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ class GroupPaused(HandledElsewhere):
 
 
 class ClientSubscriptions:
-    """The capabilities and groups that a WebSocket client or an assistant has requested.
+    """The capabilities and groups that a WebSocket client or an MCP client has requested.
 
     This class remembers all that was requested, and gives the client's agent the part that is possible now. Two things
     can take something away for a while:
@@ -60,22 +63,27 @@ class ClientSubscriptions:
         self._groups: dict[str, SubscribeOptions] = {}
         # The client has requested these groups, but its agent is not in them now.
         self._unjoined: set[str] = set()
-        # This is true once the client has joined any group with ``newest``.
+        # This is true once the client has joined any group with the option ``newest``, which skips superseded messages.
         self._has_newest = False
         self._is_away = False
         self._is_unavailable = False
         # This lock is held while the agent leaves groups, or joins them again.
         self._syncing = asyncio.Lock()
-        # Calling ``close()`` stops following the changes of the client's rights.
+        # ``listen`` calls ``reconcile`` at each change of the rights. It returns a function that stops those calls,
+        # which serves as this object's ``close()`` method.
         self.close = rights.listen(self.reconcile)
 
     def __contains__(self, group: str) -> bool:
         return group in self._groups
 
-    # -- the client's requests -----------------------------------------------------------------------------------------
+    # -- adding and removing -------------------------------------------------------------------------------------------
 
     def offer_when_allowed(self, capability: str) -> None:
-        """Add a capability that may not be offered yet. The client has not asked for it, so no refusal is recorded."""
+        """Add a capability as paused, so that it is offered once the rights allow it.
+
+        This is for a capability that the gateway adds by default. The client has not asked for it, so the pause is not
+        reported.
+        """
         self._capabilities += (capability,)
         self.paused[OFFER, capability] = ""
 
@@ -106,7 +114,7 @@ class ClientSubscriptions:
 
         was_unjoined = group in self._unjoined
         # Record the group before joining, because the agent is in the group even if the join is cancelled.
-        # ``last`` is cleared, so that joining again after a pause does not repeat old messages.
+        # ``last`` asks for retained messages. It is cleared, so that joining again after a pause does not repeat them.
         self._groups[group] = replace(options, last=0)
         if options.newest:
             self._has_newest = True
@@ -139,8 +147,8 @@ class ClientSubscriptions:
             self.paused.pop(self._required_right(group), None)
             del self._groups[group]
         self._unjoined.discard(group)
-        member = self.durable_agents.pop(group, None)
-        if member is None:
+        durable_agent = self.durable_agents.pop(group, None)
+        if durable_agent is None:
             await self._agent.leave_group(group)
             return
         try:
@@ -148,12 +156,16 @@ class ClientSubscriptions:
             async with self._syncing:
                 pass
         finally:
-            await member.close()
+            await durable_agent.close()
 
     # -- queries -------------------------------------------------------------------------------------------------------
 
     def may_receive(self, group: str | None) -> bool:
-        """Whether a message may be passed on. Those of a paused group arrive until its publishers know."""
+        """Whether a message of this group may be passed to the client. ``group`` is None if the message has none.
+
+        After a pause, messages keep arriving until the publishers learn of it. Such a message passes only if the client
+        may subscribe to its group, or has a matching subscription that is not paused.
+        """
         if group is None or not self.paused or self._rights.may(SUBSCRIBE, group):
             return True
         return any(matches(name, group) and self._required_right(name) not in self.paused for name in self._groups)
@@ -172,7 +184,7 @@ class ClientSubscriptions:
         return bool(modes) and all(modes)
 
     def check_for(self, other: ClientRights) -> None:
-        """Raise ``Refused`` unless other rights allow all that the agent has now."""
+        """Raise ``Refused`` unless ``other``, the rights of a new token, allows everything that is not paused now."""
         for act, target in self._requested():
             if (act, target) not in self.paused:
                 other.decide(act, target)

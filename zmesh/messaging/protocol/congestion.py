@@ -38,7 +38,7 @@ MAX_GROWTH: Final = 9
 # one is acknowledged, while the others are still in flight.
 CHUNKS_PER_WINDOW: Final = 8
 MIN_CHUNK_BYTES: Final = 4 * KIB  # At this size, a chunk's header costs about 2 %.
-# A payload up to this size is never split.
+# A payload up to this size (32 KiB) is never split.
 MIN_WHOLE_BYTES: Final = 2 * INLINE_BYTES
 # A frame is timed only if at least this many bytes are in flight. Lighter traffic reveals nothing about the bandwidth,
 # so timing it would waste CPU time.
@@ -116,12 +116,13 @@ class CongestionWindow:
     )
 
     def __init__(self) -> None:
-        # These sent frames are being timed. While the deque is empty, the link can skip calling ``acknowledged``.
+        # The frames that are being timed: they were sent, and are not acknowledged yet. While the deque is empty, the
+        # link can skip calling ``acknowledged``.
         self.measured: deque[_SentFrame] = deque()
         self._mode = _Mode.MEASURING
         # Frames that were sent before this time are not measured, because a reconnect or a stall has delayed them.
         self._valid_from = -inf
-        # The last acknowledgement arrived, or the wait for one began, at this time.
+        # The time of the last acknowledgement, or of the start of the wait for one.
         self._progress_at = -inf
         self._forget_path()
         self._reset_window()
@@ -133,8 +134,10 @@ class CongestionWindow:
         self.measured_from_bytes = 0
         # The minimum round-trip time is assumed to include no queueing delay.
         self._min_round_trip_s = inf
-        # A measurement last showed little or no queueing delay at this time.
+        # The time of the last measurement that showed little or no queueing delay.
         self._queue_empty_at = -inf
+        # To *drain* the path is to keep the window minimal until its queue is empty. This holds the time when that
+        # began, or ``inf`` while the path is not being drained.
         self._draining_since = inf
         # The minimum one-way delay to the peer includes the offset between the two nodes' clocks.
         self._min_one_way_s = inf
@@ -149,16 +152,18 @@ class CongestionWindow:
         self._current_period_max_bytes = 0
         self._previous_period_max_bytes = 0
         self._period_ends_at: float | None = None
-        # While the window is shrunk to drain the path's queue, this has the time when that began.
+        # A reset also ends any draining.
         self._draining_since = inf
-        # A queueing delay first showed at this time that the path is slow. A large estimate resets this to None.
+        # The time when a queueing delay first showed that the path is slow. A large estimate resets it to None.
         self._slow_since: float | None = None
         self._resize(INITIAL_WINDOW_BYTES)
 
     def _resize(self, window_bytes: int) -> None:
         self.window_bytes = window_bytes
+        # ``ATTACHMENT_BYTES`` (1 MiB) is the full size of a chunk.
         self.chunk_bytes = min(max(window_bytes // CHUNKS_PER_WINDOW, MIN_CHUNK_BYTES), ATTACHMENT_BYTES)
-        # ``whole_bytes`` is the largest payload that is sent without further splitting.
+        # With full-size chunks, a payload may be slightly larger (``LAST_CHUNK_BYTES``) and still be sent whole. That
+        # avoids a tiny extra chunk.
         is_fast = self.chunk_bytes == ATTACHMENT_BYTES
         self.whole_bytes = LAST_CHUNK_BYTES if is_fast else max(self.chunk_bytes, MIN_WHOLE_BYTES)
 
@@ -227,16 +232,18 @@ class CongestionWindow:
         queue_delay_s = one_way_s - self._min_one_way_s
 
         # Step 2: estimate the bandwidth as the larger of two lower bounds. First, all bytes in flight were delivered
-        # within this frame's round trip. Second, the bytes behind the oldest frame in flight (``spread_bytes``) were
-        # delivered between that frame's arrival and this one's, which are at most ``spread_s`` apart.
-        spread_s = frame.sent_at - frame.oldest_at + queue_delay_s + TIMESTAMP_STEP_S
-        spread_bytes = in_flight - max(frame.oldest_bytes, self._min_in_flight_bytes)
-        bytes_per_s = max(in_flight / round_trip_s, spread_bytes / spread_s)
+        # within this frame's round trip. Second, the bytes behind the oldest frame in flight (``later_bytes``) were
+        # delivered between that frame's arrival and this one's, which are at most ``arrival_gap_s`` apart. That gap is
+        # the time between the two sends, plus the time that this frame spent in a queue.
+        arrival_gap_s = frame.sent_at - frame.oldest_at + queue_delay_s + TIMESTAMP_STEP_S
+        later_bytes = in_flight - max(frame.oldest_bytes, self._min_in_flight_bytes)
+        bytes_per_s = max(in_flight / round_trip_s, later_bytes / arrival_gap_s)
 
         # Step 3: estimate the window as the bandwidth times the sum of three delays: the minimum round trip, the time
         # that acknowledgements wait behind the peer's own data, and the target queueing delay.
         return_queue_s = min(max(round_trip_s - queue_delay_s - self._min_round_trip_s, 0.0), MAX_QUEUE_S)
         target_s = min(max(2 * self._min_round_trip_s, MIN_QUEUE_S), MAX_QUEUE_S)
+        # Only traffic beyond ``MEASURED_BYTES`` says anything about the bandwidth, so only that lets the window grow.
         growth_limit_bytes = max(0, in_flight - MEASURED_BYTES) * MAX_GROWTH
         covered_s = self._min_round_trip_s + return_queue_s + target_s
         estimate = int(min(bytes_per_s * covered_s, growth_limit_bytes))
@@ -254,7 +261,8 @@ class CongestionWindow:
             self._current_period_max_bytes = self._previous_period_max_bytes = 0
 
         # Step 5: a persistent delay means either a queue or a change to a longer network path. To find out which,
-        # shrink the window until any queue has drained, and then measure the minimum delay again.
+        # shrink the window until any queue has drained, and then measure the minimum delay again. If the delay is far
+        # above its target, do that sooner.
         drain_after_s = MEMORY_S if queue_delay_s > 2 * target_s else DRAIN_AFTER_S
         if queue_delay_s <= target_s / 2:
             self._queue_empty_at = now
@@ -302,7 +310,8 @@ class CongestionWindow:
         if not self.measured:
             is_initial = self.window_bytes == INITIAL_WINDOW_BYTES and self._slow_since is None
             return None if is_initial or self._period_ends_at is None else self._period_ends_at + MEMORY_S
-        # Late acknowledgements are normal on a slow path, and do not matter while little is in flight.
+        # Late acknowledgements are normal on a slow path, and do not matter while little is in flight. A path is known
+        # to be slow only if the link was still making progress ``STALL_S`` after the first sign of a queue.
         is_slow = self._slow_since is not None and self._progress_at - self._slow_since >= STALL_S
         if is_slow or self.measured[-1].in_flight_bytes < MEASURED_BYTES:
             return None

@@ -109,6 +109,7 @@ class PropagationCheck:
             wait_s = max(until - self._runtime.clock(), min_wait_s)
             return await self._confirm(record, wait_s, timeout_s, ignored)
 
+        # If many nodes in a row time out, ``query_each`` skips some of the others. The lambda gives their results.
         failures = await query_each(
             confirm, records, min_wait_s, lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED)
         )
@@ -122,12 +123,15 @@ class PropagationCheck:
         answers: dict[str, Unreached | None] = {}
         for record, failure in zip(records, failures, strict=True):
             if failure is None:
+                # The only client that is asked is this node. It is listed under the name of its machine.
                 reached.append(machine_of(record.node_id) if record.client else record.node_id)
             elif self._has_left(record.node_id):
                 # The node has shut down meanwhile, so treat it as not asked. Another node may speak for its machine.
                 continue
             answers[record.node_id] = failure
-        unreached = await self.unreached(answers, answers.values(), concerns, OFFLINE_DETAIL)
+        unreached = await self.unreached(
+            nodes=answers, answers=answers.values(), concerns=concerns, why_off=OFFLINE_DETAIL
+        )
         return Reach(tuple(sorted(set(reached))), tuple(unreached))
 
     def _nodes_to_ask(self, concerns: Callable[[str], bool]) -> list[NodeRecord]:
@@ -203,6 +207,7 @@ class PropagationCheck:
             inventory = await in_thread(self._home.inventory)
             if inventory is not None:
                 listing = await in_thread(inventory.listing, now_ms, warns=False)
+                # ``inventory.own`` has the names of this machine.
                 return [machine for machine in listing.expected(now_ms) if machine.name not in inventory.own]
         names = [node.node_id for node in self._registry.nodes() if not (node.is_client or node.is_ephemeral)]
         return [Machine(name=machine_of(name)) for name in names if not self._revocation_of(name)]
@@ -233,16 +238,21 @@ class PropagationCheck:
                 return
             await asyncio.sleep(FIRST_POLL_S)
 
-    async def _confirm(self, record: NodeRecord, wait_s: float, timeout_s: float, ignored: str) -> Unreached | None:
+    async def _confirm(
+        self, record: NodeRecord, wait_s: float, timeout_s: float, old_behaviour: str
+    ) -> Unreached | None:
         """Poll a node for up to ``wait_s``. Return None once it has stored the rulings, or else the reason why not.
 
-        ``timeout_s`` is the user's timeout, and appears only in the message.
+        ``timeout_s`` is the user's timeout, and appears only in the message. ``old_behaviour`` is the text that
+        ``wait`` takes as ``ignored``.
         """
         name = record.node_id
+        # There are two kinds of old nodes. One without ``has_policies`` cannot confirm any decision. One that only
+        # lacks ``supports_rulings`` (before zmesh 0.4) stores decisions, but does not apply all kinds.
         if not record.has_policies:
             return Unreached(name, "earlier_version", OLD_VERSION_DETAIL)
-        if ignored and not record.supports_rulings:
-            return Unreached(name, "earlier_version", f"runs an older version that {ignored}: upgrade it")
+        if old_behaviour and not record.supports_rulings:
+            return Unreached(name, "earlier_version", f"runs an older version that {old_behaviour}: upgrade it")
         pause_s = FIRST_POLL_S
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):

@@ -18,21 +18,30 @@ _BATCHES: Final = Decoder(list[PublishBatch])
 
 
 class TopicOperations:
-    """Carries out the requests of clients whose operation begins with ``topic.``. Implements ``Area``."""
+    """Carries out the requests of clients whose operation begins with ``topic.``.
+
+    It implements ``Area`` (``operations.py``), the interface for one part of the client API, which dictates the unused
+    parameters.
+    """
 
     def __init__(self, _network: object, reference: NodeReference) -> None:
         self._topics = LocalTopics(reference)
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
+        """Carry out a request that has a single reply, and return that reply."""
         if request.op is Op.TOPIC_PUBLISH_MANY:
             return await self._publish_many(_BATCHES.decode(request.payload))
         if request.op is Op.TOPIC_REJECT:
+            # The client could not handle a durable event.
             await self._topics.reject(decode(request.payload, type=EventRejection))
         elif request.op is Op.TOPIC_PROGRESS:
+            # The subscriber with this agent id is still working, and must not count as stalled.
             self._topics.record_progress(decode(request.payload, type=int))
         else:
+            # The remaining operation publishes one batch.
             batch = decode(request.payload, type=PublishBatch)
-            # Several events first try the fast path, which appends them to the outgoing frame without waiting.
+            # Several events first try to share one frame, which leaves when the event loop next runs. A single event
+            # gains nothing from that. Any events that were not appended remain in ``batch``.
             is_appended = len(batch.events) != 1 and self._topics.append_to_frame(batch)
             if not is_appended:
                 await self._topics.publish_batch(batch)
@@ -54,6 +63,7 @@ class TopicOperations:
         return encode(failures) if failures else b""
 
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
+        """Subscribe to a topic, and yield encoded batches of events until the client cancels or disconnects."""
         options = decode(request.payload, type=SubscribeOptions).checked()
         async with aclosing(self._topics.batches(options)) as batches:
             async for batch in batches:

@@ -1,6 +1,10 @@
 """Answers whether other nodes can be dialled, and searches for direct paths to those that are relayed.
 
 For the control thread. docs/design/21-relays.md explains it, and ``nat_traversal.py`` has the side that asks.
+
+A *contact* has a node's name and addresses, of which ``introduction_port`` is its first port. A *check* is a trial
+connection to those addresses. In a node's record, ``relay_part`` says whether the node offers to be a relay, and
+``via`` lists the relays through which it is reached. ``relays_of`` returns that list for a contact.
 """
 
 from __future__ import annotations
@@ -26,7 +30,9 @@ from zmesh.transport.relay.thread import RelayThread
 DIRECT_RETRY: Final = Backoff(1.0, 10.0)
 # The connection timeout of such a search. It is generous, because nobody waits, and the first packet may be lost.
 CONNECT_S: Final = 2.5
-# An address that accepts connections, but fails to answer this many checks in a row, is taken for a proxy.
+# An address may accept a connection, but not answer the handshake (``DialResult.may_be_busy``). Either the node is
+# busy, or a proxy has accepted a connection that never reaches the node. After this many such checks in a row, the
+# address counts as unreachable.
 MAX_BUSY_CHECKS: Final = 3
 
 
@@ -48,16 +54,20 @@ class DialBackService:
     ) -> None:
         self._membership = membership
         self._handshakes = handshakes
+        # ``check`` starts a fresh check, whereas ``join`` shares one that is already running. Both pass the result to a
+        # callback, and return False if too many checks are running.
         self._checks = checks
         self._thread = thread
         self._links = context.links
         self._settings = context.settings
         self._incidents = context.incidents
         self._clock = context.clock
+        # While the control thread is overloaded, ``defers(step)`` usually returns True, and that step is skipped.
         self._lateness = context.lateness
         # For each relayed node, the time of the next search and the number of attempts so far.
         self._direct_checks: dict[str, tuple[float, int]] = {}
-        # The nodes that recently could not be dialled, each with its incarnation and the reason.
+        # The nodes that recently could not be dialled, each with its incarnation and the reason. This table and the
+        # next hold at most ``MAX_UNREACHED`` nodes.
         self._failures: dict[str, tuple[int, str]] = {}
         # How many checks in a row each node has not answered in time.
         self._busy: dict[str, int] = {}
@@ -77,7 +87,8 @@ class DialBackService:
             return
 
         if self._membership.is_dialling_newcomer(contact.node_id):
-            # The newcomer asks only because this node is slow, and hundreds of checks would make this node slower.
+            # Many nodes are joining at once, and this one has already accepted a connection from here. It asks only
+            # because the handshake is slow. Checking each of those nodes would slow the handshakes down further.
             reply(DialBack(offers_relay=offers))
             return
 
@@ -115,7 +126,7 @@ class DialBackService:
             oldest = next(iter(self._failures))
             del self._failures[oldest]
 
-        self._dial_if_reachable(contact, result)
+        self._switch_to_direct_path(contact, result)
         hints = tuple(itertools.islice(self._relays_for(contact), MAX_HINTS)) if result.failure else ()
         return DialBack(result.failure[:MAX_DETAIL], hints, offers_relay)
 
@@ -127,7 +138,8 @@ class DialBackService:
         incarnation, failure = self._failures.get(contact.node_id, (0, ""))
         own = self._membership.record
         first_port = contact.introduction_port
-        if incarnation != contact.incarnation:
+        has_failed_check = incarnation == contact.incarnation  # A failure from before a restart does not count.
+        if not has_failed_check:
             if not relays_of(contact):
                 return ""
             failure = "according to that node's own report"
@@ -186,7 +198,7 @@ class DialBackService:
         """Search for a direct path to a node that lists relays."""
         self._direct_checks[contact.node_id] = self._clock() + CONNECT_S, 0
         self._checks.join(
-            contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._dial_if_reachable, contact)
+            contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._switch_to_direct_path, contact)
         )
 
     def confirm_path(self, contact: Contact) -> bool:
@@ -199,15 +211,18 @@ class DialBackService:
         def checked(result: DialResult) -> None:
             member = self._membership.view.members.get(contact.node_id)
             if result.address is not None:
-                self._dial_if_reachable(contact, result)
+                self._switch_to_direct_path(contact, result)
             elif member is not None:
+                # The direct route has failed, so connect again, through the node's relays.
                 self._handshakes.introduce(member.contact)
 
+        # A node of this machine is dialled over loopback, and never through its relays.
         if contact.machine == self._membership.record.machine:
             return False
         return self._checks.join(contact, max(CONNECT_S, self._settings.probe_wait_s), checked)
 
-    def _dial_if_reachable(self, contact: Contact, result: DialResult) -> None:
+    def _switch_to_direct_path(self, contact: Contact, result: DialResult) -> None:
+        """If a check has reached a node that lists relays, start a real connection to the address that answered."""
         if result.address is not None and relays_of(contact):
             self._handshakes.dial(*result.address, persistent=False)
 
@@ -228,7 +243,9 @@ class DialBackService:
                 continue
             if self._lateness.defers("retry"):
                 return
-            has_started = self._checks.join(member.contact, CONNECT_S, partial(self._dial_if_reachable, member.contact))
+            has_started = self._checks.join(
+                member.contact, CONNECT_S, partial(self._switch_to_direct_path, member.contact)
+            )
             if has_started:
                 self._direct_checks[node_id] = now + CONNECT_S + DIRECT_RETRY.pause_s(attempts + 1), attempts + 1
 

@@ -18,6 +18,7 @@ from zmesh.registry.control_events import PeerNotice
 from zmesh.registry.protocol.codec import known_record
 from zmesh.transport.interfaces import DIRECT, ControlAddress
 
+# These events end a membership.
 ENDS: Final = (MemberEventKind.DIED, MemberEventKind.LEFT)
 
 
@@ -38,13 +39,16 @@ class _KnownMember(Struct):
 
 
 class MemberNotices:
-    """Turns the notices of the membership protocol into ``PeerNotice``. Used only on the control plane's thread.
+    """Turns the events of the membership protocol into ``PeerNotice``. Used only on the control plane's thread.
 
     The protocol reports a member's statement first, and its record later. A route to the member may be found before or
     after both. A ``PeerNotice`` is sent when all three are known, and has the member's state at that time. A member
     that dies or leaves before that is never reported. In a *wide* (large) mesh, routes are only found when they are
     needed. So the notice does not wait for a route there, and a second notice (CHANGED) follows when the route is
     found.
+
+    The inputs are named after what has arrived: ``member`` takes an event with a statement, ``record`` a record, and
+    ``unreachable`` a failure to find a route. Call ``settle`` when a route is found.
     """
 
     def __init__(
@@ -89,9 +93,14 @@ class MemberNotices:
         return (member.alive for member in members if member.record and self._route_of(member.alive.node_id) is None)
 
     def member(self, kind: MemberEventKind, alive: Alive, reason: str, *, has_ended: bool = False) -> None:
-        """Handle an event of the membership protocol."""
+        """Handle an event of the membership protocol.
+
+        A departure, a suspicion or the recovery of a known member needs no new record. It is reported at once, if the
+        member was reported before. Any other event is stored until ``settle`` has the record and the route.
+
+        ``has_ended`` means that the member is not merely silent: its machine confirms that the process has ended.
+        """
         member = self._members.get(alive.node_id)
-        # A change of liveness alone needs no new record, so it is reported at once.
         is_recovery = kind is MemberEventKind.RECOVERED and member is not None
         is_only_liveness = kind is MemberEventKind.SUSPECTED or is_recovery
         if kind in ENDS:
@@ -107,7 +116,7 @@ class MemberNotices:
         member = self._members.get(alive.node_id)
         if member is None:
             return
-        record = known_record(data)
+        record = known_record(data)  # Decodes the record, with a cache.
         stated = (alive.node_id, alive.incarnation, alive.certificate)
         if (record.node_id, record.incarnation, record.certificate) != stated:
             raise ProtocolViolation(
@@ -120,7 +129,11 @@ class MemberNotices:
         self.settle(alive.node_id)
 
     def settle(self, node_id: str) -> None:
-        """Send the notice that is due for this member, if everything is known."""
+        """Report a member's pending event, or else a change of its route.
+
+        Nothing is sent while the route is missing, except in a wide mesh. While the record is missing, at most a new
+        route is reported.
+        """
         member = self._members.get(node_id)
         route = self._route_of(node_id)
         if member is None or (route is None and not self._is_wide()):

@@ -30,7 +30,8 @@ SERVICE: Final = "_zmesh._tcp."
 ANSWER_S: Final = 5.0
 # Queries for SRV records time out sooner, because some servers that do not support them never answer.
 SERVICE_ANSWER_S: Final = 2.0
-# Each name server is asked this long before the next one, which may know fewer names.
+# The first answer wins, even if it says that the name does not exist. A fallback server may know fewer names than the
+# preferred one, so each server is asked this long after the previous one.
 HEAD_START_S: Final = 1.0
 # The backoff after a failed lookup.
 RETRY: Final = Backoff(1.0, 30.0)
@@ -63,8 +64,8 @@ class DnsDiscovery:
         gone: Callable[[DiscoveredNode], None],
         failed: Callable[[str], None],
     ) -> None:
-        """``name`` is the address as the user has written it."""
-        self._name = name
+        """``name`` is the address as the user has written it, for display. The lookups use ``address.name``."""
+        self._label = name
         self._address = address
         self._found = found
         self._gone = gone
@@ -88,7 +89,7 @@ class DnsDiscovery:
 
     async def start(self) -> None:
         """Start the lookups, without waiting."""
-        self._tasks.supervise(f"look-ups of {self._name}", self._refresh_loop)
+        self._tasks.supervise(f"look-ups of {self._label}", self._refresh_loop)
 
     async def stop(self) -> None:
         """Stop the lookups. Idempotent."""
@@ -130,7 +131,7 @@ class DnsDiscovery:
         is_first = not self._error
         self._error = reason
         if is_first:
-            self._failed(f"{self._name}: {reason}; the lookup is retried periodically")
+            self._failed(f"{self._label}: {reason}; the lookup is retried periodically")
 
     # -- queries -------------------------------------------------------------------------------------------------------
 
@@ -148,7 +149,8 @@ class DnsDiscovery:
         )
         outcome = services
         if isinstance(services, PeerError) and not isinstance(addresses, NoSuchName):
-            # There are no usable SRV records, so fall back on the plain addresses.
+            # There are no usable SRV records, so fall back on the plain addresses. If the name has none of those
+            # either, the SRV lookup's error is reported.
             outcome = addresses
         if isinstance(outcome, BaseException):
             raise outcome
@@ -185,15 +187,15 @@ class DnsDiscovery:
         self, resolver: dns.asyncresolver.Resolver, answer: dns.resolver.Answer, target: str, port: int
     ) -> DiscoveredNode:
         """The address of the node in an SRV record. Most servers include it in their answer."""
-        hosts = [str(record) for added in answer.response.additional if str(added.name) == target for record in added]
+        hosts = [str(record) for rrset in answer.response.additional if str(rrset.name) == target for record in rrset]
         if not hosts:
             hosts = [str(record) for records in await _ask_for_addresses(resolver, target) for record in records]
-        return DiscoveredNode(tuple(sorted(hosts)), port or self._address.port, self._name)
+        return DiscoveredNode(tuple(sorted(hosts)), port or self._address.port, self._label)
 
     async def _addresses(self, resolver: dns.asyncresolver.Resolver, name: str) -> Records:
         answers = await _ask_for_addresses(resolver, name)
         nodes = {
-            DiscoveredNode((str(record),), self._address.port, self._name) for answer in answers for record in answer
+            DiscoveredNode((str(record),), self._address.port, self._label) for answer in answers for record in answer
         }
         return frozenset(nodes), min(map(_lifetime_s, answers))
 

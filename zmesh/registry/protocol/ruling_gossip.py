@@ -1,12 +1,15 @@
 """How the authority's rulings reach every member, and how revoked members are excluded.
 
-A *ruling* is a signed entry of the mesh's revocation list. New rulings spread like views (see ``view.py``): the first
-node sends them to all its neighbours, and the others forward them to their neighbours on the rings. Each heartbeat also
+A *ruling* is a signed decision of the certificate authority, such as a revocation. A node's *view* is its list of
+members (``view.py``). The view orders them on several *rings*. In a large mesh, a node's *neighbours* are the members
+next to it on those rings. In a small mesh, all members are neighbours.
+
+The first node sends new rulings to all its neighbours, and the others forward them along the rings. Each heartbeat also
 has a digest of all rulings that its sender knows, so two nodes that were separated detect the difference, and exchange
 their rulings.
 
-A node that learns of a member's revocation removes the member from its view, sends nothing to it, and ignores its
-messages. Every node makes the same removal by itself, so their views agree again without a leader's decision.
+A node that learns of a member's revocation *excludes* the member: it removes the member from its view, sends nothing to
+it, and ignores its messages. Every node does that by itself, so their views agree again without coordination.
 """
 
 from __future__ import annotations
@@ -23,8 +26,11 @@ from zmesh.registry.protocol.view import MembershipState, NodeKind
 
 # The backoff between exchanges with a neighbour whose digest keeps differing.
 EXCHANGE: Final = Backoff(1.0, 64.0)
+# A table with an entry for each neighbour is cleared at this size. Later heartbeats fill it again.
 MAX_TRACKED: Final = 1024
-# This value of a neighbour's ``rulings`` equals no digest, so it never passes for being in sync.
+# The failure detector caches each neighbour's digest in ``neighbour.rulings``. A heartbeat that repeats the cached
+# digest can skip ``process_digest``. This value equals no digest, so it makes sure that the next heartbeat is
+# processed.
 OUT_OF_SYNC: Final = -1
 
 
@@ -33,7 +39,7 @@ class RulingStore(Protocol):
 
     @property
     def digest(self) -> int:
-        """Equal for two nodes with the same rulings; never 0."""
+        """Equal for two nodes with the same rulings. 0 is reserved for nodes that do not support rulings."""
 
     def data(self) -> tuple[bytes, ...]:
         """All rulings, in the form in which they are sent."""
@@ -87,7 +93,7 @@ class RulingExchange:
         return self._store.digest
 
     def process_digest(self, sender: str, digest: int) -> None:
-        """Process the digest in a numbered heartbeat; 0 comes from a node of an earlier version."""
+        """Process the digest in a heartbeat, and exchange rulings if it differs. 0 means no support for rulings."""
         neighbour = self._detector.get(sender)
         if neighbour is not None:
             neighbour.rulings = digest if digest in (0, self._store.digest) else OUT_OF_SYNC
@@ -132,6 +138,8 @@ class RulingExchange:
         state = self.state
         own_id = self.state.own.node_id
         audience = state.view.ring_neighbours(own_id) if source else state.view.neighbours(own_id)
+        # ``beside`` are the neighbours that exchange heartbeats with this node. ``unconnected`` are those that this
+        # node neither monitors nor sends announcements to.
         for node_id in dict.fromkeys((*audience, *state.beside)):
             if node_id != source and node_id not in state.unconnected and self._reads_rulings(node_id):
                 state.send(node_id, RulingUpdate(self._store.digest, rulings))
@@ -141,8 +149,9 @@ class RulingExchange:
     def _reads_rulings(self, node_id: str) -> bool:
         """Whether a neighbour's version supports rulings, as its record or the digest in its heartbeats shows."""
         neighbour = self._detector.get(node_id)
-        is_recent = neighbour is not None and neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
-        return is_recent or bool(self.digests.get(node_id))
+        # A node of an earlier version has the kind ``EARLIER`` instead.
+        has_recent_version = neighbour is not None and neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
+        return has_recent_version or bool(self.digests.get(node_id))
 
     def _apply_revocations(self) -> None:
         """Report this node's own revocation, stop excluding reinstated nodes, and remove revoked members."""
@@ -154,19 +163,22 @@ class RulingExchange:
         for node_id, certificate in list(state.excluded.items()):
             if not self._store.revocation_of(certificate):
                 del state.excluded[node_id]
-        # A member overrides a lost node of the same name, because another machine may have taken that name.
+        # ``lost`` has former members that were removed as dead, and may return. If a current member has taken the name
+        # of one, only the current member is checked.
         known = {**state.lost, **state.view.members}
         for node_id, alive in known.items():
             if node_id != state.own.node_id and self._store.revocation_of(alive.certificate):
                 self.exclude(node_id, alive.certificate)
         revoked = [alive for node_id, alive in state.view.members.items() if node_id in state.excluded]
         if revoked:
-            self._remove([Removal(alive.node_id, alive.incarnation, alive.life, ()) for alive in revoked])
+            # A removal normally carries the accusations of the nodes that saw a failure. A revocation needs none.
+            self._remove([Removal(alive.node_id, alive.incarnation, alive.life, accusations=()) for alive in revoked])
 
     def exclude(self, node_id: str, certificate: bytes) -> None:
         """Exclude a revoked node that was admitted, whether or not it is a member."""
         self.state.excluded[node_id] = certificate
         self.state.lost.pop(node_id, None)
+        # A stranger is a node that was introduced to this one without being a member.
         self.state.strangers.pop(node_id, None)
 
     def admitted(self, node_id: str) -> None:

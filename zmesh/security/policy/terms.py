@@ -1,4 +1,4 @@
-"""The order of policies, and the terms that remove a former delegate's policies from it (docs/spec/04-trust.md).
+"""Decides which of two signed access policies wins, and when a policy stops counting (docs/spec/04-trust.md).
 
 A *delegate* is a machine that the root CA has allowed to act as a CA, and so to sign policies. Once that delegation
 ends, the delegate's policies must stop counting, even if they have the highest numbers.
@@ -8,8 +8,13 @@ Lamport clock that is at least the signer's time in milliseconds. When the root 
 term, and signs its policy again in that term. That copy outranks whatever the delegate has signed, on nodes of every
 version, and whatever the clocks say.
 
+For example, the root CA has a delegate's policy at position 700 of term 2 when it ends the delegation. Term 3 then
+begins at position 700. The delegate's policies are now *void*. One at position 800 is also *discarded*: its position
+shows that the root CA had never received it.
+
 In these functions, ``book`` holds the signed decisions (*rulings*) of the CAs, which include the beginning of each
-term. A ``signer`` of None is the root CA.
+term. A ``signer`` of None is the root CA. ``policy.order`` is the signed instruction: the policy's text, its number,
+its signing time, and whether it is only a dry run (``is_observed``).
 """
 
 from __future__ import annotations
@@ -20,8 +25,8 @@ from zmesh.security.policy.signed import SignedPolicy
 from zmesh.security.protocol.amendments import AmendmentKind, amendment_in
 from zmesh.security.protocol.rulings import MAX_DELEGATE_NUMBER, KeyNames, RulingBook
 
-# Any time that a clock can show fits into term 0, where earlier versions have signed. The numbers of the first 512
-# terms are below 2^53, so they are exact in JSON.
+# Older versions of zmesh number their policies without terms. A term is large enough for any time in milliseconds, so
+# those policies fall into term 0. The numbers of the first 512 terms are below 2^53, so they are exact in JSON.
 TERM_SIZE: Final = 1 << 44
 
 
@@ -41,6 +46,8 @@ def term_starts(book: RulingBook, delegate: KeyNames | None = None) -> list[int]
     starts = []
     for signed in book:
         is_by_root = signed.signer is None
+        # The ruling that begins a term carries an *amendment* of the kind TERM. Its ``about`` begins with a hash of the
+        # former delegate's keys, in either of the two forms in ``KeyNames``.
         amendment = amendment_in(signed.ruling) if is_by_root else None
         if amendment is None or amendment.kind is not AmendmentKind.TERM:
             continue
@@ -91,9 +98,10 @@ def outranks(policy: SignedPolicy, current: SignedPolicy, book: RulingBook) -> b
     """Whether a valid policy replaces the current one."""
     if policy.rank() > current.rank():
         return True
-    # Up to version 0.6, the root CA ended a delegation without a term, and nodes stored a delegate's policy of any
-    # term. Only the signing time shows what replaces such a policy. A dry run or a removal does not, because it would
-    # lift restrictions that its signer has never seen.
+    # A lower number wins in one case. Up to zmesh 0.6, the root CA ended a delegation without beginning a term, so a
+    # former delegate's policy may still have the highest number. Any policy that was signed after the delegation ended
+    # replaces it. A dry run or an empty policy does not, because that would lift restrictions that its signer has never
+    # seen.
     ended_ms = book.delegation_ended_ms(current.signer) if current.signer is not None else None
     enforces_nothing = policy.order.is_observed or not policy.order.text
     if ended_ms is None or enforces_nothing:

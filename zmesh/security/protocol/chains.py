@@ -3,11 +3,14 @@
 For example, the chain of the node ``desk/2`` starts with its own certificate (the *leaf*), which the machine ``desk``
 has signed. The certificate of ``desk`` follows, signed by the root CA.
 
-A chain is either one certificate signed by the mesh authority, or a certificate signed by a node, followed by that
+A chain is either one certificate signed by the root CA, or a certificate signed by a node, followed by that
 node's own chain. A node may sign for names below its own. A node with the role ``authority`` has a delegation from the
 root CA, and may sign for any name. ``check_period`` checks the dates, and ``check_claims`` all other rules. The
 latter takes a function that checks signatures, so that the rules can be tested and simulated without keys. Revocation
 is in ``zmesh/security/protocol/rulings.py``.
+
+In the checks of a single link, ``leaf`` is the certificate under test, and ``issuer`` the next one in the chain.
+``root`` is the chain's last certificate, which the root CA has signed. ``authority_public`` is the root CA's key.
 """
 
 from __future__ import annotations
@@ -74,7 +77,7 @@ class Certificate(Struct, frozen=True):
     serial: int  # identifies the certificate, together with the issuer
     curve_key: bytes
     signing_key: bytes
-    issuer: str  # AUTHORITY, or the name of the node that delegated
+    issuer: str  # AUTHORITY, or the name of the node that signed
     not_before_ms: int
     not_after_ms: int
     roles: tuple[str, ...] = ()
@@ -124,10 +127,12 @@ def check_claims(
         certificate = link.certificate
         issuer = above.certificate
         if "/" in certificate.name:
+            # A machine has signed for one of its own nodes. Any machine may do that, without being a CA.
             check_delegated_name(certificate, issuer)
             check_period_within(certificate, issuer, MAX_DELEGATED_LIFE_MS)
             check_delegated_roles(certificate, issuer)
         else:
+            # A machine has signed for another machine, which only a delegated CA may do.
             check_delegated_ca(certificate, issuer, links[-1].certificate)
             check_period_within(certificate, issuer, MAX_ISSUED_LIFE_MS)
     return links[0].certificate
@@ -145,7 +150,7 @@ def machine_index(node_id: str) -> int:
 
 
 def show_span(span_ms: int) -> str:
-    """Format a duration in the largest unit of which there are at least two: ``49 hours``, ``12 days``."""
+    """Format a duration in the largest unit of which there are at least two: ``47 hours``, ``12 days``."""
     for unit, unit_ms in (("days", 24 * HOUR_MS), ("hours", HOUR_MS), ("minutes", 60_000)):
         if span_ms >= 2 * unit_ms:
             return f"{span_ms // unit_ms} {unit}"
@@ -198,7 +203,7 @@ def check_signatures(links: Sequence[SignedCertificate], authority_public: bytes
 
 
 def check_root(root: Certificate) -> None:
-    # A name with a slash belongs to the node named before the slash, so the authority itself never signs one.
+    # A name with a slash belongs to the node named before the slash, so the root CA itself never signs one.
     if root.issuer != AUTHORITY or "/" in root.name:
         raise _refuse(
             RefusalReason.FORGED, f"the certificate of {root.name!r} was presented without its issuer's certificate"
@@ -214,7 +219,7 @@ def check_delegated_name(leaf: Certificate, issuer: Certificate) -> None:
 
 
 def check_delegated_ca(leaf: Certificate, issuer: Certificate, root: Certificate) -> None:
-    """Check that the mesh authority has allowed ``issuer`` to sign for a name that is not below its own."""
+    """Check that the root CA has allowed ``issuer`` to sign for a name that is not below its own."""
     if leaf.issuer != issuer.name or issuer is not root or AUTHORITY_ROLE not in issuer.roles:
         raise _refuse(
             RefusalReason.FORGED,

@@ -91,6 +91,7 @@ class RetryQueue:
 
     def _reset(self) -> None:
         self._mutex = threading.Lock()
+        # Each key maps to the most recently queued retry that writes it.
         self._last_writers: dict[str, _QueuedRetry] = {}
         self._pid = os.getpid()
 
@@ -104,13 +105,14 @@ class RetryQueue:
             with self._mutex:
                 earlier = [self._last_writers[key] for key in conflict.reads if key in self._last_writers]
                 self._last_writers.update(dict.fromkeys(conflict.writes, retry))
-            is_in_order = await _wait_for_all(earlier, MIN_WAIT_S + WAIT_FACTOR * conflict.duration_s)
-            if not is_in_order:
+            has_turn = await _wait_for_all(earlier, MIN_WAIT_S + WAIT_FACTOR * conflict.duration_s)
+            # If the order is abandoned, wake the retries behind this one now, instead of after its attempt.
+            if not has_turn:
                 retry.releases_all = True
                 retry.finished.set()
             retry.started.set()
             return await attempt()
-        except MinorityPartition:
+        except MinorityPartition:  # The store is unavailable.
             retry.releases_all = True
             raise
         finally:

@@ -3,6 +3,10 @@
 A group is a topic pattern with a queue name, such as ``("orders.*", "billing")``. A publisher stores one *copy* of each
 matching event for the group, and one of the group's members handles that copy. The *directory* is the replicated table
 of all groups.
+
+A group's *record* is a ``DurableGroup``. It says when the group was created (``since_ms``), last changed
+(``changed_ms``) and last had a member (``seen_ms``), and names the subscriber's ``function``. A stored copy is
+addressed to a *queue* or *target*: a ``GroupQueue``, which has the pattern and the queue name of one group.
 """
 
 from __future__ import annotations
@@ -23,8 +27,7 @@ Key = tuple[str, str]
 # At this interval, a group's record notes that a member is still present.
 SEEN_MS: Final = 3_600_000
 MAX_GROUPS: Final = 10_000  # Each user of the directory holds all of it.
-# A group that has split off also takes the old group's events from this long after its own start, because clocks
-# differ.
+# The margin for comparing an event's time with the start of a group, which come from different machines' clocks.
 CLOCK_SKEW_MS: Final = 1000
 # A subscriber may be a loop that reads a subscription, instead of a decorated function. The ``function`` field of its
 # group then begins with this prefix, and names the program's command in place of a module.
@@ -46,7 +49,7 @@ class GroupTable:
         Nothing replaces the group.
     ROLLING
         The group still has members, but is certainly being replaced: the successor has the same function, or a
-        supervisor has said so. An event that matches both patterns is stored once.
+        *supervisor* (the process that reloads workers) has said so. An event that matches both patterns is stored once.
     PRESUMED_REPLACED
         The group has no member, and the same program on the same machine has started an overlapping group. The old
         subscriber may only be starting late, so for a few seconds, both groups get a copy. The old group's copy is
@@ -55,6 +58,8 @@ class GroupTable:
         The successor's members handle the matching events of the group's backlog.
     DELETED
         An operator has deleted the group, and its backlog is dropped.
+
+    In the last two states, the group *has ended*.
     """
 
     def __init__(
@@ -78,6 +83,7 @@ class GroupTable:
         """Add what a record says. Returns whether the table has changed."""
         known = self.records.get(group.key)
         if known is not None:
+            # Records of one group sort by ``changed_ms`` first, so ``max`` picks the later one.
             group = replace(max(known, group), seen_ms=max(known.seen_ms, group.seen_ms))
         elif len(self.records) >= MAX_GROUPS:
             return False
@@ -106,6 +112,7 @@ class GroupTable:
     def is_live(self, group: DurableGroup, now_ms: int) -> bool:
         """Whether a group gets events."""
         unseen_ms = now_ms - group.seen_ms - self._skipped_ms(self._absence_ms)
+        # ``seen_ms`` is refreshed only every ``SEEN_MS``, so a member may have been present that much longer.
         is_recent = unseen_ms <= self._absence_ms + SEEN_MS
         return not group.has_ended and (is_recent or self._is_served(group.key))
 
@@ -128,13 +135,12 @@ class GroupTable:
                 chosen.setdefault(key, GroupQueue(*key))
         return list(chosen.values())
 
-    def missed(self, topic: str, served: Iterable[Key], published_ms: int) -> list[GroupQueue]:
+    def missed(self, topic: str, copied_to: Iterable[Key], published_ms: int) -> list[GroupQueue]:
         """Return the queues that existed when an event was published, but got no copy of it.
 
-        ``served`` are the queues that did get a copy. Their successors are not returned, because they inherit that
-        copy.
+        ``copied_to`` are the queues that did get a copy. Their successors inherit it, and so are not returned.
         """
-        heirs = [heir for key in served for heir in self.heirs(GroupQueue(*key))]
+        heirs = [heir for key in copied_to for heir in self.heirs(GroupQueue(*key))]
         groups = [self.records[key] for key in heirs if key in self.records]
         # ``heirs`` leaves out successors that are only presumed, so add those.
         successors = {(group.successor, group.queue) for group in groups}
@@ -184,7 +190,10 @@ class GroupTable:
         return [QueueHeir(pattern, since_ms + CLOCK_SKEW_MS, last_successor) for since_ms, pattern in others]
 
     def ending_of(self, target: GroupQueue, topic: str = "") -> GroupState | None:
-        """DELETED or REPLACED if nobody needs a stored copy any more, and otherwise None."""
+        """Return why a stored copy can be dropped (DELETED or REPLACED), or None if a group still needs it.
+
+        ``topic`` is the topic of the copy's event, if it is known.
+        """
         for key in self.heirs(target):
             group = self.records.get(key)
             if group is None or not group.has_ended:
@@ -202,6 +211,7 @@ class GroupTable:
         """The changes for a member that starts. ``own`` is the record that its group gets if the group is new.
 
         ``former_pattern`` is the pattern of the subscriber that this member replaces, if a supervisor knows that.
+        ``served_here`` are the groups with a member on this node, which the new member never replaces.
         """
         now_ms = own.changed_ms
         known = self.records.get(own.key)
@@ -257,6 +267,7 @@ class GroupTable:
             return []
         if group.state not in (GroupState.ACTIVE, GroupState.ROLLING):
             successor = self.records.get((group.successor, group.queue))
+            # If both groups have the same function, this member is its old version, and the deploy is still under way.
             if successor is not None and group.function and successor.function == group.function:
                 return [changed(group, now_ms, state=GroupState.ROLLING)]
             return [changed(group, now_ms, state=GroupState.ACTIVE, successor="")]

@@ -1,9 +1,12 @@
 """Takes snapshots of a step's arguments, so that ``changes.py`` can detect how the step modifies them.
 
 A *baseline* is a shallow snapshot of one object. An argument gets a baseline for each object that is nested in it.
+The snapshot is a ``Contents``: a list or a dict of the object's *items*, which are its elements or attributes and are
+also called its parts. Items that have contents themselves are its *children*. So ``[{"a": 1}, 2]`` has two objects (the
+list and the dict), and three items.
 
-For a step with an explicit id, the cost is limited, however large the arguments are. An argument that exceeds
-``MAX_OBJECTS`` or ``MAX_ITEMS`` is tracked only in part. Two techniques then stand in for full snapshots:
+The caller can limit the cost with ``is_limited``, as it does for steps whose id the user chose. An argument beyond
+``MAX_OBJECTS`` or ``MAX_ITEMS`` is then tracked only in part. Two techniques stand in for full snapshots:
 
 - Of a collection with too many items, the baseline has only the size and a *sample* of the items. If the sample is
   unchanged later, the step is assumed to have at most appended items, which a replay can restore.
@@ -138,8 +141,11 @@ def _first_items(value: Any, size: int) -> Contents:
 class _UnreadChildren(NamedTuple):
     """The children of one object that have no snapshot yet. These tuples sort in the order in which they are read."""
 
+    # False sorts first, so sentinels are read last.
     are_sentinels: bool
+    # The next child's rank, as ``_read_most_important`` defines it. It grows by ``parent_rank`` with each child.
     next_rank: int
+    # This number is unique, so that sorting never compares the iterators.
     tiebreaker: int
     parent_rank: int
     remaining: Iterator[Any]
@@ -152,6 +158,7 @@ class TrackedArgument:
         self.baselines: dict[int, Baseline] = {}  # The keys are the objects' ``id()``.
         # If a step changes one of these objects, it has probably changed untracked ones too.
         self.sentinels: set[int] = set()
+        # ``_read_most_important`` has visited these objects, including those without contents to copy.
         self._seen: set[int] = set()
         self.is_fully_tracked = self._read_all(argument, is_limited)
         if not self.is_fully_tracked:
@@ -161,7 +168,7 @@ class TrackedArgument:
     def _read_all(self, argument: Any, is_limited: bool) -> bool:
         """Read one level of nesting at a time. Return false before reading a level that exceeds a limit."""
         parts = [argument]
-        room = MAX_ITEMS
+        items_left = MAX_ITEMS
         while parts:
             level = {}
             for part in parts:
@@ -169,8 +176,8 @@ class TrackedArgument:
                     level[id(part)] = part
                     if is_limited and len(self.baselines) + len(level) > MAX_OBJECTS:
                         return False
-            room -= sum(map(_count_items, level.values()))
-            if is_limited and room < 0:
+            items_left -= sum(map(_count_items, level.values()))
+            if is_limited and items_left < 0:
                 return False
             parts = []
             for key, value in level.items():
@@ -186,8 +193,8 @@ class TrackedArgument:
         from the end. This favors outer objects and a chat's latest messages, and keeps one large attribute from
         crowding out the others. For example, the last three children of an object of rank 2 have the ranks 2, 4 and 6.
         """
-        room = PARTIAL_ITEMS
-        only_argument = self._mutable_parts([argument])
+        items_left = PARTIAL_ITEMS
+        only_argument = self._unseen_children([argument])
         queue = [
             _UnreadChildren(are_sentinels=False, next_rank=1, tiebreaker=0, parent_rank=1, remaining=only_argument)
         ]
@@ -202,11 +209,11 @@ class TrackedArgument:
             if not has_contents(value):
                 continue
 
-            # Copy all of the object's items if there is room, and otherwise only a sample.
+            # Copy all of the object's items if the limit allows it, and otherwise only a sample.
             items = _count_items(value)
-            fits = items <= max(room, SAMPLE_ITEMS)
+            fits = items <= max(items_left, SAMPLE_ITEMS)
             if fits:
-                room -= items
+                items_left -= items
                 baseline = Baseline(value, contents_of(value))
             else:
                 baseline = Baseline(value)
@@ -219,20 +226,25 @@ class TrackedArgument:
                 next_rank=rank,
                 tiebreaker=len(self._seen),
                 parent_rank=rank,
-                remaining=self._mutable_parts(baseline.contents),
+                remaining=self._unseen_children(baseline.contents),
             )
             heappush(queue, children)
         if not queue:
             return
 
-        # The limit has left some objects untracked, so sentinels are needed. Those are read last. If the loop has not
-        # reached them, all but the most important objects become sentinels.
+        # The loop has stopped at ``PARTIAL_OBJECTS``. If only sentinels are left unread, all other objects have their
+        # baselines. Otherwise, the step could change an unread object unnoticed. To detect that, the objects after the
+        # first ``RESTORED_OBJECTS`` become sentinels.
         has_reached_sentinels = min(queue).are_sentinels
         if not has_reached_sentinels:
             self.sentinels.update(islice(self.baselines, RESTORED_OBJECTS, None))
 
-    def _mutable_parts(self, contents: Contents) -> Iterator[Any]:
-        """Yield the last parts first, then some that are spread evenly from the start, and then all others."""
+    def _unseen_children(self, contents: Contents) -> Iterator[Any]:
+        """Yield the items that may be mutable and were not visited yet, the most useful first.
+
+        The caller may stop at any point. So the last items come first, as many as can be restored. Evenly spaced items
+        follow, so that sentinels cover the whole collection, and then all others.
+        """
         parts = list(contents.values()) if isinstance(contents, dict) else contents
         if not SCALARS.issuperset(map(type, parts)):
             spread = parts[:: len(parts) // SAMPLE_ITEMS + 1]

@@ -16,9 +16,17 @@ from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 
 
 class StepChanges:
-    """Records one operation's changes to its arguments, and restores them in a replay.
+    """Records one step's changes to its arguments, and restores them in a replay.
 
-    If the changes cannot be restored, the job is blocked.
+    For a step that runs, call ``prepare_run`` before it, ``finish`` when it has ended, and ``update`` once its entry is
+    stored. For a step that the replay skips, call ``restore``.
+
+    Concurrent steps may share an argument. ``watch.advance()`` updates their snapshots of it, so that they do not
+    record this step's changes as their own. That is done only if this step has succeeded: a retry may delete the entry
+    of a failed step, and the changes would then be recorded nowhere.
+
+    If the changes cannot be restored, ``block_unless_unblocked`` *blocks* the job, which then waits for an operator,
+    and raises ``CancelledError``. If an operator has already unblocked the job, that call does nothing.
     """
 
     def __init__(self, attempt: AttemptContext, watch: ArgumentWatch) -> None:
@@ -28,7 +36,11 @@ class StepChanges:
         self._attempt = attempt
 
     def _room(self, outcome_bytes: int) -> int:
-        """Return how many bytes the changes may have. Half of ``MAX_DATA_BYTES`` is reserved for results."""
+        """Return how many bytes the changes may have.
+
+        With the step's result, they must fit into one value of the store (``MAX_VALUE_BYTES``). They may also fill the
+        job's history only up to half of its limit (``MAX_DATA_BYTES``), which leaves the rest for results.
+        """
         return min(MAX_VALUE_BYTES - outcome_bytes, MAX_DATA_BYTES // 2 - self._attempt.journal.data_bytes)
 
     def record(self, outcome_bytes: int = 0) -> None:
@@ -50,6 +62,7 @@ class StepChanges:
         return None if self.data == entry.changes else replace(entry, changes=self.data)
 
     def restore(self, entry: Entry | None) -> None:
+        """Apply the changes that a history entry records to the step's arguments."""
         if entry is None or not entry.changes:
             return
         try:
@@ -59,13 +72,16 @@ class StepChanges:
                 f"the replay cannot restore the changes that the step {self.watch.label} has made to its arguments: "
                 f"{error}. Return the new value from the step instead, or unblock the job to continue without them"
             )
-        # Keep concurrent steps from recording the same argument changes again. Skip this if the step failed: a retry
-        # may delete its history entry, and the changes would then be recorded nowhere.
         if entry.outcome is EntryOutcome.RESULT:
             self.watch.advance()
 
     def prepare_run(self, opened: Entry | None) -> None:
-        """Restore the changes of an interrupted try, which ``opened`` records, before the step runs."""
+        """Before the step runs, restore the changes that an interrupted run of it has made.
+
+        ``opened`` is the history entry which records that the step has begun, if there is one.
+        """
+        # The watch is entangled if the replay has restored changes to an object that this step shares with another.
+        # Some of them may have come from this step, so running it could apply them twice.
         if self.watch.is_entangled:
             self._attempt.block_unless_unblocked(
                 f"the step {self.watch.label} has to run again, but it shares an argument with a concurrent step, and "

@@ -41,6 +41,9 @@ class Claim:
     Cancelling the job or upgrading its storage format also changes the key, but does not end the claim. In these two
     cases, the claim continues with the key's new revision.
 
+    A second key, the *status key*, has the job's record as users see it. The record's ``obstacle`` tells them why the
+    job makes no progress.
+
     Writes wait for as long as the store is unavailable. Once a job is cancelled, its status is no longer written.
     """
 
@@ -65,6 +68,7 @@ class Claim:
         # If a store request fails, its error is saved here. ``Execution.run`` raises the error to stop the worker.
         self.store_error: NetworkError | None = None
         self._store = store
+        # The writer splits large values into chunks. ``wrap_reference`` builds the value that points to those chunks.
         self._writer = ChunkWriter(store.strong, wrap_reference)
         self._stalled_writes = stalled_writes
         self._lifecycle = lifecycle
@@ -98,6 +102,7 @@ class Claim:
         return replace(record, state=state, obstacle=self._disk_obstacle or record.obstacle)
 
     def note_cancelled(self, revision: int) -> None:
+        """Record that the job was cancelled, which has changed its open key to ``revision``."""
         self.revision = max(self.revision, revision)
         if not self.is_cancelled:
             self.is_cancelled = True
@@ -108,6 +113,7 @@ class Claim:
         self._on_cancel = lambda: None
 
     def note_lost(self) -> None:
+        """Stop the attempt, because this worker no longer owns the job."""
         self.is_settled = True
         self._lifecycle.stop()
 
@@ -139,7 +145,7 @@ class Claim:
                 if changes_format:
                     operations.append(Put(self._open_key, write_open_record(changed)))
             reads_on_conflict = Get(self._open_key), Get(self._status_key)
-            txn = Txn(tuple(conditions), tuple(operations), reads_on_conflict)
+            txn = Txn(compares=tuple(conditions), then=tuple(operations), else_=reads_on_conflict)
 
             done = await self.stop_on_error(self._transact(txn))
             if done.succeeded:
@@ -151,7 +157,7 @@ class Claim:
                 return True
 
             # One of the two keys has changed. Try again with their new revisions, if the job is still this worker's.
-            stored_status = item_at(done, 1)
+            stored_status = item_at(done, 1)  # The result of the second read in ``reads_on_conflict``.
             self._stored_revision = 0 if stored_status is None else stored_status.mod_revision
             is_still_owner = self._refresh_revision(done)
             if not is_still_owner:
@@ -225,7 +231,7 @@ class Claim:
 
     def _refresh_revision(self, failed: TxnDone) -> bool:
         """Update ``revision`` from the reply to a failed transaction. Returns False if this worker has lost the job."""
-        entry = item_at(failed, 0)
+        entry = item_at(failed, 0)  # A failed transaction reads the open key first.
         record = None if entry is None else read_record(entry.value)
         if entry is None or record is None or not is_same_claim(record, self.record):
             return False
@@ -239,6 +245,7 @@ class Claim:
         revision = self.revision
         try:
             return await self._writer.transact(txn, STORE_TIMEOUT_S)
+        # This also catches the subclass ``StoreFull``, which reports a full disk.
         except MinorityPartition as error:
             first_error = error
 
