@@ -3,6 +3,10 @@
 Each message carries the publisher's timestamp. Once a subscriber reads a message too late, that call and all later
 calls raise ``TooSlow``. (P. Hintjens, The ZeroMQ Guide, chapter 5, "Slow Subscriber Detection".) Unlike in the Guide,
 the clocks need not be synchronized.
+
+The public classes come first. Each is a *handle*, which pairs a state machine without I/O (in the second half of this
+file) with a *driver*. ``_drive`` creates that driver, which owns the sockets and carries out the machine's effects. If
+a codec ``has_values``, each message is one encoded value. Otherwise, it is raw frames.
 """
 
 from __future__ import annotations
@@ -38,6 +42,8 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 MAX_DELAY_S: Final = 1.0
 MAX_WAITING: Final = 100_000
+# Each start of a publisher, a *run*, has a random id of this size.
+RUN_BYTES: Final = 8
 
 # The name of both the publisher's socket and the subscriber's socket.
 FEED: Final = "feed"
@@ -74,6 +80,7 @@ class _SnailPublisher(Listener[None]):
 
         With ``copy=False``, a large array or memoryview is not copied, and you must not change it afterwards.
         """
+        # The usual topic passes this quick test, and saves the call that validates it in full.
         if type(topic) is not bytes or len(topic) > self._codec.limit_bytes:
             check_frames([topic], self._codec.limit_bytes)
         # A message may consist of only a topic.
@@ -159,6 +166,7 @@ class SnailSubscriber(_SnailSubscriber, PollableHandle[TimedMessage]):
         """
         while True:
             if self._is_newest:
+                # Empty the socket first, so that newer messages replace older ones. ``turn`` locks the driver.
                 with self._driver.turn():
                     self._driver.receive_all()
             self._machine.check_alive()
@@ -206,7 +214,6 @@ class AsyncSnailSubscriber(_SnailSubscriber, AsyncHandle[TimedMessage]):
 
 # -- the publisher's machine -------------------------------------------------------------------------------------------
 
-RUN_BYTES: Final = 8
 # A timestamp holds the publisher's run id and the send time in microseconds. The run id changes at each restart.
 _STAMP: Final = struct.Struct(f">{RUN_BYTES}sQ")
 
@@ -272,8 +279,8 @@ class PublisherClock:
     def learn(self, now: float, sent_at: float) -> None:
         """Update the base delay, using the timestamp of a message that has just arrived."""
         drifted_s = self._min_offset_s + DRIFT * (now - self._seen_at)
-        taken_s = now - sent_at
-        self._min_offset_s = drifted_s if drifted_s < taken_s else taken_s
+        offset_s = now - sent_at
+        self._min_offset_s = drifted_s if drifted_s < offset_s else offset_s
         self._seen_at = now
 
     def delay_s(self, now: float, sent_at: float) -> float:
@@ -288,6 +295,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         check_times(max_delay_s=max_delay_s)
         check_counts(waiting=waiting)
         self.state = STATES.first
+        # The driver reads this count of malformed messages, to detect a peer that uses another protocol.
         self.refused = 0
         self._max_delay_s = max_delay_s
         self._max_waiting = waiting
@@ -322,6 +330,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
             is_replacing = (clock, frames[0]) in self._newest
             self._newest[clock, frames[0]] = message
             if is_replacing:
+                # The older message is already queued for the user, and ``take`` will swap it for this one.
                 return []
         elif not self._waiting:
             self._oldest_since = now
@@ -358,6 +367,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         return message.frames
 
     def abandon(self, now: float, item: TimedMessage) -> list[Effect[TimedMessage]]:
+        """Forget a queued message that will never be passed to ``take``."""
         self._waiting -= 1
         if self._newest is not None:
             self._newest.pop((item.clock, item.frames[0]), None)

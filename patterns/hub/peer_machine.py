@@ -1,4 +1,10 @@
-"""The state machine of a hub's peer, which resumes its session after each reconnect."""
+"""The state machine of a hub's peer, which resumes its session after each reconnect.
+
+A *hub* is a ROUTER socket that exchanges messages with named peers. A *session* keeps each sent message until the other
+side confirms it. Each side confirms by sending its *counters*: how many messages it has received, and how many bytes
+its user has read. The latter gives the sender *credit* to send more. A peer talks only to its hub, so the methods for
+sending ignore the receiver's ``name``.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +41,7 @@ class HubPeerMachine(TwoWayMachine):
 
     The peer sends one HELLO on each new socket, and is connected once the hub answers with WELCOME. Both then resend
     what the other has not confirmed (see ``session.py``). After silence, a failed send, RESET or BYE, the peer starts
-    again with a new socket. REFUSE is final. ``TwoWayMachine`` documents the methods that the handles call.
+    again with a new socket. REFUSE is final. The public ``HubPeer`` calls the methods of ``TwoWayMachine``.
     """
 
     def __init__(
@@ -45,6 +51,7 @@ class HubPeerMachine(TwoWayMachine):
         self.is_connected = False
         self._name = name
         self._peer_id = b""
+        # The session's id is empty until the hub assigns one.
         self._session = HubSession(HUB_NAME, b"")
         self._heard_at = 0.0
         self._refusal: str | None = None
@@ -65,6 +72,7 @@ class HubPeerMachine(TwoWayMachine):
         return bool(self.inbox) or self._refusal is not None
 
     def accept(self, name: str, body: Frames) -> Frames:
+        """Queue the user's message. Returns the frames to send now, or none while there is no connection."""
         if self.is_connected:
             return self._session.add(body)
         self.check_admitted()
@@ -79,6 +87,7 @@ class HubPeerMachine(TwoWayMachine):
         return f"the message was not sent, because the hub {cause}"
 
     def grant(self, now: float, mark: ReadMark) -> Effects:
+        """Give the hub credit for the messages that the user has read, up to ``mark``."""
         mark.session.read_bytes = max(mark.session.read_bytes, mark.read_bytes)
         return [self._status()] if self.is_connected else ()
 
@@ -103,6 +112,7 @@ class HubPeerMachine(TwoWayMachine):
         first = frames[0]
         if self.is_connected:
             self._heard_at = now
+            # A small message shares one frame with its command.
             if first[:COMMAND_BYTES] == INLINE:
                 frame = first[COMMAND_BYTES:]
                 return self._deliver(now, self._session, [frame], len(frame) + MESSAGE_OVERHEAD_BYTES)
@@ -141,12 +151,15 @@ class HubPeerMachine(TwoWayMachine):
             return self._reject()
         self.is_connected = True
         self._heard_at = now
+        # The PING makes the hub confirm the resent messages at once.
         return [SendMessage(SOCKET, message) for message in (*self._session.unconfirmed, [PING])]
 
     def unsent(self, now: float, socket: str, frames: Frames) -> Effects:
+        """Handle a send that has failed."""
         return self._reconnect(now) if self.is_connected else ()
 
     def progress(self, now: float, progress: Progress) -> None:
+        """Count a large message that is still in transit as a sign of life."""
         self._heard_at = now
 
     def handle_timeout(self, now: float) -> Effects:

@@ -25,9 +25,11 @@ async def raft_status(context: CommandContext) -> Reports:
 
     network = context.network
     report = Report("raft", ["this mesh uses etcd instead of the Raft store"], {})
+    # The setting ``strong`` selects an external store, etcd. Without it, the mesh uses Raft.
     if network.config.strong is None:
         status = await network.state.strong_status(timeout_s=context.timeout_s)
         report = _raft_report(status)
+        # ``absence`` says why the store is unavailable. Without a working store, there is no usage to add.
         if status.absence or not status.voters:
             yield report
             return
@@ -87,24 +89,24 @@ async def raft_auto(context: CommandContext, node: str) -> Reports:
     has_prompt_options=True,
 )
 async def raft_recover(context: CommandContext, dry_run: bool) -> Reports:
-    found = await context.network.recover_store(dry_run=dry_run, timeout_s=context.timeout_s)
-    verb = "recovered" if found.is_done else "would recover"
-    keys = "key" if found.keys == 1 else "keys"
+    result = await context.network.recover_store(dry_run=dry_run, timeout_s=context.timeout_s)
+    verb = "recovered" if result.is_done else "would recover"
+    noun = "key" if result.keys == 1 else "keys"
     lines = [
-        f"{verb} the store from the replica on {found.source}: {found.keys:,} {keys} at revision {found.revision}",
-        f"surviving replicas: {', '.join(found.survivors)}",
-        f"lost voters: {', '.join(found.lost_voters)}",
+        f"{verb} the store from the replica on {result.source}: {result.keys:,} {noun} at revision {result.revision}",
+        f"surviving replicas: {', '.join(result.survivors)}",
+        f"lost voters: {', '.join(result.lost_voters)}",
         (
-            f"may be lost: writes after revision {found.revision} that only the lost voters had. Jobs may repeat steps "
-            "that were recorded in them"
+            f"may be lost: writes after revision {result.revision} that only the lost voters had. Jobs may repeat "
+            "steps that were recorded in them"
         ),
     ]
-    if found.is_done:
+    if result.is_done:
         lines.append(
             "next: run 'zmesh forget MACHINE' for each lost machine, and add machines until 'zmesh raft status' shows "
             "three voters"
         )
-    yield Report("store_recovery", lines, msgspec.to_builtins(found))
+    yield Report("store_recovery", lines, msgspec.to_builtins(result))
 
 
 def _raft_report(status: StrongStatus) -> Report:
@@ -131,11 +133,12 @@ def _raft_report(status: StrongStatus) -> Report:
     return Report("raft", lines, fields)
 
 
-def _raft_row(member: StrongMember, part: str, status: StrongStatus) -> list[str]:
+def _raft_row(member: StrongMember, voter_or_learner: str, status: StrongStatus) -> list[str]:
     if member.node_id == status.leader:
-        return [member.node_id, part, "leads"]
+        return [member.node_id, voter_or_learner, "leads"]
+    # ``role`` is that of the reporting node. Only the leader knows how far behind the others are.
     if status.role != "leader":
-        return [member.node_id, part, ""]
+        return [member.node_id, voter_or_learner, ""]
     behind = status.last_index - member.match_index
-    entries = "entry" if behind == 1 else "entries"
-    return [member.node_id, part, f"{behind:,} {entries} behind, last contact {member.silent_s:.1f} s ago"]
+    noun = "entry" if behind == 1 else "entries"
+    return [member.node_id, voter_or_learner, f"{behind:,} {noun} behind, last contact {member.silent_s:.1f} s ago"]

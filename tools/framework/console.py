@@ -53,10 +53,10 @@ class Report(msgspec.Struct, frozen=True):
     timed: bool = False
     # These bytes replace the lines. They are written unchanged to a pipe or a file.
     data: bytes | None = None
-    # Print the lines to standard error, and only if that is a terminal.
+    # The lines are a remark for a person, and no part of the result. Print them to standard error if it is a terminal.
     beside_output: bool = False
-    # Print the lines to standard error, even if that is not a terminal. With --json, this flag takes effect only if
-    # ``beside_output`` is set too.
+    # The lines belong in a log, so print them to standard error even if that is not a terminal. With --json, the report
+    # is printed as JSON instead, unless ``beside_output`` is set too.
     is_for_logs: bool = False
     # The command has found nothing. ``zmesh`` then fails, with the report's first line as its error message.
     is_failure: bool = False
@@ -84,10 +84,10 @@ class Console:
         # The error that has ended the output, if any.
         self.loss: OSError | None = None
         self._out = out
-        self._lost = lost
+        self._on_output_lost = lost
         self._is_log = is_log
         # This function renders the prompt's line while one is shown: see ``keep_below``.
-        self._typed_row: Callable[[int], str] | None = None
+        self._render_typed_line: Callable[[int], str] | None = None
         self._is_mid_line = False  # The user's code has printed a line without its end.
         self._lock = threading.RLock()
         if is_log and isinstance(out, io.TextIOWrapper):
@@ -124,7 +124,7 @@ class Console:
         """
         with self._lock:
             self._finish_line()
-            self._typed_row = typed_row
+            self._render_typed_line = typed_row
             self._write("" if typed_row is not None else ERASE_LINE)
 
     def redraw(self) -> None:
@@ -135,7 +135,7 @@ class Console:
     def making_room(self, *, ends_line: bool) -> Iterator[None]:
         """Hide the typed line while the caller writes to the terminal, and until that output ends a line."""
         with self._lock:
-            if self._typed_row is not None and not self._is_mid_line:
+            if self._render_typed_line is not None and not self._is_mid_line:
                 self._write(ERASE_LINE.encode())
             yield
             self._is_mid_line = not ends_line
@@ -164,10 +164,10 @@ class Console:
             try:
                 if isinstance(output, bytes):
                     self._out.buffer.write(output)
-                elif self._typed_row is None:
+                elif self._render_typed_line is None:
                     self._out.write(output)
                 else:
-                    self._out.write(f"{ERASE_LINE}{output}{self._typed_row(self._columns())}")
+                    self._out.write(f"{ERASE_LINE}{output}{self._render_typed_line(self._columns())}")
                 self._out.flush()
             except OSError as error:
                 # The pipe's reader or the terminal is gone, or a disk is full.
@@ -175,7 +175,7 @@ class Console:
                     # The stream buffers some lines, and writes them first when there is room again.
                     return
                 self.loss = error
-                self._lost(error)
+                self._on_output_lost(error)
 
     def _columns(self) -> int:
         try:
@@ -236,6 +236,8 @@ class ConsoleLogHandler(logging.Handler):
         self._console.lines(self.format(record).splitlines())
 
 
+# -- input -------------------------------------------------------------------------------------------------------------
+
 # No message can be larger than this.
 MAX_INPUT_BYTES = 64 * 1024 * 1024
 
@@ -251,6 +253,7 @@ def read_input(name: str) -> bytes:
     except OSError as error:
         advice = ""
         if isinstance(error, FileNotFoundError):
+            # An argument "@NAME" names a file, but the user may have meant that text itself.
             advice = f"; write a literal value that starts with @ as @@{name}"
         raise UsageError(f"cannot read {name!r}: {error.strerror}{advice}") from None
     if len(data) > MAX_INPUT_BYTES:
@@ -268,7 +271,7 @@ class ExitCode(IntEnum):
     FAILED = 1
     USAGE = 2
     REFUSED = 3
-    NOBODY = 4
+    NOBODY = 4  # The agent, job, key or message was not found.
     INCOMPLETE = 5
     INTERRUPTED = 130
 

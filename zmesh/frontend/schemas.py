@@ -2,12 +2,15 @@
 
 A schema comes from another agent, so it may be malformed. Pass it through ``linked`` first, which resolves its
 ``$ref``. The result is cyclic if the type contains itself: never serialize it, and limit the depth of a walk.
+
+A *question* is a job's request for a user's input. Its schema describes the valid answers.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
+# A ``$ref`` consists of this prefix and the name of a definition.
 DEFINITIONS: Final = "#/$defs/"
 _UNIONS: Final = ("anyOf", "oneOf")
 

@@ -43,6 +43,7 @@ class Losses:
 
     def __init__(self, node_id: str, statistics: Counters, wall_ms: Callable[[], int]) -> None:
         self.log = LossLog()
+        # A message is *watched* if its sender awaits its outcome.
         self.watched = AwaitedOutcomes()
         self._node_id = node_id
         self._statistics = statistics
@@ -76,12 +77,14 @@ class Losses:
             self.wall_ms(),
             f"{prefix}{first:x}",
             count,
+            # The sender's and the receiver's node come first, and then their agents.
             here if from_node is None else from_node,
             here if to_node is None else to_node,
             from_agent,
             to_agent,
             shortened(detail),
         )
+        # Usually no ids are given, and one entry covers the whole range.
         if len(ids) != count:
             self.log.add(loss, prefix, first, ids)
             return
@@ -101,7 +104,8 @@ class Losses:
         if self.watched:
             self.watched.lost(messages, cause, shortened(detail))
         origin = first._origin
-        has_plain_id = origin is not None and first.message_id == f"{origin.id_prefix}{first._number:x}"
+        # Generated ids follow from the prefix and the numbers. Only ids that a user chose must be listed.
+        has_generated_id = origin is not None and first.message_id == f"{origin.id_prefix}{first._number:x}"
         self.record(
             cause,
             origin.id_prefix if origin is not None else "",
@@ -111,7 +115,7 @@ class Losses:
             from_node=origin.node_id if origin is not None else None,
             from_agent=first.from_agent,
             to_agent=to_agent,
-            ids=() if has_plain_id else [message.message_id for message in messages],
+            ids=() if has_generated_id else [message.message_id for message in messages],
         )
 
     def record_durable(
@@ -125,6 +129,7 @@ class Losses:
         from_node: str | None = None,
     ) -> None:
         """Record a durable message that will not be handled."""
+        # A durable message is known by its id alone, so it has no session prefix or number.
         self.record(
             cause, "", 0, detail=detail, from_node=from_node, from_agent=from_agent, to_agent=to_agent, ids=[message_id]
         )
@@ -134,7 +139,7 @@ def _without_interleaving(records: Iterable[tuple[int, RecordGroup]]) -> Iterato
     """Yield the same (first number, record group) pairs, split so that each group has one sender and receiver."""
     for number, record_group in records:
         if record_group.kind is Kind.INTERLEAVED:
-            yield from ((number + index, run) for run, index in split_interleaved(record_group))
+            yield from ((number + index, part) for part, index in split_interleaved(record_group))
         else:
             yield number, record_group
 
@@ -200,7 +205,7 @@ class AwaitedOutcomes:
             self._report(message._origin, message._number, outcome, detail)
 
     def report_handled(self, origin: Origin | None, numbers: range, is_open: Callable[[int], bool]) -> None:
-        """Report these messages as handled, except those whose handler is still running, as ``is_open`` says."""
+        """Report these messages as handled, unless ``is_open(number)`` says that the handler is still running."""
         awaited: Iterable[int] = numbers
         # Iterate over whichever is shorter: the range, or the awaited messages.
         if len(self.callbacks) < len(numbers):

@@ -8,6 +8,10 @@ offsets, and for explaining errors. Each part that msgspec or pydantic can do is
 
 Throughout the module, ``kind`` is a node of the declared type. ``graph.py`` explains the nodes, with their *traits*,
 *shapes* and *core*. ``classes.py`` explains class names, and ``unions.py`` ranks the *members* of a union.
+
+A ``Record`` is a node for a class with fields, ``Alternatives`` a union, and ``Delegated`` a type that pydantic
+validates. Errors are ``Mismatch(path, problem)``. The path begins as "", and each enclosing level adds its *step* with
+``inside``: a field's name, an index, or ``(key,)`` for the key of a dict.
 """
 
 from __future__ import annotations
@@ -69,6 +73,7 @@ def load_from_msgpack(annotation: Any, value: Any) -> Any:
 
 
 def load_from_json(annotation: Any, value: Any) -> Any:
+    """Like ``load_from_msgpack``, for JSON."""
     return _load_for_msgspec(annotation, value, is_json=True)
 
 
@@ -136,10 +141,10 @@ class Loader:
         "_chosen",
         "_has_class_names",
         "_has_decimals",
+        "_has_no_extensions",
         "_ignored_names",
         "_is_declared_only",
         "_is_json",
-        "_is_plain",
         "_loss_warnings",
         "_matched_names",
         "_nearest",
@@ -156,8 +161,8 @@ class Loader:
         self._has_class_names = bool(decoded and decoded.names_classes)
         self._has_decimals = bool(decoded and decoded.has_decimals)
         has_arrays = bool(decoded and decoded.has_arrays)
-        # msgspec can convert the data directly only if it has no class names, decimals or arrays.
-        self._is_plain = not (self._has_class_names or self._has_decimals or has_arrays)
+        # Class names, decimals and arrays are zmesh's *extensions* of the data, which msgspec cannot convert directly.
+        self._has_no_extensions = not (self._has_class_names or self._has_decimals or has_arrays)
         # This is true in the second pass of ``load_whole``, which checks each integer that becomes a float.
         self._checks_floats = False
 
@@ -169,7 +174,7 @@ class Loader:
         # These count the class names in the payload that did and did not fit a declared class, for ``_best_member``.
         self._matched_names = 0
         self._ignored_names = 0
-        # This caches the results of ``classes.nearest_loaded``.
+        # This caches ``classes.nearest_loaded``, which finds a named class, or its nearest base that is imported here.
         self._nearest: dict[tuple[object, ...], tuple[type, int] | None] = {}
         # These warnings are logged only if the whole value is accepted.
         self._loss_warnings: list[str] = []
@@ -206,7 +211,8 @@ class Loader:
     def _load(self, kind: Type, value: Any) -> Any:
         """Load one part of the data: as the subclass that it names, with msgspec, or else piece by piece."""
         if self._has_class_names and not isinstance(kind.core, Alternatives):
-            # The sender's version of the type may have a union here.
+            # If the sender's version of the type has a union here, it may have wrapped the value in a map that names
+            # the member. ``untagged`` removes that wrapper.
             value = wire.untagged(value)
             record = kind
             if isinstance(kind, Delegated) and kind.annotation is kind.inner.annotation:
@@ -216,7 +222,7 @@ class Loader:
                 return self._named_instance(kind, record, value)
 
         # A recursive type gets no shortcut: after an error, each level would convert all that is below it again.
-        may_use_msgspec = self._is_plain and not self._checks_floats and graph.RECURSIVE not in kind.traits
+        may_use_msgspec = self._has_no_extensions and not self._checks_floats and graph.RECURSIVE not in kind.traits
         if may_use_msgspec and isinstance(kind, Container | Dictionary | Record) and kind.is_for_msgspec:
             with suppress(*_MSGSPEC_ERRORS):
                 return self._convert_with_msgspec(kind, value)
@@ -270,7 +276,8 @@ class Loader:
         return loaded
 
     def _untyped(self, value: Any) -> Any:
-        return value if self._is_plain else wire.untyped(value)
+        """Convert data that has no declared type: drop class names, unpack arrays, and turn decimals into floats."""
+        return value if self._has_no_extensions else wire.untyped(value)
 
     def _load_scalar(self, kind: Scalar, value: Any) -> Any:
         cls = kind.cls
@@ -345,15 +352,16 @@ class Loader:
     def _load_record(self, kind: Record, value: Any) -> Any:
         # Pair each field with its data, by position or by key. ``steps`` has the same places, for the path of an error.
         if kind.is_array:
-            tags = 0 if kind.tag is None else 1
-            min_length = tags + sum(field.is_required for field in kind.fields)
+            # A msgspec struct may have a tag, a constant that identifies its class. The tag is the array's first item.
+            tag_items = 0 if kind.tag is None else 1
+            min_length = tag_items + sum(field.is_required for field in kind.fields)
             ignores_extra_items = kind.flavor is Flavor.STRUCT and not kind.forbids_unknown
-            max_length = math.inf if ignores_extra_items else tags + len(kind.fields)
+            max_length = math.inf if ignores_extra_items else tag_items + len(kind.fields)
             _check_length(value, min_length, max_length)
-            if tags and value[0] != kind.tag:
+            if tag_items and value[0] != kind.tag:
                 raise Mismatch("[0]", f"expected {kind.tag!r}, got {shown(value[0])}")
-            given = list(zip(kind.fields, value[tags:], strict=False))
-            steps: list[Step] = list(range(tags, len(value)))
+            given = list(zip(kind.fields, value[tag_items:], strict=False))
+            steps: list[Step] = list(range(tag_items, len(value)))
         else:
             self._check_map(kind, value)
             given = [(field, value[field.key]) for field in kind.fields if field.key in value]
@@ -398,6 +406,7 @@ class Loader:
         """
         if self._is_declared_only or type(value) is not dict or CLASS_KEY not in value:
             return False
+        # ``is_root`` marks a pydantic ``RootModel``. It is encoded as its only field, so the map is not its own.
         if declared.flavor is Flavor.TYPED_DICT or declared.is_root:
             return False
         nearest = self._nearest_class(declared, value)
@@ -407,7 +416,7 @@ class Loader:
             self._ignored_names += 1
             return False
         self._matched_names += 1
-        # A distance above 0 means that the named subclass is not loaded, and that ``cls`` is one of its bases.
+        # A distance above 0 means that the named subclass is not imported, and that ``cls`` is one of its bases.
         cls, distance = nearest
         return cls != graph.generic_origin(declared.cls) or distance > 0
 
@@ -431,13 +440,14 @@ class Loader:
                 self._chosen[key] = error
         outcome = self._chosen[key]
         if isinstance(outcome, Mismatch):
+            # Raise a copy, because the cached error would collect the traceback of each raise.
             raise Mismatch(outcome.path, outcome.problem)
         _, instance = outcome
         return instance
 
     def _subclass_or_declared(self, kind: Type, declared: Record, value: dict[Any, Any]) -> Any:
         """Build the named subclass. If that is impossible, build a base class, and warn of the lost fields."""
-        # The distance is 0 if the named class itself is loaded, and greater if only one of its bases is.
+        # The distance is 0 if the named class itself is imported, and greater if only one of its bases is.
         cls, distance = self._nearest_class(declared, value) or (declared.cls, 0)
         if cls is graph.generic_origin(declared.cls):
             return self._as_base(kind, value, reason=None)
@@ -454,7 +464,7 @@ class Loader:
             raise
 
     def _as_base(self, kind: Type, value: dict[Any, Any], reason: str | None) -> Any:
-        """Build a base class from the map of a subclass. A ``reason`` of None means that the subclass is not loaded."""
+        """Build a base class from the map of a subclass. ``reason`` is None if the subclass is not imported."""
         base = cast("Record", kind.core)
         name = classes.names_in(value)[0]
         if classes.is_framework_base(base.cls) or inspect.isabstract(base.cls):
@@ -472,6 +482,7 @@ class Loader:
 
     def choose(self, union: Alternatives, value: Any) -> tuple[Type, Any]:
         """Choose the member of a union that the data stands for. Returns the member and the loaded value."""
+        # The sender may have wrapped the value in a map that names the member.
         if wire.is_tagged(value):
             name = value[CLASS_KEY]
             value = wire.untagged(value)
@@ -565,7 +576,7 @@ class Loader:
 
         With ``is_chosen``, the class of the value itself is already decided, and a name in its map is ignored.
         """
-        data_needs_work = by_alias or self._checks_floats or not self._is_plain
+        data_needs_work = by_alias or self._checks_floats or not self._has_no_extensions
         if not data_needs_work and kind.traits.isdisjoint(_PREPARED_TRAITS):
             return value
         core = kind.core
@@ -651,11 +662,13 @@ class Loader:
         likeliest = candidates[0]
         is_ambiguous = len(candidates) > 1
 
+        # There are three cases: a map, other JSON data, and other MessagePack data. Each either returns a finished
+        # value, or decides whether ``likeliest`` can be assumed. In a *discriminated* union, a field names the member.
         if type(value) is dict:
             if is_ambiguous and not union.is_discriminated:
                 # A map can be rewritten only if its class is known. And a MessagePack sender writes all fields, so
                 # pydantic must not choose a larger class and fill in its defaults.
-                needs_rewriting = by_alias or self._checks_floats or not self._is_plain
+                needs_rewriting = by_alias or self._checks_floats or not self._has_no_extensions
                 if needs_rewriting or (not self._is_json and _has_earlier_rival(union, likeliest, value)):
                     self._built_instances += 1
                     _, loaded = self.choose(union, value)

@@ -2,6 +2,9 @@
 
 A new value stays in memory, like the log entry that wrote it. The next snapshot writes it to the disk once, and from
 then on the store and all later snapshots have only a ``ValueReference``. References never leave their replica.
+
+A snapshot is divided into *pieces*. A piece has values in two places: in its ``items``, the store's keys, and in its
+``answers``, the results that the store remembers in case a client's session repeats a command.
 """
 
 from __future__ import annotations
@@ -27,9 +30,9 @@ PieceBatch = tuple[list[bytes], Values]
 
 # Values above this size move to the disk. A reference takes a tenth of this in memory.
 MAX_INLINE_BYTES: Final = 4 * KIB
-# One transaction writes about this many bytes of values, so that writes of the log never wait long.
+# One disk commit writes about this many bytes of values, so that writes of the log never wait long.
 BATCH_BYTES: Final = 4 * KIB * KIB
-# One transaction writes about this many bytes of snapshot pieces, which the event loop encodes in a few milliseconds.
+# One disk commit writes about this many bytes of snapshot pieces, which the event loop encodes in a few milliseconds.
 BATCH_PIECE_BYTES: Final = 64 * KIB
 
 
@@ -142,6 +145,7 @@ class SnapshotPacker:
         # ``batches`` collects here the pieces in which it has replaced values by references.
         self.changed: list[Piece] = []
         self._values = values
+        # Holding the references keeps ``ValueIndex`` from reporting their values as unused.
         self._references: list[ValueReference] = []
 
     def pack(self, piece: Piece) -> tuple[Piece, bytes, Values]:
@@ -158,6 +162,7 @@ class SnapshotPacker:
 
         # ``piece`` gets references in place of its large values. ``stored`` gets b"" there, and lists the references.
         stored = piece
+        # Skip the work if the piece cannot have a large value. Those in answers are too deeply nested to check here.
         if piece.answers or max([len(item.value) for item in piece.items], default=0) > MAX_INLINE_BYTES:
             piece = _map_values(piece, lambda _, value: self._values.add(value, new_values))
             stored = _map_values(piece, extract)
@@ -168,21 +173,21 @@ class SnapshotPacker:
         return piece, data, new_values
 
     def batches(self, snapshot: StoreSnapshot) -> Iterator[PieceBatch]:
-        """Pack a whole snapshot, with one batch for each transaction."""
+        """Pack a whole snapshot, with one batch for each disk commit."""
         pieces: list[bytes] = []
         values: Values = {}
-        end = BATCH_PIECE_BYTES
+        full_at_bytes = BATCH_PIECE_BYTES
         for piece, data, new_values in map(self.pack, snapshot.pieces()):
             pieces.append(data)
             if new_values:
                 values |= new_values
                 self.changed.append(piece)
-            is_full = self.size_bytes >= end or sum(map(len, values.values())) >= BATCH_BYTES
+            is_full = self.size_bytes >= full_at_bytes or sum(map(len, values.values())) >= BATCH_BYTES
             if piece.is_last or is_full:
                 yield pieces, values
                 pieces = []
                 values = {}
-                end = self.size_bytes + BATCH_PIECE_BYTES
+                full_at_bytes = self.size_bytes + BATCH_PIECE_BYTES
 
 
 def _map_values(piece: Piece, change: Callable[[int, bytes], object]) -> Piece:

@@ -58,6 +58,7 @@ class FakeContext(Context):
                 raise UsageError(f"the stub for {name!r} must be a function with the parameters of that step")
         job = _ScriptedJob(answers, stubs or {}, job_id, caller)
         self._job = job
+        # The inherited methods forward to ``_call``. ``_job`` is the same object, with its exact type.
         self._call = job
         self.steps: list[str] = job.steps
         """The id or function name of each step, in the order in which the steps started."""
@@ -79,6 +80,7 @@ class FakeContext(Context):
         """Add a report to ``reports``. Raises ``UsageError``."""
         checked_progress(fraction, text)
         self.reports.append((fraction, text))
+        # ``DONE`` is an awaitable that is already complete, so awaiting the result is optional.
         return DONE
 
     def cancel(self) -> None:
@@ -125,17 +127,21 @@ class _ScriptedJob(Invocation):
         self.output.append(msgspec.json.decode(json))
 
     def key(self, name: str) -> str:
+        """Return an idempotency key, which differs for each call, but is the same in each run of the test."""
         self._keys[name] += 1
         return hashlib.blake2b(ascii((self.job_id, name, self._keys[name])).encode(), digest_size=16).hexdigest()
 
     def step(self, step: Step) -> Coroutine[Any, Any, Any]:
         # Reading the identity raises an error for arguments that a job would refuse.
         _ = step.identity
+        # The step must see its arguments as they are now, even if the job changes them before it awaits the step.
         step.remember_arguments()
         self.steps.append(step.name)
         return self._run(step)
 
     async def _run(self, step: Step) -> Any:
+        # If the job has changed an argument, the step gets a copy with the old contents. ``merge_copies`` then applies
+        # the step's own changes to the original.
         step.copy_changed_arguments()
         try:
             return await self._run_with_retries(step)
@@ -177,6 +183,7 @@ class _ScriptedJob(Invocation):
         if isinstance(answer, BaseException):
             raise answer
         try:
+            # Serialize and deserialize the answer, which validates it against the question's type.
             return question.reader.read(question.reader.writer.write(answer), as_json=False)
         except Mismatch as error:
             raise UsageError(f"{answer!r:.100} is not a valid answer to {question.text!r:.100}: {error}") from None

@@ -3,6 +3,9 @@
 A *program* is a coroutine function that takes a ``Place``, its interface to its host. The test itself is another
 coroutine, the *director*, which ``direct`` runs. The director uses a ``Simulation`` to start programs and to inject
 faults. Simulated time passes while the director waits.
+
+The ``World`` has the hosts, the network and the clock. Its *checkers* verify what programs report with ``observe``.
+``SimulatedPlanes`` is a node's environment: it replaces the sockets, files and clocks of its data and control planes.
 """
 
 from __future__ import annotations
@@ -47,6 +50,7 @@ class Place:
         self._network: AgentNetwork | None = None
         self._host = host
         self._inbox = inbox
+        # A host numbers its processes. After a restart, ``host.run`` differs, and this object sends nothing more.
         self._run = run
 
     @property
@@ -115,6 +119,7 @@ class CoroutineProcess(Process):
         self._suspended_tasks: list[asyncio.Task[Any]] = []
         self._environment = SimulatedPlanes(host, self.loop)
         # The timestamps and ids of messages must come from the simulated clock and the seed.
+        # ``message_sources`` is a context variable with two functions: one for the time, and one for a new id.
         bits = host.random("message ids").getrandbits
         self.loop.context.run(message_sources.set, (lambda: host.wall_ms, lambda: f"{bits(128):032x}"))
 
@@ -162,6 +167,7 @@ class CoroutineProcess(Process):
         """
         self._suspended_tasks = self.loop.tasks()
         self.loop.close()
+        # When the world closes, it calls ``bury`` on each process in this list.
         self.host.world.graveyard.append(self)
 
     def bury(self) -> None:
@@ -236,10 +242,12 @@ def _advance(world: World, deadline: float | None) -> bool:
 
 
 def _location_of(task: asyncio.Task[Any]) -> str:
+    """Say where a task waits, for the middle of a sentence: "main, line 7 of test.py," with both commas."""
     (frame,) = task.get_stack(limit=1)
     return f"{frame.f_code.co_name}, line {frame.f_lineno} of {Path(frame.f_code.co_filename).name},"
 
 
+# ``Simulation.until`` tests its condition at this interval of simulated time.
 POLL_S = 0.05
 
 

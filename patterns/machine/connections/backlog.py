@@ -2,8 +2,10 @@
 
 ZeroMQ's own limit, ``RCVHWM``, counts messages instead of bytes. It also exposes a bug that lets a peer abort the
 process (libzmq #3937). So ZeroMQ's queues are left unbounded, and a background thread empties them into size-limited
-backlogs. That thread creates no heartbeats, so peers can still detect a hung program. The exception is a hub or its
-peer, which must not look dead while it is busy.
+backlogs.
+
+That thread normally sends no heartbeats, so a hung program falls silent, and its peers notice. Only in the hub pattern
+does it send them, because a hub and its peers must not look dead while they are busy.
 """
 
 from __future__ import annotations
@@ -112,7 +114,7 @@ class DrainThread:
 
     @property
     def is_current(self) -> bool:
-        """Whether the caller is running on this thread."""
+        """Whether the caller is running on the drain thread."""
         return threading.current_thread().name == THREAD_NAME
 
     def add(self, drain: Callable[[], None]) -> None:
@@ -153,6 +155,7 @@ class DrainThread:
             self._drain_all()
 
     def _drain_all(self) -> None:
+        """Call each function once. No reference to one survives this call, so its owner can be garbage-collected."""
         for drain in self._drains.copy():
             # Draining fails if the user has terminated the context. The user's next call reports that error.
             with suppress(zmq.ZMQError):

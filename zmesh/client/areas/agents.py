@@ -1,4 +1,7 @@
-"""A client's view of the registry, and the backend of its ``send``, ``request`` and ``broadcast``."""
+"""A client's view of the registry, and the backend of its ``send``, ``request`` and ``broadcast``.
+
+A client is *attached* to a running node, which acts for it. ``RequestSender`` carries each request to that node.
+"""
 
 from __future__ import annotations
 
@@ -118,7 +121,7 @@ class BlockingRegistry:
 
 
 class ForwardedReply(AgentMessage):
-    """The reply to a client's request."""
+    """The reply to a client's request, as its node passes it on. ``node_id`` is the node of the replying agent."""
 
     node_id: str | None = None
 
@@ -155,13 +158,16 @@ class AttachedMessages:
             if value is not None:
                 given[name] = value
         check_seconds(timeout_s=given.get("timeout_s"))
+        # Without a delay for hedging, this only checks that ``idempotent`` is a bool.
         check_hedge(given.get("idempotent", False), None)
         options = plain_options(given)
         data = checked_payload(payload, sys.maxsize)  # The connection and the node check its size.
+        # The second field, ``function``, is the request's subject. Here, that is the capability, if there is one.
         request = Request(op, "", data, options, arguments=arguments)
         if isinstance(options.to, Capability):
             request.function = options.to.name
             if options.to.node is not None:
+                # Older nodes do not support a capability that is restricted to one node.
                 request.min_version = NAMED_NODES_VERSION
         return await self._sender.perform(request)
 

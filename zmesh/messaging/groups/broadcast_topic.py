@@ -1,4 +1,9 @@
-"""``BroadcastTopic``: the sending side of broadcasts."""
+"""``BroadcastTopic``: the sending side of broadcasts.
+
+The base class, ``PublishedTopic``, numbers messages and sends them in frames. Its state machine, ``machine``, tracks
+what each subscriber has acknowledged. A ``HeldFrame`` is a sent frame: ``count`` messages from the number ``first`` on,
+published at the time ``at``.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +17,8 @@ from zmesh.messaging.groups.topics import PublishedTopic, TopicParts
 from zmesh.messaging.protocol.frames import decode_topic_frame, encode
 from zmesh.messaging.protocol.topics import HeldFrame, PublisherEffect, SendRepair
 
-# The history holds recent frames, so that they can be resent to a node that has missed them. Broadcasts have a history
-# of their own, because nobody subscribes to them by name. It is as large as that of groups.
+# The history holds recent frames, so that they can be resent to a node that has missed them. Named topics share another
+# history of the same size.
 HISTORY_BYTES: Final = 4 * 1024 * 1024
 HISTORY_FRAMES: Final = 8000
 HISTORY_S: Final = 60.0
@@ -29,7 +34,7 @@ class BroadcastTopic(PublishedTopic):
         self._trees = trees
         self._history: deque[HeldFrame] = deque()
         self._history_bytes = 0
-        # These are the numbers of the frames in the history whose message has a TTL.
+        # This set has the ``first`` of each frame in the history whose message has a TTL.
         self._with_ttl: dict[int, None] = {}
 
     @property
@@ -44,9 +49,11 @@ class BroadcastTopic(PublishedTopic):
 
     def _push(self, frame: HeldFrame, data: bytes) -> None:
         """Add a sent frame to the history, drop what exceeds its limits, and pass the frame to the spanning trees."""
+        # ``data`` is ``frame.data``, typed as bytes.
         history = self._history
         history.append(frame)
         self._history_bytes += len(data)
+        # A message with options has a frame of its own, and ``_options`` is set while that frame is sent.
         if self._options is not None and self._options.ttl_ms:
             self._with_ttl[frame.first] = None
         expired_before = frame.at - HISTORY_S
@@ -75,6 +82,7 @@ class BroadcastTopic(PublishedTopic):
         """
         missing = [frame for frame in self._history if frame.first >= position and now - frame.at <= HISTORY_S]
         missing = [self._with_age(frame, now) for frame in missing]
+        # This call also registers the subscriber, so it is needed even if its effects are not used.
         effects = self.machine.receive_repair_request(now, node_id, position, missing)
         # If the history covers the whole gap, resend from it, whatever the state machine still holds.
         if missing and missing[0].first == position:
@@ -94,4 +102,5 @@ class BroadcastTopic(PublishedTopic):
         return super().is_waiting_for_peers or self._trees.waiting_bytes >= self._runtime.window_bytes
 
     def _credit(self) -> int:
+        """Return how many bytes may be sent now. Frames that wait in the trees count against the window too."""
         return min(super()._credit(), self._runtime.window_bytes - self._trees.waiting_bytes)

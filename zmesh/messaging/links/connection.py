@@ -12,7 +12,7 @@ class LinkConnection:
     """Opens the transport to a peer on demand, and tracks the state of that connection.
 
     A link without a connection is either making its first attempt to connect (``connecting_since``), or has lost an
-    earlier connection (``is_reconnecting``).
+    earlier connection (``is_reconnecting``). A transport is *open* while it is connected or trying to connect.
     """
 
     def __init__(
@@ -32,6 +32,7 @@ class LinkConnection:
         self.has_been_connected = False
         # This time is set only during a first attempt to connect, and not while a lost connection is being replaced.
         self.connecting_since: float | None = None
+        # The link updates this time as it uses the connection, and closes a connection that stays idle.
         self.last_used = runtime.clock()
 
     @property
@@ -44,6 +45,7 @@ class LinkConnection:
         return self.is_reconnecting or (self.connecting_since is not None and self.connecting_since < opened_before)
 
     def open(self) -> None:
+        """Start connecting. If the address is unknown, only ask for it to be looked up."""
         if self.connecting_since is None and not self.has_been_connected:
             self.connecting_since = self._runtime.clock()
         self._wake_link(self._node_id)
@@ -62,6 +64,7 @@ class LinkConnection:
             self.open()
 
     def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
+        """Send one frame. Returns False if there is no connection yet."""
         if not self._transport.is_open:
             self.open()
         return self._transport.send(parts)

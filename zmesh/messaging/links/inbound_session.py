@@ -54,6 +54,8 @@ LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
 # Small frames with records of these kinds share an acknowledgement: see ``SHARED_ACK_S``.
 SHARED_ACK_KINDS: Final = frozenset((Kind.MESSAGE, Kind.INTERLEAVED))
 # These enum members are looked up once, because the hot path uses them.
+# It also compares kinds by their order, which begins MESSAGE, REQUEST, REPLY, FAILURE. So ``kind <= REQUEST`` means a
+# message or a request. STATE is the kind of shared state's traffic, and is unrelated to a session's ``state``.
 REPLY = Kind.REPLY
 FAILURE = Kind.FAILURE
 REQUEST = Kind.REQUEST
@@ -69,7 +71,8 @@ class SessionOwner(Protocol):
     by_node: dict[str, Any]
     sharing_acks: dict[str, None]  # These peers accept one acknowledgement for several frames.
 
-    def settle_later(self, link: Any) -> None: ...
+    def settle_later(self, link: Any) -> None:
+        """Schedule the link's acknowledgement, if one is due."""
 
 
 class InboundSession:
@@ -96,12 +99,15 @@ class InboundSession:
     def __init__(self, number: int, table: SessionOwner, node_id: str) -> None:
         self._table = table
         self._runtime = runtime = table.runtime
+        # ``_deliver(outbox, group, first number, timestamp, credit per record, session)`` returns how many of the
+        # group's records are held. Their holder later calls the session's ``release``.
         self._deliver = table.dispatcher.deliver
         self._node_id = node_id
         # The peer chooses the session's number, which is 0 until the first frame arrives.
         self.number = number
         # A session is over when the peer's process has ended. It is then kept only to recognize late frames.
         self.is_over = False
+        # This state machine tracks the next expected number, the credit, and when to acknowledge.
         self.state = ReceiveSession(runtime.window_bytes)
         self.reassembly = Reassembly(runtime.max_message_bytes)
         self._pinned_bundles: list[weakref.ref[object]] = []
@@ -130,7 +136,8 @@ class InboundSession:
 
         # Count the records, and decide how long their acknowledgement may wait.
         ack_delay_s = ACK_DELAY_S
-        # This delay applies instead if a record is still queued or being handled after the delivery.
+        # If a record is still held after the delivery, this second delay applies. It is never the long one, which
+        # counts on a prompt reply to carry the acknowledgement.
         held_ack_delay_s = ACK_DELAY_S
         if len(record_groups) == 1:
             # A chunk is one record, but its payload is the attachment.
@@ -182,7 +189,7 @@ class InboundSession:
 
         Returns the estimated size in bytes of the records that are still queued or being handled.
         """
-        held = 0
+        held_bytes = 0
         is_large = size > 2 * FRAME_BYTES
         for record_group, first in _urgent_first(frame):
             # ``credit_bytes`` estimates the size of one record. A large frame can mix tiny and huge records, so use the
@@ -199,8 +206,8 @@ class InboundSession:
                 is_alive = self.reduce_ttl_or_drop(age_ms, record_group, first, outbox)
                 if not is_alive:
                     continue
-            held += credit_bytes * self._deliver(outbox, record_group, first, frame.timestamp, credit_bytes, self)
-        return held
+            held_bytes += credit_bytes * self._deliver(outbox, record_group, first, frame.timestamp, credit_bytes, self)
+        return held_bytes
 
     def reduce_ttl_or_drop(self, age_ms: int, record_group: RecordGroup, first: int, outbox: Outbox) -> bool:
         """Subtract ``age_ms`` from the records' TTL, if they have one. Returns whether they may still be delivered.
@@ -262,6 +269,7 @@ class InboundSession:
                 "invalid frame: the size of a message bundle differs from the size of its attached payload",
             )
         if max(sizes) > self._runtime.max_message_bytes:
+            # Some kinds of records are batches, which may exceed the limit. So check each size together with its kind.
             kinds = (record_group.kind for record_group in frame.record_groups for _ in record_group.payloads)
             for size, kind in zip(sizes, kinds, strict=False):
                 self.reassembly.check_total(size, kind)
@@ -301,6 +309,7 @@ class InboundSession:
             and mailbox is not None
             and mailbox.takes_views
             and record_group.kind <= REQUEST
+            # Types from ``SEALED`` on mark messages that are encrypted end to end.
             and record_group.message_type < SEALED
         )
 
@@ -333,8 +342,10 @@ class InboundSession:
         if earlier_bytes:
             self.state.consumed(self._runtime.clock(), -earlier_bytes)
         credit_bytes += earlier_bytes
-        held = credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
-        return held - earlier_bytes
+        held_bytes = credit_bytes * self._deliver(
+            outbox, record_group, frame.first, frame.timestamp, credit_bytes, self
+        )
+        return held_bytes - earlier_bytes
 
 
 def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:

@@ -9,6 +9,9 @@ so the messages of one slow agent could block all others. Two mechanisms prevent
   decides that, and calls such a sender *held*. As the mailbox drains, each gets an *allowance* of further messages.
 
 Messages wait in *batches*, as they arrived. A batch has ``left`` messages, each of which uses ``credit_bytes``.
+
+A message leaves in three steps: it is taken from the queue, its credit is returned, and it stops counting against the
+mailbox's limit. These can happen at different times, so ``Backlog`` has a method for each.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from zmesh.messaging.protocol.control import AllowanceUpdate
 
 # Each link may buffer this many credit windows, because several agents can be slow while more data is in flight.
 BUFFERED_WINDOWS: Final = 4
+# These aliases save a lookup in the enum for each batch.
 BLOCK = Overflow.BLOCK
 DROP_OLDEST = Overflow.DROP_OLDEST
 FAIL = Overflow.FAIL
@@ -50,7 +54,8 @@ class Backlog:
         waiting: WaitingBatches,
     ) -> None:
         self._agent_id = agent_id
-        self._waiting = waiting
+        # This index finds a batch by its message numbers, in all backlogs of the node. It must follow ``_queue``.
+        self._node_index = waiting
         self._overflow = limits.overflow
         self._buffered_bytes = limits.buffered_bytes
         self._reporter = failures
@@ -58,7 +63,7 @@ class Backlog:
         self._pressure: MailboxBackpressure[Outbox] = MailboxBackpressure(limits.limit, limits.limit_bytes)
         self._limit = limits.limit
         self._limit_bytes = limits.limit_bytes
-        self.held = self._pressure.held  # These senders are under backpressure.
+        self.held = self._pressure.held  # These senders are paused.
         self.on_ready: Callable[[], None] | None = None
 
     def __bool__(self) -> bool:
@@ -88,7 +93,7 @@ class Backlog:
     def put(self, batch: Batch) -> int:
         """Add a batch. Returns how many of its messages hold credit from now on."""
         batch.agent_id = self._agent_id
-        self._waiting.add(batch)
+        self._node_index.add(batch)
         if batch.is_durable:
             self._queue.put(batch.priority, batch)
             return batch.left
@@ -103,7 +108,8 @@ class Backlog:
         if self._overflow is not BLOCK:
             self._drop_excess(batch)
 
-        # Buffer the batch if other agents need its credit: it came from a peer, or its sender is paused for this agent.
+        # Buffer the batch if other agents need its credit. They do if it came over a link, whose window they all share,
+        # or if its sender is paused for this agent.
         if batch.is_of_link or (source is not None and self._pressure.is_held(source)):
             buffer_room = self._buffered_bytes.reserve(batch.credit_window, batch.left * batch.credit_bytes)
             batch.is_buffered = buffer_room > 0
@@ -116,11 +122,13 @@ class Backlog:
         """
         if not batch.count_left():
             return
+        # ``rest`` makes a copy, so ``batch.left`` still equals ``remainder.left`` below.
         remainder = batch.rest()
         remainder.agent_id = self._agent_id
-        self._waiting.add(remainder)
+        self._node_index.add(remainder)
         self._queue.put_back(batch.priority, remainder)
         if not batch.is_durable:
+            # Only count the messages. No sender is named, so none is paused until ``apply_limit``.
             self._pressure.arrived(None, batch.left, batch.left * batch.credit_bytes, batch.priority)
         if batch.is_of_link and not batch.is_buffered:
             self._buffered_bytes.move(remainder)
@@ -134,7 +142,7 @@ class Backlog:
             self._notify_senders(self._pressure.arrived(batch.origin.outbox, count=0, size=0))
 
     def passed(self, batch: Batch, count: int) -> None:
-        """Count messages that went straight to handlers, and tell held senders how much more they may send."""
+        """Count messages that bypassed the backlog. They use up a paused sender's allowance, so it may get more."""
         if batch.origin is not None and batch.origin.outbox is not None:
             self._notify_senders(self._pressure.passed(batch.origin.outbox, count))
 
@@ -143,13 +151,13 @@ class Backlog:
     def take(self) -> Batch:
         """Take the next batch, which keeps its credit, and counts against the limit until ``stop_counting``."""
         batch = self._queue.take()
-        self._waiting.remove(batch)
+        self._node_index.remove(batch)
         return batch
 
     def discard(self, batch: Batch) -> None:
         """Like ``take``, for any batch that waits."""
         self._queue.discard(batch.priority, batch)
-        self._waiting.remove(batch)
+        self._node_index.remove(batch)
 
     def take_out(self, batch: Batch, count: int) -> list[ReceivedMessage]:
         """Remove the last ``count`` messages of a batch, which another agent will handle, and return their credit."""
@@ -165,10 +173,13 @@ class Backlog:
 
     def remove(self, batch: Batch) -> None:
         """Remove an empty batch, which is the first of its priority."""
-        self._waiting.remove(self._queue.take_from(batch.priority))
+        self._node_index.remove(self._queue.take_from(batch.priority))
 
     def take_message(self, batch: Batch, keeps_credit: bool = False) -> None:
-        """Account for one message that was taken from the first batch. This is ``release``, inlined for speed."""
+        """Account for one message that was taken from the first batch. This is ``release``, inlined for speed.
+
+        With ``keeps_credit``, the message keeps its credit or buffer space, which the caller must return later.
+        """
         batch.left -= 1
         if not batch.left:
             self.remove(batch)
@@ -244,13 +255,14 @@ class Backlog:
             elif messages and not is_allowed(messages[0]):
                 self.discard(batch)
                 self.stop_counting(batch, len(messages))
+                # ``refused`` reports the messages, and returns their number.
                 self.return_credit(batch, self._reporter.refused(batch))
 
     def close(self) -> list[Batch]:
         """Take all batches, and release all held senders."""
         self._notify_senders(self._pressure.free())
         for batch in self._queue:
-            self._waiting.remove(batch)
+            self._node_index.remove(batch)
         return self._queue.clear()
 
     # -- a full mailbox ------------------------------------------------------------------------------------------------
@@ -315,20 +327,20 @@ class BufferedBytes:
     """Counts messages that wait in mailboxes without using credit: up to ``BUFFERED_WINDOWS`` for each link.
 
     A node has two instances: ``buffered_bytes`` for waiting messages, and ``in_flight`` for the messages of suspended
-    handlers. Together with the credit itself, they limit the memory for one peer to 4 + 4 + 1 windows.
+    handlers. So one peer's messages use at most nine windows of memory: four in each instance, and one of credit.
     """
 
     def __init__(self, window_bytes: int) -> None:
         self.window_bytes = window_bytes
         self._limit = BUFFERED_WINDOWS * max(window_bytes, INITIAL_CREDIT_BYTES)
         self.by_window: dict[CreditWindow, int] = {}  # Each link has this many bytes in the buffer.
-        self._held_credit: dict[CreditWindow, int] = {}  # This many bytes did not fit, and still hold credit.
+        self._kept_credit: dict[CreditWindow, int] = {}  # This many bytes did not fit, and still hold credit.
 
     def reserve(self, credit_window: CreditWindow, size: int) -> int:
         """Count ``size`` more bytes as buffered, unless the link's buffer is full.
 
-        The bytes are accepted even if they exceed the remaining room. Returns the room before this call, or 0 if the
-        buffer was full and nothing was counted.
+        Returns 0 if the buffer was full, and nothing was counted. Otherwise, all bytes are counted, even if they exceed
+        the remaining room, and the result is the room before this call.
         """
         buffered = self.by_window.get(credit_window, 0)
         if buffered >= self._limit:
@@ -339,9 +351,9 @@ class BufferedBytes:
 
     def hold(self, credit_window: CreditWindow, size: int) -> None:
         """Add ``size`` bytes, which may be negative, to the credit that messages hold because the buffer is full."""
-        held = self._held_credit.pop(credit_window, 0) + size
-        if held:
-            self._held_credit[credit_window] = held
+        kept = self._kept_credit.pop(credit_window, 0) + size
+        if kept:
+            self._kept_credit[credit_window] = kept
 
     def is_scarce(self, credit_window: CreditWindow, size: int) -> bool:
         """Whether an agent would take too much of a link's credit by holding ``size`` bytes.
@@ -351,7 +363,7 @@ class BufferedBytes:
         """
         if self.by_window.get(credit_window, 0) < self._limit:
             return False
-        return size > (self.window_bytes - self._held_credit.get(credit_window, 0)) // 4
+        return size > (self.window_bytes - self._kept_credit.get(credit_window, 0)) // 4
 
     def is_crowded(self, credit_window: CreditWindow) -> bool:
         """Whether half of the room is used. Senders must then wait for every agent that has messages waiting."""

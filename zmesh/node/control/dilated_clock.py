@@ -1,4 +1,9 @@
-"""The control plane's clock, which runs slower while the CPUs are overloaded (docs/design/03-membership.md)."""
+"""The control plane's clock, which runs slower while the CPUs are overloaded (docs/design/03-membership.md).
+
+On an overloaded machine, timeouts expire although no peer has failed. ``DilatedClock`` therefore stretches all
+timeouts. ``Lateness`` notices late timers, and defers the repair of *paths*, the network routes to peers.
+``OverloadReporter`` tells the operator.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +12,8 @@ from math import inf
 from typing import Final, Literal, TypeVar
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
+
+# -- limits of ``DilatedClock`` ----------------------------------------------------------------------------------------
 
 # The clock runs at normal speed up to this scheduling latency. The limit is low because the control plane's shortest
 # timeouts are about a second, and must cover a handshake with dozens of wake-ups.
@@ -17,9 +24,14 @@ CONTENDED_SHARE: Final = 0.1
 MAX_SLOWDOWN: Final = 10.0
 # The latency is sampled at most once per interval.
 SAMPLE_INTERVAL_S: Final = 0.5
+# The average latency follows higher samples with this half-life.
 RISE_HALF_LIFE_S: Final = 1.0
 # The average falls more slowly than it rises, because other nodes on the machine may take longer to catch up.
 FALL_HALF_LIFE_S: Final = 3.0
+
+# -- limits of ``OverloadReporter`` ------------------------------------------------------------------------------------
+
+# The node counts as overloaded from this slowdown on.
 OVERLOADED_SLOWDOWN: Final = 2.0
 # The threshold for recovery is lower, so that a load near the upper threshold causes only one incident.
 RECOVERED_SLOWDOWN: Final = 1.5
@@ -27,6 +39,9 @@ RECOVERED_SLOWDOWN: Final = 1.5
 MIN_OVERLOAD_S: Final = 5.0
 # An overload still explains lateness for this long after its end, while the timeouts that it caused are resolved.
 AFTERMATH_S: Final = 15.0
+
+# -- limits of ``Lateness`` --------------------------------------------------------------------------------------------
+
 # A longer delay than this counts as late. It is half of the shortest timeout that makes a path suspect.
 LATE_S: Final = 0.25
 # The thread counts as on time again after this long without such a delay.
@@ -36,21 +51,23 @@ DEFER_S: Final = 30.0
 
 T = TypeVar("T")
 # ``Lateness`` can defer these steps: to check a path, to retry a direct address, to ask for a dial-back, to answer that
-# a dial-back has failed, and to take a relay.
+# a dial-back has failed, and to take a relay. In a *dial-back*, a peer tests whether it can connect to a node.
 RepairStep = Literal["check", "retry", "ask", "answer", "relay"]
 
 
 class DilatedClock:
     """A monotonic clock in seconds that slows down in proportion to the scheduling latency of the control thread.
 
-    Every timeout that expires causes work: a probe, an accusation, another connection or another view. If it has
+    Every timeout that expires causes work, such as probing a peer, suspecting it or reconnecting to it. If it has
     expired only because the CPUs are overloaded, that work makes further timeouts expire, and the mesh never recovers.
     Measuring all timeouts by this clock breaks those feedback loops together.
 
-    The *scheduling latency* is the mean time for which the thread waits for a CPU when it is ready to run. A
-    suspension does not count. Nor does the time in which the holder of the interpreter lock waits for a CPU, which can
-    be a hundred times longer. So while CPUs are contended, the clock also follows the repeated delays that
-    ``Lateness`` measures. ``now`` and ``slowdown`` are safe in any thread.
+    The *scheduling latency* is the mean time for which the thread waits for a CPU when it is ready to run. It omits
+    the time for which the process is suspended. It also omits waits for the interpreter lock, which can be a hundred
+    times longer if the lock's holder gets no CPU. So while CPUs are contended, the clock also follows the repeated
+    delays that ``Lateness`` measures.
+
+    ``now`` and ``slowdown`` are safe in any thread.
     """
 
     def __init__(
@@ -67,7 +84,7 @@ class DilatedClock:
         self._sample_interval_s = SAMPLE_INTERVAL_S * timeout_scale
         # The anchor holds the real time of the last change of speed, this clock's time then, and the slowdown. It is
         # replaced as a whole, because other threads read it.
-        self._anchor = (0.0, 0.0, 1.0)
+        self._anchor = (0.0, 0.0, 1.0)  # (real_at, own_at, slowdown)
         self._sampled_at = real_clock()
         self._waited_s = 0.0
         self._waits = 0
@@ -92,6 +109,7 @@ class DilatedClock:
     def adjust(self, take_delay_s: Callable[[], float] = lambda: 0.0) -> bool:
         """Sample the latency if that is due, and adapt the speed. Returns whether ``slowdown`` has changed.
 
+        ``take_delay_s`` is ``Lateness.take_delay_s``, which returns how late the thread's timers have recently been.
         Always call this on the same thread, because the system counts the waits per thread.
         """
         elapsed_s = self._real_clock() - self._sampled_at
@@ -195,9 +213,10 @@ class OverloadReporter:
         self._min_overload_s = max(MIN_OVERLOAD_S, least_wait_s)
         self._overloaded_since: float | None = None
         self._explains_until = -inf
-        # An overload explains lateness while it lasts, and for ``AFTERMATH_S`` afterwards.
+        # ``ShortageMonitor`` reads the next two flags. The first says that a lack of CPU time is the likely cause of
+        # any timeouts. It is true during an overload, and for ``AFTERMATH_S`` afterwards.
         self.explains_lateness = False
-        # That overload counts as lasting once it has been reported.
+        # The second says that this overload has lasted long enough to be reported.
         self.is_lasting = False
 
     def check(self, now: float, slowdown: float) -> None:

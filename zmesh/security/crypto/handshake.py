@@ -11,6 +11,9 @@ framework, with keyed hashes in place of encryption:
 - Both hashes cover all keys that were sent before, so neither can be used for another connection or another node, or
   be sent back to its author.
 - Both cover a value that only this connection has (``binding``), so nobody in between can relay them.
+
+Packets have raw keys. A node's CURVE keys, and the arguments of ``shared_key``, are in Z85, ZeroMQ's text encoding. The
+base class ``HoldsSecrets`` keeps the keys out of ``repr`` and pickles.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ class DiallerProof(HoldsSecrets):
         self._transcript = self.hello + z85_decode(listener_key)
 
     def answer(self, packet: bytes, binding: bytes) -> bytes:
-        """The packet that proves this node's identity. Raises ``ValueError`` if the listener is another node."""
+        """Verify the second packet, and return the third. Raises ``ValueError`` if the listener is another node."""
         listener_new_key = packet[:KEY_BYTES]
         transcript = self._transcript + listener_new_key + binding
         expected = _proof(shared_key(self._new_secret, self._listener_key), _LISTENER, transcript)
@@ -63,13 +66,14 @@ class ListenerProof(HoldsSecrets):
     """The listener's side of the handshake."""
 
     def __init__(self, protocol: bytes, keys: tuple[bytes, bytes], hello: bytes, binding: bytes) -> None:
-        """Handle the first packet. Raises ``ValueError`` if it is malformed, or has no proper key."""
+        """Handle the first packet. Raises ``ValueError`` if it is malformed, or its key is invalid."""
         if len(hello) != hello_bytes(protocol) or not hello.startswith(protocol):
             raise ValueError("the peer uses a different protocol or protocol version")
         new_public, self._new_secret = _new_keys()
         public_key, secret_key = keys
         self._transcript = hello + z85_decode(public_key) + new_public + binding
         key = shared_key(secret_key, z85_encode(hello[len(protocol) :]))
+        # The caller sends this as the second packet.
         self.answer = new_public + _proof(key, _LISTENER, self._transcript)
 
     def dialler(self, packet: bytes) -> bytes:
@@ -84,7 +88,7 @@ class ListenerProof(HoldsSecrets):
 
 
 def _new_keys() -> tuple[bytes, bytes]:
-    """A new public key, and its secret key in Z85."""
+    """A new raw public key, and its secret key in Z85."""
     public, secret = crypto_box_keypair()
     return public, z85_encode(secret)
 

@@ -6,6 +6,9 @@ An *observer* is a node that keeps a copy of a shard because it uses the shard, 
 A node that only adds to a counter needs none of the other writers' additions, and a node that reads one key needs no
 other key. An observer therefore names what it needs, as 32-bit hashes. A collision only sends it a needless change.
 When it compares its copy with a replica's, it names the same needs in a ``ShardScope``.
+
+So a *need* is a key, or one element of it, and an *interest* is the hash of a need. A *writer* is identified by its
+replica id, and each stored *item* by a *dot*, which names its writer.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ Need: TypeAlias = tuple[Key, bytes | None]
 # None stands for all changes of the shard.
 Interests: TypeAlias = frozenset[int] | None
 
-# This interest stands for all changes. It cannot collide with a hash, because no hash is negative.
+# An observer of all changes is indexed under these interests. -1 cannot collide with a hash, which is never negative.
 _EVERYTHING: Final = (-1,)
 MAX_NAME_BYTES: Final = 512  # A scope names the whole key instead of a longer element or field.
 
@@ -43,13 +46,14 @@ def interest_in_removals(replica_id: str) -> int:
 
     A node that adds to a counter must learn that its total was deleted, or its next addition would restore that total.
     """
+    # The empty key sets this interest apart from those in users' keys.
     return interest_in("", replica_id.encode())
 
 
 class ShardScope(Struct, array_like=True, frozen=True, gc=False):
-    """The part of a shard that an observer keeps: all writes of some writers.
+    """The part of a shard that an observer keeps. It selects writers, and includes everything that they wrote.
 
-    Those are the ``replica_ids``, of which the first is the observer's own, and the writers of the items that it
+    They are the ``replica_ids``, of which the first is the observer's own, and the writers of the items that it
     ``needs``. A replica with many writers describes and lists only that part, its *projection*. A projection is a valid
     copy of the shard, so the observer merges it like any other, at a cost that does not depend on the other writers.
     """

@@ -19,7 +19,7 @@ from zmesh.state.protocol.raft.messages import EntryKind
 # A group that was founded, or restored from a backup, has an id of this size. A recovery appends its time.
 ORIGIN_BYTES: Final = 16
 TIME_BYTES: Final = 8
-# A recovery skips this many revisions and lease numbers. The old group cannot have issued so many more than the
+# A recovery leaps over this many revisions and lease numbers. The old group cannot have issued so many more than the
 # surviving replica knows of.
 LEAP: Final = 1 << 32
 
@@ -34,7 +34,7 @@ def recovered_at_ms(group_id: bytes) -> int:
 
 
 def recovered_id(group_id: bytes, now_ms: int) -> bytes:
-    """The id of the group that supersedes this one."""
+    """The id of the group that supersedes this one. Its time is always later, even if the clock was set back."""
     return origin_of(group_id) + max(now_ms, recovered_at_ms(group_id) + 1).to_bytes(TIME_BYTES)
 
 
@@ -45,6 +45,7 @@ def supersedes(group_id: bytes, other: bytes) -> bool:
 
 def origin_of(group_id: bytes) -> bytes:
     """The id of the store's first group, which all its recoveries share."""
+    # Raft allows shorter ids. Padding them keeps the time of a recovery at a fixed offset.
     return group_id.ljust(ORIGIN_BYTES, b"\0")[:ORIGIN_BYTES]
 
 
@@ -65,6 +66,7 @@ def replay(store: KeyValueStore, first: int, batches: Iterable[tuple[int, int, l
     """Apply a log that begins at the index ``first`` to a store that has the entries up to ``applied``.
 
     That includes entries that are not known to be committed, since their writers may have got an acknowledgement.
+    Each batch is (term, kind, payloads), with one payload for each entry.
     """
     for _, kind, payloads in batches:
         for index, payload in enumerate(payloads, first):

@@ -5,6 +5,12 @@ request fails without a round trip.
 
 The policy speaks of *acts* on names, such as taking the lock NAME or calling the function NAME, but the store knows
 only keys. Most of this module therefore translates an access to a key into the act that it stands for.
+
+``AccessControl`` has the policy. Its ``enforced`` policy refuses requests, and its ``observed`` one is a dry run that
+only reports them. Its ``policy`` is None if there is neither. A policy can also require that the values of some keys
+are *sealed*, which means encrypted.
+
+A command may be wrapped in a ``SessionCommand``, which makes it safe to retry. Only the inner command is checked.
 """
 
 from __future__ import annotations
@@ -48,11 +54,13 @@ LOCKS: Final = ("~lock/", "~leader/", WORK)
 # segment of those prefixes. It includes "" to match a read of all of "~work/NAME/".
 KEYED_TABLE: Final = ("", "node", "slot")
 WRITER_PREFIX: Final = "~by/"  # "~by/KEY" names the writer of KEY.
-# These name the keys of a job's data, as in "~job/FUNCTION/data/JOB_UID/arguments".
+# These name the keys of a job's data, as in "~job/FUNCTION/data/JOB_UID/arguments". A trailing space is followed by the
+# id of a question or a step.
 JOB_ARGUMENTS = "arguments"
 JOB_ANSWER = "answer "
 JOB_STEP = "step "
 # A node that is allowed to call a function may write keys with these prefixes, under "~job/FUNCTION/".
+# They hold the unfinished jobs, the id of the job that was last given an answer, the ended jobs, and the queue's size.
 CALLERS_KEYS: Final = ("live/job/", "live/bell", "ended/", "count/")
 # Callers may set a job's status only to queued or cancelled. These are the first bytes of those two statuses.
 CALLERS_STATES: Final = (b"q", b"c")
@@ -66,7 +74,7 @@ PLACING: Final = (Act.WRITE, ANYTHING)
 class StrongAccessCheck:
     """Applies the mesh's policy to the Raft store. Used on the event loop's thread.
 
-    Each request is translated into the permissions that it *needs*, as (action, target) pairs. The policy must grant
+    Each request is translated into the permissions that it *needs*, as (act, target) pairs. The policy must grant
     every one of them.
 
     Internal keys begin with "~", and have their own rules. For example, access to "~lock/NAME/" needs permission to
@@ -109,6 +117,7 @@ class StrongAccessCheck:
         if not isinstance(message, SubmitCommands) or self._access.enforced is None:
             return False
         for data in message.commands:
+            # Avoid decoding a command that cannot contain a job's key.
             if JOBS.encode() not in data:
                 continue
             command = decode(data)
@@ -142,6 +151,7 @@ class StrongAccessCheck:
             for need in _needs_of_key(Act.WRITE, key)
         )
         if node_id == self._own:
+            # ``may`` trusts this node, whereas ``may_here`` judges it as other nodes would.
             return all(self._access.may_here(*need) for need in held)
         # A node whose rights are not known yet (None) keeps its lease.
         return all(self._access.may(node_id, *need) is not False for need in held)
@@ -195,6 +205,7 @@ class StrongAccessCheck:
         elif isinstance(message, WatchKeys):
             yield from needs_of(Txn((), (Range(message.key) if message.is_prefix else Get(message.key),)))
         elif isinstance(message, ManageGroup) and message.action is not GroupAction.FOUND:
+            # Any node may found (create) the store. Snapshots and transfers of leadership are for administrators.
             yield Act.ADMINISTER, ANYTHING
 
     def _needs_of_command(self, command: Command) -> Iterator[Need]:
@@ -210,7 +221,8 @@ class StrongAccessCheck:
 def puts_of(txn: Txn) -> Iterator[Put]:
     """Yield every ``Put`` that a transaction could make to a user's key.
 
-    A large value is written in chunks. Only the first chunk is yielded, under the key of the whole value.
+    A large value is written in chunks. Only the first chunk is yielded, under the key of the whole value, because a
+    sealed value is recognized by its first bytes.
     """
     for operation in (*txn.then, *txn.else_):
         if isinstance(operation, Put) and not operation.key.startswith(RESERVED_KEYS):
@@ -264,10 +276,10 @@ def _needs_of_key(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Ne
         return
 
     # Locks need a permission for their name. The locations of keyed agents are written by hosts, and read by callers.
-    for locks in LOCKS:
-        if key.startswith(locks):
-            name, _, remainder = key.removeprefix(locks).partition("/")
-            if locks == WORK and name and remainder.partition("/")[0] in KEYED_TABLE:
+    for lock_prefix in LOCKS:
+        if key.startswith(lock_prefix):
+            name, _, remainder = key.removeprefix(lock_prefix).partition("/")
+            if lock_prefix == WORK and name and remainder.partition("/")[0] in KEYED_TABLE:
                 needed_act = Act.OFFER if act is Act.WRITE else Act.ASK
                 yield needed_act, name
             else:
@@ -302,6 +314,7 @@ def _needs_of_job_key(act: Act, key: str, value: bytes | None) -> Iterator[Need]
         # Keys under "~job//" list the functions that have jobs. Reading them needs no permission, because the registry
         # shows function names to every node anyway.
         if act is Act.WRITE:
+            # A caller may add a function to the list, by writing an empty value to "~job//FUNCTION".
             needed_act = Act.ASK if value == b"" else Act.OFFER
             yield needed_act, remainder or ANYTHING
         return

@@ -91,6 +91,7 @@ class SimulatedTransport:
 
     @property
     def is_accepted(self) -> bool:
+        """Whether the peer's machine has accepted the connection. A simulated one needs no handshake after that."""
         return self.is_connected
 
     def open(self, address: PeerAddress) -> None:
@@ -272,6 +273,7 @@ class SimulatedTransports:
     """The ``Transports`` of a simulated node. ``receive`` is called with each message for it."""
 
     def __init__(self, host: Host, loop: VirtualLoop) -> None:
+        # The process id appears in messages, so it must be the same in each run.
         self.pid = 1
         self._host = host
         self._loop = loop
@@ -280,19 +282,21 @@ class SimulatedTransports:
         self._subscriptions: list[SimulatedSubscription] = []
         self._inbound: SimulatedInbound | None = None
         self._publish_socket: SimulatedPublishSocket | None = None
-        # These messages wait for a limited CPU. Each key is a connection, as (sender, whether it is a link and not a
-        # subscription). The first connection is read next.
+        # A test can limit a host's CPU, so that each message takes ``message_cost_s``. Messages then wait here. Each
+        # key is a connection, as (sender, whether it is a link). The first connection is read next.
         self._unread: dict[tuple[str, bool], deque[object]] = {}
 
     def clock(self) -> float:
         return self._host.now
 
+    # A real node times its leases by a second clock, which continues while the machine sleeps.
     lease_clock = clock
 
     def wall_ns(self) -> int:
         return self._host.clock.wall_ns(self._host.world.now)
 
     def connection_to(self, fingerprint: str) -> str:
+        """Return "". A real node names the kind of its connection to a peer here, such as "tcp"."""
         return ""
 
     def new_transport(self, connected: Callable[[], None], disconnected: Callable[[], None]) -> SimulatedTransport:
@@ -315,6 +319,7 @@ class SimulatedTransports:
 
     def receive(self, sender: str, message: object) -> None:
         """Accept a message of one of the kinds in ``CARRIED``. It waits for its turn if the host's CPU is limited."""
+        # If messages are waiting, ``_read_next`` is already scheduled, and this one only joins the queue.
         if not self._unread:
             if not self._host.message_cost_s:
                 self._loop.call_soon(self._dispatch, sender, message)
@@ -347,6 +352,7 @@ class SimulatedTransports:
             self._publish_socket.take(sender, message)
 
     def disconnected(self, peer: str) -> None:
+        """Handle a broken connection to ``peer``. Each transport checks for itself whether it is affected."""
         if self._publish_socket is not None:
             self._publish_socket.forget(peer)
         for transport in [reference() for reference in self._transports]:

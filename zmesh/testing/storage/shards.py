@@ -34,18 +34,22 @@ class SimulatedShardsDisk:
     """
 
     def __init__(self, host: Host, node_id: str, call: Callable[..., object]) -> None:
+        """Open or create the file. ``call(callback, *args)`` runs a callback on the node's event loop."""
         self.is_ephemeral = False
+        # A real file lists here the shards that may have lost acknowledged writes.
         self.incomplete: Mapping[int, str] = {}
         self._call_on_loop = call
         self._log = CommitLog(host, SHARDS_NAME)
         if not self._log.records:
             random_bits = host.random("replica").getrandbits(4 * ID_CHARS)
             new_id = f"{random_bits:0{ID_CHARS}x}"
+            # ``submit`` writes to the disk, but does not update ``records``, which is read below.
             self._log.records.append([new_id])
             self._log.submit([[new_id]], lambda is_committed: None)
         (file_id,) = self._log.records[0]
         self.replica_id = f"{node_id}~{file_id}"
         self.shards: dict[int, Shard] = {}
+        # A dropped shard leaves only the number of this node's last write to it.
         self.last_counters: dict[int, int] = {}
         self.marker = b""
         self._load()
@@ -69,9 +73,11 @@ class SimulatedShardsDisk:
                 else:
                     blobs[key] = blob
         for shard, context in contexts.items():
+            # This decodes the shard into ``self.shards``, or into ``self.last_counters`` if it was dropped.
             restore(self, shard, context, items.get(shard, {}))
 
     def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], on_done: OnDone) -> None:
+        """Write the changes in one commit. ``dropped`` maps each shard to delete to its last counter."""
         gone = [[shard, encode_context(CausalContext(), last_counter), None] for shard, last_counter in dropped.items()]
         changes = [[change.shard, change.context, change.items] for change in changes_of(commits)]
 
@@ -90,7 +96,7 @@ class SimulatedShardsDisk:
         """Do nothing: a simulated file is never incomplete."""
 
     def scrub(self, on_done: OnDone, *, rewrites: bool) -> None:
-        """Do nothing: nobody reads the remains in a simulated file."""
+        """Do nothing. The real disk overwrites the bytes of deleted rows here, so that nobody can recover them."""
 
     def close(self) -> None:
         self._log.flush()

@@ -3,6 +3,9 @@
 A *retained value* is the last event of a topic and key, which is kept for later subscribers. The *writer* sends this
 node's values to the store, the *server* accesses the store for any node, and a *merger* adds the stored values to the
 live events of one agent.
+
+The *channel* connects writers and mergers to the servers. An *observer*, such as ``zmesh listen``, watches topics
+without being an ordinary subscriber.
 """
 
 from __future__ import annotations
@@ -33,7 +36,8 @@ class RetainedValues:
         self.channel = RetainedChannel(node)
         self.writer = RetainedWriter(node, self.channel)
         self._server = RetainedServer(node, self.channel)
-        # These are keyed by agent id. A merger is freed when it follows no more patterns.
+        # These are keyed by agent id. A merger has a task for each pattern that it follows, which keeps it alive. It is
+        # freed when it follows no more patterns.
         self._mergers: WeakValueDictionary[int, RetainedMerger] = WeakValueDictionary()
 
     @asynccontextmanager
@@ -46,8 +50,10 @@ class RetainedValues:
         """
         mailbox = self._node.plane.mailboxes[agent_id]
         merger = self._mergers.get(agent_id)
+        # A merger with another mailbox belongs to an earlier agent that had the same id.
         if merger is None or merger.mailbox is not mailbox:
             merger = self._mergers[agent_id] = RetainedMerger(self._node, self.channel, mailbox)
+        # The merger reads the stored values at once, but delivers them only when this event is set.
         joined = asyncio.Event()
         try:
             for pattern in patterns:

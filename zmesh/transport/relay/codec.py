@@ -3,6 +3,9 @@
 A relay forwards connections to *relayed nodes*, which cannot be dialled directly. Each connection to a relay begins
 with a handshake, in which the member sends a ``RelayRequest`` and gets a ``Reply``. A relayed node keeps one such
 connection open as its *tunnel*. Through it, the node sends pings, and the relay sends ``RelaySignal`` messages.
+
+A *call* is one forwarded connection. A member connects with the purpose CALL, and the relay signals INCOMING_CALL
+through the tunnel. The relayed node opens a new connection with the purpose ANSWER, and the relay joins the two.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from typing import Final, NamedTuple
 
 PROTOCOL: Final = b"zmesh relay 1\n"
 NAME_BYTES: Final = 16
+# On the wire, a request is (purpose, port, number, name), which is not the order in ``RelayRequest``.
 _REQUEST: Final = struct.Struct(f">BBQ{NAME_BYTES}s")
 _SIGNAL: Final = struct.Struct(">BBQ")
 REQUEST_BYTES: Final = _REQUEST.size
@@ -64,6 +68,7 @@ class RelaySignal(NamedTuple):
     """A message from a relay to a relayed node."""
 
     kind: SignalKind
+    # INCOMING_CALL has the port that the caller wants, and the number of the call, which the answer must repeat.
     port: int = 0
     number: int = 0
 

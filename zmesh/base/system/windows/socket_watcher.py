@@ -16,7 +16,7 @@ from zmesh.base.system.common import set_no_delay
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-# It takes the readers, the writers and a timeout in seconds, and returns the readable and the writable sockets.
+# ``select(readers, writers, timeout_s)`` returns the readable and the writable sockets.
 Select = Callable[[Collection[int], Collection[int], float | None], tuple[list[int], list[int]]]
 _Callbacks = dict[int, Callable[[], object]]
 _WAKEUP_READ_BYTES: Final = 4096
@@ -65,6 +65,7 @@ class SocketWatcher:
     def _update_thread(self) -> None:
         """Start, stop or interrupt the thread, because the set of sockets has changed."""
         if self._wakeup is None:
+            # The first socket was added: start a thread.
             self._wakeup, wakeup_reader = socket.socketpair()
             set_no_delay(self._wakeup)
             self._turns = SimpleQueue()
@@ -73,15 +74,18 @@ class SocketWatcher:
             ).start()
             self._begin_turn(self._turns)
         elif not (self._readers or self._writers):
+            # The last socket was removed: end the thread, whether it waits for its turn or in ``select``.
             self._turns.put(None)
             self._wakeup.close()
             self._wakeup = None
         elif self._is_thread_waiting:
+            # The thread waits for an outdated set of sockets. Its next turn will have the current one.
             self._is_thread_waiting = False
             with suppress(OSError):  # The thread has ended with the loop.
                 self._wakeup.send(b"\0")
 
     def _begin_turn(self, turns: object) -> None:
+        """Let the thread wait again. ``turns`` is the queue of the last turn's thread, and only identifies it."""
         if turns is self._turns:  # Otherwise, the last turn belonged to a thread that has ended.
             self._is_thread_waiting = True
             self._turns.put((dict(self._readers), dict(self._writers)))

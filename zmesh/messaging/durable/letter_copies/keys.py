@@ -1,5 +1,7 @@
 """Builds the ``LetterKey`` by which a sender and a receiver refer to the same dead letter.
 
+A *dead letter* is a durable message that could not be handled, and is kept for an operator.
+
 Each node numbers its own dead letters. So the key uses what both know of the failed message: its agent, its priority,
 its sequence number and its id.
 """
@@ -17,4 +19,5 @@ def key_in_span(stored: StoredSpan, number: int) -> LetterKey:
 
 
 def key_of_entry(entry: InboxEntry) -> LetterKey:
+    """Return the key of a message in the receiver's inbox."""
     return LetterKey(entry.to_agent, entry.priority, entry.number, entry.message_id)

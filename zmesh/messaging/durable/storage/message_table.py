@@ -1,5 +1,8 @@
 """What the outbox and the inbox have in common: rows of messages, and the last number of each sequence.
 
+The *outbox* and the *inbox* are SQLite tables, for the durable messages that a node sends and receives. A ``Row`` is
+the tuple (row number, head, payload), where the *head* is the encoded metadata. A ``row`` of type int is a row number.
+
 A *sequence* is the numbered messages from one journal to one agent at one priority. Stored names say "stream" for a
 sequence, and "epoch" for the id of the process that numbered its messages, the *producer*.
 
@@ -49,7 +52,9 @@ K = TypeVar("K", bound=tuple[object, ...])
 # A row number is a positive 64-bit integer, which leaves room for 1,048,575 sequences.
 MAX_SEQUENCES: Final = (1 << (63 - NUMBER_BITS)) - 1
 RECYCLED_IDS: Final = 256  # Once all ids of sequences are taken, one blocking commit frees this many.
-MAX_VIEW_BYTES: Final = 32 * 1024  # Larger payloads bypass the insert view, whose trigger would copy them.
+# A single row is inserted through an SQL view, which is faster (``_insert_view_statements``). Payloads above this size
+# are not, because the view's trigger would copy them.
+MAX_VIEW_BYTES: Final = 32 * 1024
 MAX_ROW: Final = (1 << 63) - 1
 SEQUENCE_TABLES: Final = ("outbox_streams", "inbox_streams")
 
@@ -86,6 +91,9 @@ class MessageJournal(Protocol):
 
 class ProducerTable:
     """Stores which producer has numbered which messages of each sequence (``ProducerHistory``).
+
+    A history is stored as its ``starts``. For example, ``[(7, 0), (9, 40)]`` means that producer 7 numbered the
+    messages 1 to 40, and producer 9 all later ones. ``SequenceNumbers``, below, keeps the encoded list in memory.
 
     Each sequence has a row in the table ``meta``, named ``epochs:<table>:<key in hexadecimal>``. The constructor blocks
     while it reads those rows.
@@ -238,6 +246,7 @@ class MessageTable:
 
     def _idle_ids(self, needed: Container[bytes], connection: sqlite3.Connection) -> list[int]:
         """The next ids that have neither rows nor dead letters."""
+        # The id within the cached row number may be about to pass to another sequence.
         self._newest_row = 0
         letters = connection.execute("SELECT row FROM dead_letters").fetchall()
         skipped = {*self._free_ids, *(row >> NUMBER_BITS for (row,) in letters)}
@@ -283,7 +292,7 @@ class MessageTable:
         lasts = {self._newest_row >> NUMBER_BITS: self._newest_row & MAX_NUMBER}
         for row, head, _ in rows:
             sequence_id = row >> NUMBER_BITS
-            # A row's head names the number that must precede its messages.
+            # A row's head names the number that must precede its messages, or ``UNCHECKED`` if any number may.
             follows = int.from_bytes(head[FOLLOWS_BYTES], "little")
             last = lasts.get(sequence_id)
             if last is None:
@@ -392,9 +401,10 @@ class SequenceState(Struct, array_like=True, frozen=True):
 
     # The id forms the upper bits of the sequence's row numbers. It is 0 until there is a row.
     id: int = 0
-    # The outbox has submitted rows up to this number. The inbox had this last number when the file was opened.
+    # The last message number in the file. In the outbox, it includes writes that are not committed yet. In the inbox,
+    # it stays as it was when the file was opened.
     stored: int = 0
-    # The numbering has come this far in memory, which may be ahead of the file.
+    # The last message number in memory, which may be ahead of the file.
     last: int = 0
     # The sequence's producers (``ProducerHistory.starts``) are kept encoded, as in the file.
     starts: bytes = msgpack.encode([])
@@ -407,6 +417,7 @@ class LastNumbers(MutableMapping[K, int]):
     """A view of each sequence's last number. Every sequence, also an unknown one, has at least ``lowest``."""
 
     def __init__(self, sequences: SequenceNumbers, layout: struct.Struct, lowest: int = 0) -> None:
+        """The mapping's keys are tuples, such as (agent, priority). ``layout`` packs them into a sequence's key."""
         self._sequences = sequences
         self._layout = layout
         self._lowest = lowest
@@ -447,6 +458,7 @@ class SequenceNumbers:
         self.states: dict[bytes, bytes] = {}
         # The index is a sequence's id.
         self._keys: list[bytes | None] = [None]
+        # ``read`` counts here the sequences whose two copies differed.
         self.repaired = 0
 
     def read(self, connection: sqlite3.Connection) -> None:

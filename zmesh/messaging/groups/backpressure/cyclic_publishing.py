@@ -10,6 +10,8 @@ Terms:
 - An agent's *backlog* is the messages that it has received but not handled. A ``Consumer`` tracks that backlog, and
   the credit that it holds from each publisher. To *waive* credit is to return it before the messages are handled.
 - A subscriber that makes no progress is *stalled*. It may be *skipped*: publishers continue, and it misses messages.
+- A slow subscriber can *throttle* a topic: it reports its backlog, and the publisher slows down to its pace.
+- ``sender`` is the mailbox of the agent whose handler publishes. ``topic.topic`` is the topic's name on the wire.
 - A topic whose ``origin.group`` is None carries broadcasts, which every agent receives.
 """
 
@@ -87,6 +89,7 @@ class CyclicPublishers:
         if consumer is None or not consumer.credits_held:
             return None
         if topic.origin.group is None:
+            # Broadcasts have no subscriptions to look up, so check whether the agent's backlog contains any.
             is_receiver = any(credit.topic == topic.topic for credit in consumer.credits_held.values())
         else:
             is_receiver = self._members.is_received_by(sender.agent_id, topic.topic)
@@ -118,7 +121,7 @@ class CyclicPublishers:
                     await topic.acknowledged(oldest_unacknowledged)
 
     def _poll_backlog(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> int:
-        """Check on a handler for ``CycleLimiter``, which holds it back while the returned size is at the limit.
+        """Return a backlog's size in bytes. ``CycleLimiter`` polls this, and blocks the handler at the limit.
 
         The size is normally the largest backlog of any local subscriber, or of any that has throttled the topic.
         """

@@ -1,8 +1,8 @@
 """``HandshakeClient``: introduces this node to others, and decides which of them to admit.
 
 In a *handshake*, this node sends its certificate and addresses. The peer answers with a ``Welcome`` that has its own,
-or with a ``Rejection``. One such attempt is a *dial*. The decisions on when to dial are made, without I/O, in
-``zmesh/registry/protocol/handshake.py``.
+or with a ``Rejection``. One such attempt is a *dial*, and is identified by a number. The decisions on when to dial are
+made, without I/O, in ``zmesh/registry/protocol/handshake.py``.
 
 Even with a valid certificate, a node is refused if its name conflicts. Each conflict has a code:
 
@@ -11,6 +11,9 @@ Even with a valid certificate, a node is refused if its name conflicts. Each con
 - "superseded": the mesh knows a higher *incarnation* of the name. That number grows with each start of a node.
 
 A *seed* is an address that the user has given. *Rulings* are the CA's signed decisions, such as revocations.
+
+``membership.machine`` is the membership's state machine, whose ``refuses`` returns the code of a conflict. In contrast,
+the ``machine`` of a contact or a record identifies the computer on which a node runs.
 """
 
 from __future__ import annotations
@@ -99,7 +102,8 @@ class HandshakeClient:
 
         ``is_informed`` means that this machine knows all revocations, because it was not offline.
 
-        ``find_direct_path`` searches a direct path to a node that is dialled through its relays.
+        ``find_direct_path`` searches a direct path to a node that is dialled through its relays. ``welcomed`` is called
+        with each welcome that this node accepts.
         """
         self._relays = relays
         self._welcomed = welcomed
@@ -110,6 +114,7 @@ class HandshakeClient:
         self._mesh_id = context.identity.mesh_id
         self._verifier = context.verifier
         self._membership = membership
+        # The allow list has the admitted nodes, which may connect to this one.
         self.allowed = context.allowed
         self._incidents = context.incidents
         self._clock = context.clock
@@ -117,32 +122,33 @@ class HandshakeClient:
         self._dialler = Dialler(
             timings.redial_interval_s, timings.redial_interval_max_s, context.random, timeout_scale_of(timings)
         )
-        self._dials = HandshakeSockets(context, self.request, self._on_answer, self._on_failure, self._on_unresolved)
+        self._sockets = HandshakeSockets(context, self.request, self._on_answer, self._on_failure, self._on_unresolved)
         # This counts, for each dial, how often the peer has closed the connection.
         self._hang_ups: dict[int, int] = {}
         # These addresses have just been reported as belonging to another mesh.
         self._foreign: dict[str, None] = {}
         # The nodes at these addresses have refused this node's incarnation.
-        self._to_ask_again: dict[tuple[str, int], None] = {}
+        self._to_ask_again: dict[_Address, None] = {}
         # The dialler knows no certificates. So ``_accept_welcome`` leaves the peer's certificate here, verified and
         # encoded, and ``_succeed`` picks it up when the dialler reports the success.
         self._certificate_by_name: dict[str, tuple[VerifiedCertificate, bytes]] = {}
         # These seeds accepted a connection, but did not answer. The set is immutable, because other threads read it.
         self.stalled_seeds = frozenset[str]()
+        # This counts successful handshakes, in both directions.
         self.completed = 0
 
     @property
     def opened(self) -> int:
         """The number of connections opened so far."""
-        return self._dials.opened
+        return self._sockets.opened
 
     def answering(self) -> set[str]:
         """Return the addresses at which a handshake is in progress and not overdue. This method is thread-safe."""
-        return self._dials.answering(self._dialler.is_overdue)
+        return self._sockets.answering(self._dialler.is_overdue)
 
     def is_answering(self, node_id: str) -> bool:
         """Whether a dial to this node is connected, so that an answer may still come."""
-        return not set(self._dialler.dials_to(node_id)).isdisjoint(self._dials.connected())
+        return not set(self._dialler.dials_to(node_id)).isdisjoint(self._sockets.connected())
 
     # -- time, and the admission delay ---------------------------------------------------------------------------------
 
@@ -152,12 +158,12 @@ class HandshakeClient:
 
     def handle_timeout(self) -> None:
         self._retry_held()
-        connected = self._dials.connected()
+        connected = self._sockets.connected()
         for dial in connected:
             self._dialler.explain(dial, DialFailure.SILENT.value)
         self._perform(self._dialler.handle_timeout(self._clock(), connected))
 
-    def _add_rulings_from(self, node_id: str) -> None:
+    def _mark_rulings_known(self, node_id: str) -> None:
         """Record that this node has all rulings that the other node has."""
         should_retry = self._admission_delay.add_rulings_from(self._clock(), node_id)
         if should_retry:
@@ -190,10 +196,10 @@ class HandshakeClient:
         self._perform(self._dialler.reset(self._clock()))
 
     def dial(self, host: str, port: int, *, persistent: bool) -> None:
-        """Connect to the node at this address."""
+        """Connect to this address. With ``persistent``, retry until a node answers, and again once it is gone."""
         self._perform(self._dialler.dial_address(self._clock(), host, port, persistent=persistent))
 
-    def dial_any(self, addresses: Sequence[tuple[str, int]], *, persistent: bool) -> None:
+    def dial_any(self, addresses: Sequence[_Address], *, persistent: bool) -> None:
         """Connect to all these addresses, which are alternatives."""
         for host, port in addresses:
             self.dial(host, port, persistent=persistent)
@@ -210,7 +216,7 @@ class HandshakeClient:
 
     def close(self) -> None:
         """Close all dials."""
-        self._dials.close_all()
+        self._sockets.close_all()
 
     # -- the requests of other nodes -----------------------------------------------------------------------------------
 
@@ -223,7 +229,7 @@ class HandshakeClient:
         if conflict:
             return self._reject_request(contact, conflict)
         if request.rulings == self._membership.rulings.digest:
-            self._add_rulings_from(contact.node_id)
+            self._mark_rulings_known(contact.node_id)
         if self._admission_delay.must_wait(self._clock(), contact.node_id):
             return None
         self.allowed.admit(verified, request.certificate)
@@ -266,7 +272,7 @@ class HandshakeClient:
 
     # -- answers -------------------------------------------------------------------------------------------------------
 
-    def _on_answer(self, dial: int, address: tuple[str, int], frame: bytes) -> None:
+    def _on_answer(self, dial: int, address: _Address, frame: bytes) -> None:
         if not self._dialler.is_open(dial):
             return
         try:
@@ -287,20 +293,22 @@ class HandshakeClient:
         else:
             self._fail_dial(dial, address, IncidentKind.MALFORMED_FRAME, "it is not a handshake reply")
 
-    def _on_superseded(self, dial: int, address: tuple[str, int], answer: Rejection) -> None:
+    def _on_superseded(self, dial: int, address: _Address, answer: Rejection) -> None:
         """Handle a peer that knows a higher incarnation of this node's name.
 
         If that incarnation has ended, this node takes a greater one. Otherwise another node with our name is running.
         """
+        # The answer names an incarnation only if it has ended. ``superseded`` returns whether this node raises its own.
         if answer.incarnation and self._membership.superseded(answer.incarnation):
             if len(self._to_ask_again) < MAX_ASKED_AGAIN:
                 self._to_ask_again[address] = None
+            # The dialler gives this code no special treatment. ``ask_again`` redials with the new incarnation.
             self._perform(self._dialler.rejected(self._clock(), dial, "renumbered", answer.detail))
         else:
             # The other node may have ended just now, so the dialler treats this refusal as transient.
             self._fail_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
 
-    def _on_welcome(self, dial: int, address: tuple[str, int], welcome: Welcome) -> None:
+    def _on_welcome(self, dial: int, address: _Address, welcome: Welcome) -> None:
         """Verify the node that has accepted this node's handshake. Then admit it, refuse it, or hold its welcome."""
         contact = welcome.contact
         try:
@@ -316,7 +324,7 @@ class HandshakeClient:
             return
         # A welcome with a digest has brought all rulings that this node lacked.
         if welcome.digest:
-            self._add_rulings_from(contact.node_id)
+            self._mark_rulings_known(contact.node_id)
 
         if conflict:
             self._on_name_conflict(dial, address, contact, conflict)
@@ -338,6 +346,7 @@ class HandshakeClient:
         if conflict == "self":
             self._perform(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
         elif conflict == "superseded" and self._has_exited(contact):
+            # Without a code, the dialler treats this like any failed dial.
             self._perform(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
         else:
             reason = f"{contact.node_id}: {_REFUSAL_REASONS[conflict]}"
@@ -351,7 +360,7 @@ class HandshakeClient:
         has_left = self._membership.machine.ended_in(superseded) == superseded.incarnation
         return has_left or (bool(superseded.machine) and superseded.machine == self._membership.record.machine)
 
-    def _fail_dial(self, dial: int, address: tuple[str, int], kind: IncidentKind, reason: str, code: str = "") -> None:
+    def _fail_dial(self, dial: int, address: _Address, kind: IncidentKind, reason: str, code: str = "") -> None:
         """Report a failed handshake, and end its dial. The dialler decides by ``code`` how to retry."""
         where = shown_address(*address)
         self._incidents.report(kind, source=where, reason=f"the handshake with {where} failed: {reason}")
@@ -360,7 +369,7 @@ class HandshakeClient:
     def _on_unresolved(self, dial: int, reason: str) -> None:
         self._perform(self._dialler.rejected(self._clock(), dial, "unreachable", reason))
 
-    def _on_failure(self, dial: int, address: tuple[str, int], failure: DialFailure) -> None:
+    def _on_failure(self, dial: int, address: _Address, failure: DialFailure) -> None:
         """Note why a connection has failed. The dial stays open, because ZeroMQ may still connect."""
         host, _ = address
         if self._relays.path_to(host).relay:
@@ -382,10 +391,10 @@ class HandshakeClient:
         for effect in effects:
             match effect:
                 case OpenDial(dial, host, port):
-                    self._dials.open(dial, host, port, self._relays.path_to(host))
+                    self._sockets.open(dial, host, port, self._relays.path_to(host))
                 case CloseDial(dial):
                     self._hang_ups.pop(dial, None)
-                    self._dials.close(dial)
+                    self._sockets.close(dial)
                 case DialSucceeded(contact, host, port):
                     self._succeed(contact, host, port)
                 case DialFailed(node_id, reason):
@@ -413,5 +422,6 @@ class HandshakeClient:
         # The control port is the one after the introduction port, at the address that answered (docs/spec/02).
         route = ControlAddress(host, port + 1, verified.curve_public, self._relays.path_to(host))
         self._membership.introduced(verified, certificate, contact, route)
+        # One working address is enough, so the dialler must not report the node's other addresses as unanswered seeds.
         addresses = [(name, first_port) for name, first_port in addresses_of(contact) if not is_loopback(name)]
         self._perform(self._dialler.met(self._clock(), contact.node_id, addresses))

@@ -2,6 +2,13 @@
 
 A *page* lists a limited number of the other copy's items (``pages.py``). A copy's *context* is the set of writes that
 it has seen, each identified by a *dot*. A *scope* limits a download to the part of the shard that this node needs.
+
+Nodes compare their copies by exchanging *digests*, which have the context and a hash of the items. ``copy.peers`` has
+what each node's last digest said. A digest or page is *projected* if it covers only this node's scope.
+``copy.announced`` says which changes this node has asked to be sent, and is None for all of them.
+
+A shard's keys are divided into *buckets*. A request has the hash of each bucket, and the answer lists the items of
+those that differ, from the position ``after`` to ``until``. On the last page, ``until`` is None.
 """
 
 from __future__ import annotations
@@ -65,7 +72,8 @@ class ShardDownloads:
     def advance(self, now: float) -> None:
         """Begin downloads that are due, and move those without progress to other nodes."""
         for copy in self._copies.values():
-            # If a page is overdue, give the download up once another node has the data, or the request must be lost.
+            # If a page is overdue, keep waiting, unless another node has the data, or so much time has passed that the
+            # request was probably lost. In those cases, drop the download, and start a new one below.
             download = copy.download
             if download is not None and download.deadline is not None and download.deadline <= now:
                 download.is_late = True
@@ -89,6 +97,7 @@ class ShardDownloads:
                     self.request_page(now, copy, copy.download)
 
     def may_start(self) -> bool:
+        """Whether another download may begin. Those with an overdue page do not count towards the limit."""
         downloads = [copy for copy in self._copies.values() if copy.download is not None and not copy.download.is_late]
         return len(downloads) < MAX_DOWNLOADS
 
@@ -99,6 +108,7 @@ class ShardDownloads:
         download.requested_at = now
         download.deadline = now + copy.page_timeout_s
         buckets = copy.shard.hashes.buckets()
+        # The page will repeat this hash of all buckets, which matches it to this request.
         download.total = total_of(buckets)
 
         # If the other node keeps only a part of the shard, it needs only that part of the context.
@@ -120,6 +130,7 @@ class ShardDownloads:
     def receive_page_request(self, _now: float, sender: str, request: PageRequest) -> None:
         copy = self._copies.get(request.shard)
         if copy is None:
+            # Tell the sender that this node has no copy of the shard.
             self._effects.reply(sender, Unobserve(request.shard))
         else:
             self._effects.reply(sender, list_page(copy.shard, request, self._settings.piece_bytes))
@@ -144,11 +155,13 @@ class ShardDownloads:
             return
 
         changes = read_page(copy.shard, page)
+        # Show the merged ("joined") changes to local users now, and forward them to other nodes after the commit.
         self._effects.report_joined(copy, sender, changes)
         # The sender may still list items that have been removed here. Send it those removals.
         missed_removals = removed_since(copy.shard, page)
         if missed_removals:
             self._effects.send_delta(copy, missed_removals, [sender])
+            # Until the sender applies them, the two copies differ even after a complete download.
             download.is_exact = False
 
         download.context = download.context or page.context
@@ -171,6 +184,8 @@ class ShardDownloads:
             copy.shard.join_context(download.context)
         if download.node in copy.peers and download.is_exact:
             copy.peers[download.node].may_differ = False
+        # A copy is *behind* after it has asked for more kinds of changes, because it lacks the earlier ones. This
+        # download has brought them, unless the copy's interests have changed again meanwhile.
         if copy.catches_up_with(download.node) and download.interests == copy.announced:
             copy.is_behind = False
         copy.download = None

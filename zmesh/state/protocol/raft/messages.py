@@ -64,7 +64,7 @@ class Configuration(NamedTuple):
         return name in self.voters or name in self.outgoing
 
     def has_majority(self, is_for: Callable[[str], bool]) -> bool:
-        """Whether enough voters agree. Without voters nothing is ever decided."""
+        """Whether ``is_for(name)`` is true for enough voters. Without voters nothing is ever decided."""
         if not self.voters:
             return False
         return _has_majority(self.voters, is_for) and (not self.outgoing or _has_majority(self.outgoing, is_for))
@@ -133,7 +133,7 @@ class RaftLogEnd(NamedTuple):
     """The term and the index of a log's last entry. Of two logs, the one with the greater end is more up to date."""
 
     term: Number
-    entries: Number
+    entries: Number  # Indexes begin at 1, so the last index is also the number of entries.
 
 
 def count_entries(batches: Iterable[EntryBatch]) -> int:
@@ -289,8 +289,10 @@ class StoredState(NamedTuple):
 #
 # The driver carries out the effects of each input in order. Three of them are writes, and have a token: ``Persist``,
 # ``StorePiece`` and ``InstallSnapshot``. The driver makes writes in the order of their tokens, without waiting for
-# them, and reports each result with ``Raft.persisted`` or ``Raft.persist_failed``. A message that would be false after
-# a power failure becomes an effect only when its write is on the disk: every ``Send`` may be sent at once.
+# them, and reports each result with ``Raft.persisted`` or ``Raft.persist_failed``. Some messages, such as a vote,
+# promise that a write is on the disk. Raft holds those back until it is, so every ``Send`` may be sent at once.
+#
+# ``Raft.read`` gives each read an increasing number, its *ticket*, to which ``ReadsReady`` and ``ReadsLost`` refer.
 
 
 class Send(Struct, frozen=True):
@@ -415,8 +417,8 @@ class RaftSettings(Struct, frozen=True):
     # This range applies instead once the leader's process has ended. It doubles with each attempt.
     urgent_timeout_s: tuple[float, float] = (0.01, 0.05)
     heartbeat_s: float = 0.2
-    # After this delay, the leader sends new entries to the followers that a majority does not need, and the commit
-    # index to all followers that lack it.
+    # The leader sends new entries at once to just enough followers for a majority. After this delay, it sends them to
+    # the others, and the commit index to all followers that lack it.
     catch_up_s: float = 0.003
     # Each commit restarts that delay, but only up to this total.
     max_catch_up_s: float = 0.01
