@@ -97,9 +97,10 @@ class _BinaryStarServer(DirectServer[BinaryStarRequest]):
         configs[CLIENTS] = SocketConfig(
             zmq.ROUTER,
             bind=[clients],
-            names_callers=True,
+            names_callers=True,  # The routing ids carry the names of authenticated clients.
             options=options,
             max_frame_bytes=max_frame_bytes,
+            # A codec can decode a large frame from a memoryview, which saves a copy.
             gives_views=self._codec.has_values,
         )
         self._drive(self._machine, configs, context)
@@ -228,6 +229,9 @@ _STATE_BY_LETTER: Final = {letter: state for state, letter in _LETTER_BY_STATE.i
 # A claim is a message that asks for the active role back. A formerly active server sends it when its process resumes
 # after a suspension. The message consists of the letter ``C`` and the sender's ``ServerStatus.number``.
 _CLAIM: Final = struct.Struct(">cQ")
+_CLAIM_LETTER: Final = b"C"
+# The servers exchange only statuses and claims, which are well below this size.
+_MAX_STATUS_BYTES: Final = 100
 # Incoming tokens must be below this limit, so that incrementing them cannot overflow 64 bits.
 NUMBER_LIMIT: Final = 2**62
 
@@ -251,8 +255,10 @@ def status_sockets(
 ) -> dict[str, SocketConfig]:
     """Return the configurations of the sockets over which the two servers exchange heartbeats."""
     return {
-        OWN_STATUS: SocketConfig(zmq.XPUB, bind=[own], options=options, max_frame_bytes=100),
-        PEER_STATUS: SocketConfig(zmq.SUB, [peer], options=peer_options, subscriptions=[b""], max_frame_bytes=100),
+        OWN_STATUS: SocketConfig(zmq.XPUB, bind=[own], options=options, max_frame_bytes=_MAX_STATUS_BYTES),
+        PEER_STATUS: SocketConfig(
+            zmq.SUB, [peer], options=peer_options, subscriptions=[b""], max_frame_bytes=_MAX_STATUS_BYTES
+        ),
     }
 
 
@@ -329,9 +335,10 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         holds_data: bool = False,
     ) -> None:
         self.state = STATES.first
-        self.refused = 0
+        self.refused = 0  # Counts invalid messages.
         self.dropped = 0  # Counts requests that arrived while the server was inactive or overloaded.
-        # This is the highest fencing token seen so far. An active server passes it to its request handler.
+        # The highest fencing token that this server has issued or seen. While the server is active, that is its own
+        # token, which it passes to its request handler.
         self.token = 0
         self._is_primary = is_primary
         self._started_at_ms = started_at_ms
@@ -400,6 +407,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             self.dropped += 1
             return effects
         self._unanswered += 1
+        # The return address begins with the routing id, and ends with an empty frame.
         body_start = frames.index(b"", 1) + 1
         request = BinaryStarRequest(self.token, frames[:body_start], frames[body_start:])
         if self._held is not None:
@@ -419,6 +427,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         Otherwise, the machine takes the request back from the caller. It holds the request while it claims the active
         role, and else drops it.
         """
+        # An active server's status number is the token with which it became active, so a lower token predates that.
         if self.state is BinaryStarState.ACTIVE and request.token >= self._status_number:
             return True
         if self._held is not None and request.token >= self._held.lowest_valid_token:
@@ -453,7 +462,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     # -- agreeing with the peer on who is active -----------------------------------------------------------------------
 
     def _receive_status(self, now: float, frames: Frames) -> list[Effect[BinaryStarRequest]]:
-        is_claim = len(frames) == 1 and len(frames[0]) == _CLAIM.size and frames[0][:1] == b"C"
+        is_claim = len(frames) == 1 and len(frames[0]) == _CLAIM.size and frames[0][:1] == _CLAIM_LETTER
         if is_claim:
             self._last_peer_claim = frames[0]
             return []
@@ -517,7 +526,9 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._status_sent_at = now
         status = ServerStatus(self.state, self.token, self._status_number, self._peer_status_number)
         # A claim to the active role is a separate message, because older versions reject a status with extra fields.
-        claim = [SendMessage(OWN_STATUS, [_CLAIM.pack(b"C", self._status_number)])] if self._is_claiming else []
+        claim = (
+            [SendMessage(OWN_STATUS, [_CLAIM.pack(_CLAIM_LETTER, self._status_number)])] if self._is_claiming else []
+        )
         return [*claim, SendMessage(OWN_STATUS, encode_status(status))]
 
     def _next_number(self, now: float) -> int:
@@ -561,7 +572,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     def _is_claimed_by(self, peer: ServerStatus) -> bool:
         """Whether the peer claims the active role. A claim counts only for the status number that it names."""
-        return self._last_peer_claim == _CLAIM.pack(b"C", peer.number)
+        return self._last_peer_claim == _CLAIM.pack(_CLAIM_LETTER, peer.number)
 
     def _withdraw_claim(self, now: float, highest_token: int) -> list[Effect[BinaryStarRequest]]:
         """Leave the active role to the peer. A new status number makes the claims that were already sent invalid."""

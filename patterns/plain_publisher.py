@@ -21,6 +21,7 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 SUBSCRIBERS: Final = "subscribers"
 MAX_WAITING: Final = 1000
 WAIT_S: Final = 10.0
+# An XPUB socket receives each change of a subscription as one of these bytes, followed by the topic's prefix.
 SUBSCRIBE: Final = b"\1"
 UNSUBSCRIBE: Final = b"\0"
 
@@ -84,6 +85,7 @@ class _PlainPublisher(Listener[None]):
         """
         message: Frames
         if self._codec.has_values:
+            # The user has chosen a codec, which encodes only the last argument.
             check_frames(frames[:-1], self._codec.limit_bytes)
             message = (*frames[:-1], *self._codec.encode(frames[-1:], copy))
         else:
@@ -99,6 +101,7 @@ class _PlainPublisher(Listener[None]):
 
     def _condition(self, topic: bytes | None, count: int) -> Callable[[], bool]:
         """Check the arguments of ``wait``, and return a function that tells whether the wait is over."""
+        # Catch the mistake ``wait(2)``. Without the cast, a type checker would consider the error unreachable.
         if isinstance(cast("object", topic), int | float):
             raise UsageError("the first argument of wait() is a topic: pass a number as count= or timeout_s=")
         check_counts(count=count)
@@ -113,7 +116,7 @@ class _PlainPublisher(Listener[None]):
 
 @exported_from("zmesh.patterns")
 class PlainPublisher(_PlainPublisher, BlockingHandle[None]):
-    """Publishes your frames, and no others, to any SUB socket.
+    """Publishes to any SUB socket. It sends exactly the frames that you pass, without headers or heartbeats.
 
     Example::
 
@@ -153,6 +156,7 @@ class PlainPublisherMachine(PatternMachine[None]):
 
     def count(self, topic: bytes | None) -> int:
         """Count the matching subscriptions. Any thread may call this."""
+        # Iterate over a copy, because another thread may change the subscriptions meanwhile.
         prefixes = dict(self._prefixes)
         return sum(count for prefix, count in prefixes.items() if topic is None or topic.startswith(prefix))
 

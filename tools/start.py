@@ -1,4 +1,7 @@
-"""The entry points of ``zmesh`` and ``zmesh-node``."""
+"""The entry points of ``zmesh`` and ``zmesh-node``.
+
+Each imports its program inside ``loading()``, where Ctrl-C ends the process at once, without a traceback.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +42,8 @@ def zmesh_node() -> int:
     with loading():
         from zmesh.tools.hash_seed import HashSeed
 
+        # All workers of a mesh need the same PYTHONHASHSEED, so that a resumed job iterates over its sets in the same
+        # order. Adopting the seed may restart this process, so it comes before the slow imports.
         hash_seed = HashSeed()
         hash_seed.adopt_remembered()
         load("zmesh.tools.node")  # This pauses the garbage collector, which saves time.
@@ -61,17 +66,21 @@ def _run_as_init() -> int:
     # On a terminal, however, the node must stay in our group, so that its prompt can read.
     shares_group = os.isatty(0)
     group: dict[str, Any] = {} if shares_group else {"setpgroup": 0}
-    node = os.posix_spawn(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ, setsigmask=mask, **group)
+    node_pid = os.posix_spawn(
+        sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ, setsigmask=mask, **group
+    )
     while True:
         pid, status = os.waitpid(-1, os.WNOHANG)
-        if pid == node:
+        if pid == node_pid:
+            # Like a shell, report death by a signal as 128 plus the signal's number.
             return 128 + os.WTERMSIG(status) if os.WIFSIGNALED(status) else os.WEXITSTATUS(status)
         if pid == 0:
             # No child has exited, so sleep until the next signal.
             signum, is_from_kernel = wait_for_signal(awaited)
+            # A terminal sends Ctrl-C to the whole group. Forwarding it would look like a second Ctrl-C to the node.
             is_shared_ctrl_c = shares_group and is_from_kernel and signum == signal.SIGINT
             if signum != signal.SIGCHLD and not is_shared_ctrl_c:
-                os.kill(node, signum)
+                os.kill(node_pid, signum)
 
 
 def _printed_version() -> bool:

@@ -6,6 +6,9 @@ must learn of. Normally, a running node makes the decision and sends it to the o
 
 So each such command has three entry points. In a shell, ``on_disk`` runs first, and returns None if the mesh should be
 joined. The async function then runs on a node. ``alone`` is the fallback if no node answers.
+
+Each way yields an ``Outcome``. Its ``rulings`` are the signed decisions, and its ``reach`` says which nodes have
+learned of them.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ if TYPE_CHECKING:
 
 DEFAULT_MESH = "default"
 NO_NODE = "no node is running on this machine, or none responds: start 'zmesh-node'"
-SILENT = "is running on this machine but not responding: it will load the change from disk when it resumes"
+SILENT_NODE_NOTE = "is running on this machine but not responding: it will load the change from disk when it resumes"
 MACHINE = Argument("node", "a machine's name, or the fingerprint of its key", "NODE")
 
 
@@ -61,7 +64,8 @@ def init(settings: ClientSettings) -> list[Report]:
 
 # -- without a running node --------------------------------------------------------------------------------------------
 
-# Each command below has a helper that returns these two functions: one makes the decision, the other reports it.
+# Each command below has a ``_*_steps`` helper that returns two functions: one makes the decision, the other reports it.
+# They pass no ``certificates`` of present members, because only a running node knows those.
 Decide: TypeAlias = "Callable[[Administration], Outcome]"
 ReportOutcome: TypeAlias = "Callable[[Outcome], Iterable[Report]]"
 
@@ -93,10 +97,10 @@ def decide_alone(settings: ClientSettings, decide: Decide, report_outcome: Repor
     """Decide with the data on this machine. The next node that runs here notifies the others."""
     keystore = keystore_of(settings.network_config())
     outcome = decide(keystore.administration())
-    # ``reach`` tells the user which nodes have not learned of the decision yet.
+    # No node has been told, so list as unreached every machine that the decision concerns, and every local node.
     reach = keystore.inventory().untold(outcome.concerns, now_ms(), NO_NODE)
-    if silent := [zmesh.security.Unreached(node.node_id, "silent", SILENT) for node in keystore.running()]:
-        reach = zmesh.security.Reach((), (*silent, *reach.unreached))
+    if silent := [zmesh.security.Unreached(node.node_id, "silent", SILENT_NODE_NOTE) for node in keystore.running()]:
+        reach = zmesh.security.Reach(unreached=(*silent, *reach.unreached))
     return report_outcome(replace(outcome, reach=reach))
 
 
@@ -172,6 +176,7 @@ def _machine_row(machine: Machine, sync_note: str) -> list[str]:
     if machine.has_authority:
         notes.append("CA")
     if machine.home:
+        # This entry is only an additional name of the CA machine ``home``.
         notes.append(f"on {machine.home}")
     if sync_note:
         notes.append(sync_note)
@@ -204,14 +209,14 @@ def _chosen_roles(roles: Sequence[str], none: bool) -> list[str]:
 def _role_reports(roles: Sequence[str], outcome: Outcome) -> Iterator[Report]:
     name = _machine_name(outcome.rulings[0].name)
     noun = "roles" if len(roles) > 1 else "role"
-    has = f"only the {noun} {', '.join(roles)}" if roles else "no role"
-    report = Report("roles_set", [f"{name} now has {has}"], {"node_id": name, "roles": list(roles)})
+    roles_text = f"only the {noun} {', '.join(roles)}" if roles else "no role"
+    report = Report("roles_set", [f"{name} now has {roles_text}"], {"node_id": name, "roles": list(roles)})
     return decision_reports(report, outcome.reach, outcome.warnings)
 
 
-def _set_roles(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, ReportOutcome]:
+def _role_steps(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, ReportOutcome]:
     chosen = _chosen_roles(roles, none)
-    return lambda admin: admin.set_roles(node, chosen, {}, now_ms()), partial(_role_reports, chosen)
+    return lambda admin: admin.set_roles(node, chosen, certificates={}, now_ms=now_ms()), partial(_role_reports, chosen)
 
 
 @network_command(
@@ -220,8 +225,8 @@ def _set_roles(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, Rep
     MACHINE,
     Argument("roles", "the machine's complete new list of roles", "ROLE", options={"nargs": "*"}),
     Argument("--none", "remove all roles", options=SWITCH),
-    on_disk=lambda settings, **given: decide_on_disk(settings, *_set_roles(**given)),
-    alone=lambda settings, **given: decide_alone(settings, *_set_roles(**given)),
+    on_disk=lambda settings, **given: decide_on_disk(settings, *_role_steps(**given)),
+    alone=lambda settings, **given: decide_alone(settings, *_role_steps(**given)),
     has_prompt_options=True,
 )
 async def role(context: CommandContext, node: str, roles: Sequence[str], none: bool) -> Reports:
@@ -240,16 +245,17 @@ def _revocation_reports(node: str, outcome: Outcome) -> Iterator[Report]:
     for invitation in outcome.withdrawn:
         used = "used" if name in invitation.used_by else "may have used"
         others = [user for user in invitation.used_by if user != name]
-        check = ""
+        advice = ""
         if others:
-            check = (
+            advice = (
                 ". Check that you recognize the other machines that joined with that invitation: "
                 f"{zmesh.security.some_of(others)}"
             )
         lines.append(
             f"withdrew the invitation {invitation.id}, which the revoked machine {used} "
-            f"(uses left: {invitation.left}){check}"
+            f"(uses left: {invitation.left}){advice}"
         )
+    # The root CA may have signed a policy again, so that it replaces any later one from the revoked machine.
     lines += signed_again(outcome, name)
     lines.append(f"to undo this, run 'zmesh reinstate {name}'. To reuse the name, run 'zmesh invite --name {name}'")
     if outcome.must_join_again:
@@ -263,16 +269,16 @@ def _revocation_reports(node: str, outcome: Outcome) -> Iterator[Report]:
     return decision_reports(Report("revoked", lines, fields), outcome.reach, outcome.warnings)
 
 
-def _revoke(node: str) -> tuple[Decide, ReportOutcome]:
-    return lambda admin: admin.revoke(node, {}, now_ms()), partial(_revocation_reports, node)
+def _revocation_steps(node: str) -> tuple[Decide, ReportOutcome]:
+    return lambda admin: admin.revoke(node, certificates={}, now_ms=now_ms()), partial(_revocation_reports, node)
 
 
 @network_command(
     "revoke",
     "revoke the certificate of a lost or stolen machine, and withdraw the invitation that the machine joined with",
     MACHINE,
-    on_disk=lambda settings, node: decide_on_disk(settings, *_revoke(node)),
-    alone=lambda settings, node: decide_alone(settings, *_revoke(node)),
+    on_disk=lambda settings, node: decide_on_disk(settings, *_revocation_steps(node)),
+    alone=lambda settings, node: decide_alone(settings, *_revocation_steps(node)),
 )
 async def revoke(context: CommandContext, node: str) -> Reports:
     await context.wait_for_sync()
@@ -288,7 +294,7 @@ def _reinstatement_reports(outcome: Outcome) -> Iterator[Report]:
     return decision_reports(report, outcome.reach)
 
 
-def _reinstate(node: str) -> tuple[Decide, ReportOutcome]:
+def _reinstatement_steps(node: str) -> tuple[Decide, ReportOutcome]:
     return lambda admin: admin.reinstate(node, now_ms()), _reinstatement_reports
 
 
@@ -296,8 +302,8 @@ def _reinstate(node: str) -> tuple[Decide, ReportOutcome]:
     "reinstate",
     "undo the revocation of a machine",
     MACHINE,
-    on_disk=lambda settings, node: decide_on_disk(settings, *_reinstate(node)),
-    alone=lambda settings, node: decide_alone(settings, *_reinstate(node)),
+    on_disk=lambda settings, node: decide_on_disk(settings, *_reinstatement_steps(node)),
+    alone=lambda settings, node: decide_alone(settings, *_reinstatement_steps(node)),
 )
 async def reinstate(context: CommandContext, node: str) -> Reports:
     await context.wait_for_sync()
@@ -335,8 +341,8 @@ def _removal_reports(outcome: Outcome) -> Iterator[Report]:
     return decision_reports(Report("forgotten", lines, {"node_id": name}), outcome.reach, outcome.warnings)
 
 
-def _forget(node: str) -> tuple[Decide, ReportOutcome]:
-    return lambda admin: admin.forget(node, {}, now_ms()), _removal_reports
+def _removal_steps(node: str) -> tuple[Decide, ReportOutcome]:
+    return lambda admin: admin.forget(node, certificates={}, now_ms=now_ms()), _removal_reports
 
 
 @network_command(
@@ -344,8 +350,8 @@ def _forget(node: str) -> tuple[Decide, ReportOutcome]:
     "remove a decommissioned machine from the mesh, and free its name; unlike 'revoke', this keeps its invitation "
     "valid",
     MACHINE,
-    on_disk=lambda settings, node: decide_on_disk(settings, *_forget(node)),
-    alone=lambda settings, node: decide_alone(settings, *_forget(node)),
+    on_disk=lambda settings, node: decide_on_disk(settings, *_removal_steps(node)),
+    alone=lambda settings, node: decide_alone(settings, *_removal_steps(node)),
 )
 async def forget(context: CommandContext, node: str) -> Reports:
     await context.wait_for_sync()

@@ -10,7 +10,9 @@ way to the letters depends on the situation. Each way has a section below:
 - At the prompt of ``zmesh-node``, ``dead_letters``, ``replay`` and ``purge`` act on the prompt's own node.
 - With ``--everywhere``, ``_act_everywhere`` asks the nodes over the mesh.
 
-A node numbers its dead letters. A *selection* is a list of those numbers, or None for all letters.
+A node numbers its dead letters. A *selection* is a list of those numbers, or None for all letters. A command's
+argument ``letters`` has such numbers too, and ``DeadLetter.letter`` is one. ``stored`` is the opened journal of a
+stopped node, or None if that node has never stored a message.
 """
 
 from __future__ import annotations
@@ -54,13 +56,13 @@ if TYPE_CHECKING:
     from zmesh.node.files.file_service import FileClient
     from zmesh.security import Keystore
 
-# An error message lists at most this many ids of dead letters.
+# An error message lists at most this many numbers of dead letters.
 MAX_NAMED: Final = 20
 EXIT_POLL_S: Final = 0.05
 # These tables of a journal are empty until the node stores its first message.
 USED_TABLES: Final = ("outbox_streams", "inbox_streams", "dead_letters")
-HINT: Final = "'zmesh dead-letters list --everywhere' covers all nodes of the mesh"
-EVERYWHERE_HINT: Final = Report("", [HINT], is_for_logs=True)
+EVERYWHERE_ADVICE: Final = "'zmesh dead-letters list --everywhere' covers all nodes of the mesh"
+EVERYWHERE_HINT: Final = Report("", [EVERYWHERE_ADVICE], is_for_logs=True)
 NO_LETTERS: Final = [Report("", ["no dead letters"]), EVERYWHERE_HINT]
 
 
@@ -79,7 +81,7 @@ async def dead_letters(context: CommandContext) -> Reports:
 
 
 def _parse_letter_and_receiver(words: str) -> tuple[int | None, int | Capability | None]:
-    """The id of a dead letter or None for all, and the new receiver if one is given."""
+    """The number of a dead letter or None for all, and the new receiver if one is given."""
     if not 1 <= len(words.split()) <= 2:
         raise UsageError(
             f"expected the number of a dead letter, optionally followed by the agent to send it to, not {words!r}"
@@ -176,13 +178,13 @@ async def _act_everywhere(
     node: str | None,
     letters: Sequence[int] = (),
     every: bool = False,
-    **local: Any,
+    **local_options: Any,
 ) -> Reports:
-    """List, replay or purge over the mesh. ``local`` collects the options that work only on a node's machine."""
+    """List, replay or purge over the mesh. ``local_options`` are those that work only on a node's machine."""
     # The import is deferred, because it is slow.
     from zmesh.node.network import node_of
 
-    if local.get("waiting") or local.get("to") is not None:
+    if local_options.get("waiting") or local_options.get("to") is not None:
         raise UsageError("--waiting and --to do not work with --everywhere: run the command on the node's machine")
     selection = None if action == "list" else _parse_selection(action, letters, every)
     if selection and not node:
@@ -201,7 +203,7 @@ async def _act_everywhere(
             yield Report(report.event, [f"  {report.lines[0]}"], {"node_id": result.node_id, **report.fields})
     if not found and not unreached:
         yield Report("", ["no dead letters"])
-    for report in unreached_reports(zmesh.security.Reach((), tuple(unreached)), "the result is incomplete"):
+    for report in unreached_reports(zmesh.security.Reach(unreached=tuple(unreached)), "the result is incomplete"):
         yield report
 
 
@@ -227,9 +229,9 @@ LETTERS = Argument(
 
 
 def _subcommand(
-    action: str, text: str, *own: Argument, in_node: Callable[..., Reports]
+    action: str, text: str, *extra_arguments: Argument, in_node: Callable[..., Reports]
 ) -> Callable[[OnDiskT], OnDiskT]:
-    """Register ``dead-letters ACTION``, with the options ``--node`` and ``--everywhere`` before its ``own`` ones.
+    """Register ``dead-letters ACTION``, with the options ``--node`` and ``--everywhere`` before ``extra_arguments``.
 
     The decorated function is the variant for the disk, and ``in_node`` is the one for a running node. Neither is called
     with ``--everywhere``, which ``_act_everywhere`` handles.
@@ -241,7 +243,7 @@ def _subcommand(
         return in_node(context, **arguments)
 
     def register(on_disk: OnDiskT) -> OnDiskT:
-        @disk_command(f"dead-letters {action}", text, NODE, EVERYWHERE, *own, in_node=run_with_mesh)
+        @disk_command(f"dead-letters {action}", text, NODE, EVERYWHERE, *extra_arguments, in_node=run_with_mesh)
         def run_on_disk(settings: ClientSettings, everywhere: bool, **arguments: Any) -> Iterable[Report] | None:
             # Returning None passes the command on to ``run_with_mesh``.
             return None if everywhere else on_disk(settings, **arguments)
@@ -465,6 +467,7 @@ def _with_journal(
 def _used_journals(keystore: Keystore) -> dict[str, Path]:
     """Return this machine's journals that may contain messages, by the names of their nodes."""
     running = {node.node_id for node in keystore.running()}
+    # The node MACHINE/store only hosts the Raft replica, and runs no handlers of the user.
     journals = {name: path for name, path in keystore.journals().items() if not is_store_node(name)}
     return {name: path for name, path in journals.items() if name in running or may_have_rows(path, *USED_TABLES)}
 
@@ -478,7 +481,7 @@ def _journal_of(keystore: Keystore, name: str | None) -> Path | None:
         if len(journals) > 1:
             raise UsageError(
                 f"several nodes on this machine have stored messages: choose one with --node, {' or '.join(journals)}"
-                f" ({HINT})"
+                f" ({EVERYWHERE_ADVICE})"
             )
         name = next(iter(journals), None)
     elif name not in journals and name not in keystore.names():
@@ -504,7 +507,7 @@ def _parse_selection(verb: str, letters: Sequence[int], every: bool) -> list[int
 
 
 def _selected_numbers(selection: list[int] | None, letters: Sequence[DeadLetter]) -> list[int]:
-    """The ids of the chosen dead letters, or of all. Raises ``UsageError`` if one does not exist."""
+    """The numbers of the chosen dead letters, or of all. Raises ``UsageError`` if one does not exist."""
     _check_exist(selection or [], letters)
     return sorted(letter.letter for letter in letters) if selection is None else selection
 
@@ -516,7 +519,7 @@ def _check_exist(numbers: Sequence[int], letters: Sequence[DeadLetter]) -> None:
         problem = f"there is no dead letter {_abbreviated(missing)} on this node"
         if existing:
             raise UsageError(f"{problem} (existing: {_abbreviated(list(existing))})")
-        raise UsageError(f"{problem} (existing: none): {HINT}")
+        raise UsageError(f"{problem} (existing: none): {EVERYWHERE_ADVICE}")
 
 
 def _abbreviated(numbers: list[int]) -> str:

@@ -3,6 +3,9 @@
 A job is a stored call that survives crashes. Each run of its function is an *attempt*, and each recorded part of it is
 a *step*. A job is *asking* while it waits for a user's answer to its *question*. Its *obstacle* is the reason why it
 cannot continue. The commands use ``ClientJobs``, as the gateway does, and only parse arguments and format the results.
+
+A ``ClientJob`` is a handle to one job, and its ``found`` is the status at the time of the lookup. In a status,
+``starts`` is the number of attempts so far.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ DEFAULT_COUNT: Final = 20
 # This many jobs are read at once.
 PAGE_SIZE: Final = 1000
 # A step that takes longer than this is shown in hours, minutes and seconds.
-SHORT_S: Final = 100.0
+LONG_DURATION_S: Final = 100.0
 # In a list, a question or an error is cut to this length.
 MAX_REMARK_CHARS: Final = 60
 # ``jobs show`` prints this many records from the end of a job's log.
@@ -110,8 +113,8 @@ async def _find_job(
 ) -> ClientJob:
     """Find a job by its id, or by the beginning of its id.
 
-    Without ``any_prefix``, only random ids can be abbreviated. Otherwise, a command for the expired job ``order-1``
-    would act on ``order-12``.
+    Without ``any_prefix``, only random ids can be abbreviated. Abbreviating an id that a user has chosen is unsafe:
+    once the job ``order-1`` has expired, a command for it would act on ``order-12``.
     """
     # Accept FUNCTION/ID, the form in which a job's parent is printed.
     has_function_prefix = job_id.count("/") == 1 and job_id == job_id.strip("/")
@@ -155,6 +158,7 @@ async def _find_job(
 async def list_jobs(
     context: CommandContext, function: str | None, named: str | None, count: int, **filters: Unpack[ClientFilters]
 ) -> Reports:
+    # The function can be given by position, or with --function, whose value is in ``named``.
     function = _one_function(function, named)
     jobs = await _jobs(context)
     state = filters.get("state")
@@ -182,7 +186,8 @@ async def list_jobs(
     # End with a hint if the list is cut off or empty.
     selected_states = [state] if state else STATES
     total = sum(getattr(counted, name) for counted in counts for name in selected_states)
-    if listed == count < total:
+    is_cut_off = listed == count and count < total
+    if is_cut_off:
         more = "there may be" if has_period else f"{total - listed:,}"
         yield Report("", [f"{more} more: use --count N to list them"], beside_output=True)
     elif function is not None and all_counts and not counts:
@@ -265,13 +270,13 @@ async def show(context: CommandContext, job_id: str, function: str | None) -> Re
     steps = await job.steps()
     data: bytes | None
     if status.state == "done":
-        name = "result"
+        data_label = "result"
         data = await job.result_json()
     else:
-        name = "arguments"
+        data_label = "arguments"
         data = await job.arguments_json()
 
-    facts = {**_facts(status), name: payload_text(data or b"")}
+    facts = {**_facts(status), data_label: payload_text(data or b"")}
     lines = table([row for label, text in facts.items() for row in _wrapped(label, text)])
     if steps:
         lines += ["", *table([_step_row(step) for step in steps])]
@@ -288,7 +293,7 @@ async def show(context: CommandContext, job_id: str, function: str | None) -> Re
     fields = {**msgspec.to_builtins(status), "steps": msgspec.to_builtins(steps)}
     fields["attempts"] = msgspec.to_builtins(attempts)
     fields["children"] = msgspec.to_builtins(children)
-    fields[name] = result_report(name, {}, data).fields[name] if data else data
+    fields[data_label] = result_report(data_label, {}, data).fields[data_label] if data else data
     yield Report("job", lines, fields)
 
 
@@ -332,7 +337,7 @@ def _step_row(step: JobStep) -> list[str]:
 
 def _duration(work: JobStep | JobAttempt) -> str:
     took_s = max(0, work.ended_ms - work.began_ms) / 1000
-    return f"{took_s:.3f} s" if took_s < SHORT_S else str(timedelta(seconds=round(took_s)))
+    return f"{took_s:.3f} s" if took_s < LONG_DURATION_S else str(timedelta(seconds=round(took_s)))
 
 
 def _attempt_lines(attempts: Sequence[JobAttempt]) -> Iterator[str]:
@@ -366,10 +371,11 @@ def _attempt_row(attempt: JobAttempt) -> list[str]:
 
 def _advice(status: JobStatus, function: str | None) -> Iterator[str]:
     """Tell the user which command lets this job continue."""
-    job = ["--function", function] if function else []
+    # These arguments identify the job in the suggested command.
+    id_args = ["--function", function] if function else []
     if status.id.startswith("-"):
-        job.append("--")
-    job.append(status.id)
+        id_args.append("--")
+    id_args.append(status.id)
     if status.state == "asking":
         schema = status.schema or {}
         words = [f"{name}=..." for name in schema.get("required", ())]
@@ -377,12 +383,12 @@ def _advice(status: JobStatus, function: str | None) -> Iterator[str]:
             words = ["yes|no" if _is_bool(schema) else "VALUE"]
         yield f"expected answer: {type_name(schema)}"
         yield from members_of(schema, 1)
-        yield f"answer it with: zmesh jobs answer {shlex.join(job)} {' '.join(words)}"
+        yield f"answer it with: zmesh jobs answer {shlex.join(id_args)} {' '.join(words)}"
     elif status.state == "blocked":
         yield "to resume it as it was, start a worker with the earlier code: the job then continues by itself"
-        yield f"to continue with the present code, which may repeat an effect: zmesh jobs unblock {shlex.join(job)}"
+        yield f"to continue with the present code, which may repeat an effect: zmesh jobs unblock {shlex.join(id_args)}"
     elif status.state in ("failed", "cancelled"):
-        yield f"retry it from its recorded steps with: zmesh jobs retry {shlex.join(job)}"
+        yield f"retry it from its recorded steps with: zmesh jobs retry {shlex.join(id_args)}"
 
 
 def _is_bool(schema: Schema) -> bool:
@@ -481,10 +487,10 @@ async def answer(
     if status.state != "asking":
         advice = "" if status.has_ended else ". Answer when 'zmesh jobs show' has its question, or use --early"
         raise WrongJobState(f"job {job.id!r} is not waiting for input: it is {status.state.value}{advice}")
-    answer = answer_of(job.function, status.schema or {}, words, files)
-    if warnings := ignored_fields(status.schema or {}, answer):
+    value = answer_of(job.function, status.schema or {}, words, files)
+    if warnings := ignored_fields(status.schema or {}, value):
         yield Report("", warnings, beside_output=True, is_for_logs=True)
-    data = arguments_json(answer)
+    data = arguments_json(value)
     await job.answer_json(data, question or status.question_id)
     line = f"answered {status.question!r:.200} with {payload_text(data)}"
     yield Report("job_answered", [line], {"function": job.function, "id": job.id, "question_id": status.question_id})
@@ -500,9 +506,11 @@ def answer_of(function: str, schema: Schema, words: Sequence[str], files: Mappin
 
     NAME=VALUE sets a field only if the type is an object. For a string, several words are joined with spaces.
     """
+    # Resolve each ``$ref``, and collect the JSON types that the answer may have.
     schema = linked(schema)
     kinds = {member.get("type") for member in alternatives(schema)} - {"null"}
     if kinds == {"string"} and len(words) > 1:
+        # A leading @ normally names a file, so users write @@ for a literal one.
         return " ".join(word.removeprefix("@") if word.startswith("@@") else word for word in words)
     given = []
     for word in words:

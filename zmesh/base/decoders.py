@@ -13,6 +13,7 @@ T = TypeVar("T")
 class LateDecoder(Generic[T]):
     """A MessagePack decoder that is built at its first use, because msgspec needs up to 2 ms to read the types."""
 
+    # A type checker can infer ``T`` only from a class. The second overload is for other annotations, such as unions.
     @overload
     def __init__(self, kind: type[T], dec_hook: Callable[[type, Any], Any] | None = None) -> None: ...
     @overload

@@ -62,7 +62,11 @@ class MemberEventHandler:
         on_notice: Callable[[ControlNotice], None],
         partitions: Partitions,
     ) -> None:
-        """``on_notice`` gets every notice first, for the audit log, the inventory and the roles."""
+        """``on_notice`` gets every notice first, for the audit log, the inventory and the roles.
+
+        ``incident`` reports an incident. ``renumber`` gives this node an incarnation above the given one.
+        ``take_policy`` puts a new access policy in force.
+        """
         self._loop = loop
         self._links = plane.links
         self._requests = plane.requests
@@ -103,7 +107,7 @@ class MemberEventHandler:
             logger.debug("the event loop is closed, so the membership event %r was dropped", notice)
 
     def _handle_queued(self) -> None:
-        """Handle a batch of notices. A new view brings one per member, and waking the loop for each would be costly."""
+        """Handle a batch of notices. Joining a mesh brings one per member, too many to wake the loop for each."""
         try:
             for _ in range(min(len(self._notices), NOTICES_PER_TICK)):
                 self._handle(self._notices.popleft())
@@ -150,6 +154,7 @@ class MemberEventHandler:
         was_dead = is_known and not self._registry.is_alive(record.node_id)
         self._update_registry(notice)
         self._partitions.take(event)
+        # ``has_ended`` means that the node's process is known to have ended, and is not merely silent.
         if event.kind is MemberEventKind.LEFT and event.has_ended:
             self._shut_down.add(record.node_id)
         else:
@@ -161,6 +166,8 @@ class MemberEventHandler:
             if was_dead:
                 self._links.peer_returned(record.node_id)
         if event.kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
+            # A large (wide) mesh broadcasts along spanning trees. Without this node, it may be small enough for
+            # PUB/SUB.
             self._agent_manager.groups.set_wide(notice.is_wide)
             may_return = event.kind is MemberEventKind.DIED and not event.has_ended
             self._agent_manager.groups.peer_away(record.node_id, may_return=may_return)
@@ -202,7 +209,9 @@ class MemberEventHandler:
         node_id = record.node_id
         incarnation = record.incarnation
         address = _address(notice, record.data_port, record.tls_port)
+        # Since version 0.9 (protocol revision 9), a peer accepts one acknowledgement for several frames.
         self._links.set_peer(node_id, incarnation, address, shares_acks=record.is_revision_9)
+        # If this node had closed the link, a new one tells the peer that the old session has ended.
         self._links.renew(node_id)
         self._agent_manager.groups.set_size(notice.members)
         self._agent_manager.groups.connect(record, _address(notice, record.publish_port), is_wide=notice.is_wide)
@@ -242,9 +251,13 @@ class MemberEventHandler:
             self._give_up(node_id, f"node {node_id} has left the mesh")
 
     def _close_unreachable_links(self, now: float) -> float:
-        """Close links to nodes that are alive, but that this node could not reach for ``resume_window_s``."""
+        """Close links to nodes that are alive, but that this node could not reach for ``resume_window_s``.
+
+        Returns when to check again: ``now`` means after the usual interval, and ``inf`` only once the timers are woken.
+        """
         before = self._unreachable_s
         self._unreachable_s = {}
+        # A link is awake if it is connected or has pending work.
         for link in self._links.awake():
             node_id = link.node_id
             if link.is_reachable or link.is_idle() or node_id in self._removals:

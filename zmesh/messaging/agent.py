@@ -8,7 +8,8 @@ waits for credit. ``Agent.publish`` and ``AgentManager.publish`` divide their wo
 
 An outbox (``outbox.py``) is the send buffer for one node, and its ``budget`` is how many bytes it accepts right now. It
 is normally flushed once per iteration of the event loop, so that a burst of messages shares a frame. An occasional
-message is flushed at once instead. The *pacer* (``pacing.py``) decides that, in a line that recurs below::
+message is flushed at once instead. The *pacer* (``pacing.py``) decides whether such a flush ``is_due``, in a line that
+recurs below::
 
     is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
 
@@ -144,7 +145,7 @@ class Agent:
         self._weight = weight
         self.queues: dict[str, str] = {}
         """Internal. Maps each topic that the agent has joined with ``queue=`` to that queue group's name."""
-        self._manager = messenger
+        self._manager = messenger  # The messenger is the node's ``AgentManager``.
         self._thread = messenger.thread
         self._thread_ident = self._thread.ident
         self._mailbox = mailbox
@@ -211,7 +212,7 @@ class Agent:
         is_traced = self._tracing.is_on and self._tracing.applies()
 
         # Step 1: an ordinary message to an agent id goes straight into the outbox of its cached route.
-        capability_routes = None
+        capability_route = None
         if not (sealed or durable or is_traced):
             try:
                 route = self._by_agent.get(to)
@@ -254,7 +255,7 @@ class Agent:
                     if is_due:
                         return await self._pacer.flush(Receipt(outbox, number))
                     return Receipt(outbox, number)
-            capability_routes = self._by_capability.get(to)
+            capability_route = self._by_capability.get(to)
 
         # Step 2: validate the options by creating ``SendOptions``, unless they are the same as last time.
         options = self._options
@@ -269,8 +270,8 @@ class Agent:
             options = self._options = SendOptions(message_type, priority, ttl_ms, encoding, sealed, durable)
 
         # Step 3: try the fast path for this kind of message. Each returns None if it cannot take the message.
-        if capability_routes is not None:
-            receipt = capability_routes.send(payload, options, None)
+        if capability_route is not None:
+            receipt = capability_route.send(payload, options, None)
         elif is_traced:
             receipt = None
         elif durable:
@@ -330,6 +331,7 @@ class Agent:
             timeout_s = self._timeout_s if settings.idle_s == inf else inf
         elif type(timeout_s) not in _TIMEOUT_TYPES or not 0.0 < timeout_s < inf:
             check_seconds(timeout_s=timeout_s)
+        # Inside a handler, ``DEADLINE`` has the deadline of the request that is being handled.
         if DEADLINE.get() is not None:
             timeout_s = requester.requests.within_deadline(timeout_s)
         if type(payload) is not bytes or len(payload) > self._max_bytes:
@@ -350,11 +352,11 @@ class Agent:
         # The general path can choose an agent, wait for credit, and report progress.
         if isinstance(to, Capability):
             checked_capability(to.name)
-            answer = requester.ask_any(to, payload, settings, timeout_s, on_progress)
+            asking = requester.ask_any(to, payload, settings, timeout_s, on_progress)
         else:
             check_agent_id(to)
-            answer = requester.ask(int(to), payload, settings, timeout_s, on_progress)
-        return await (requester.traced(to, payload, answer) if self._tracing.has_spans else answer)
+            asking = requester.ask(int(to), payload, settings, timeout_s, on_progress)
+        return await (requester.traced(to, payload, asking) if self._tracing.has_spans else asking)
 
     def stream(
         self,
@@ -456,6 +458,7 @@ class Agent:
             JournalError: A durable message could not be stored.
         """
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+        # ``check_open`` raises the error for a closed agent. Testing the mailbox first saves a call for each message.
         if self._mailbox.closed:
             self._manager.check_open(self)
         # Reject a ``group`` that is not a string. ``groups.publish`` would treat None as a broadcast to all agents.
@@ -466,6 +469,7 @@ class Agent:
         if is_plain and not (key or (self._tracing.is_on and self._tracing.applies())):
             receipt = self._groups.publish_at_once(self.agent_id, group, payload, encoding)
         if receipt is None:
+            # The defaults have the message type COMMAND, but an ordinary publication does not use that field.
             options = DEFAULT_OPTIONS
             if not is_plain or encoding is not _BYTES:
                 options = SendOptions(_BROADCAST, priority, 0, encoding, sealed, durable)

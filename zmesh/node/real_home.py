@@ -8,6 +8,10 @@
 
 *Rulings* are the CA's signed decisions, such as revocations. An *ephemeral* machine, such as a container, is
 *forgotten* once it is gone: its certificate is cancelled, and it must enrol again.
+
+The machine that has founded the mesh, the *founder*, holds the root CA key. It can give other machines a *delegation*,
+with which they issue certificates too. A machine's ``AuthorityPart`` says whether it has the root key, a delegation, or
+neither.
 """
 
 from __future__ import annotations
@@ -108,24 +112,26 @@ def _claim_name(keystore: Keystore, config: NetworkConfig) -> IdentityLock:
     """Lock the name under which the node will run.
 
     A machine may use only names that its certificate covers. For example, the node "web" on the enrolled machine "desk"
-    gets the full name "desk/web". ``claim(None)`` lets the keystore choose a free name.
+    gets the full name "desk/web". ``lock_name(None)`` lets the keystore choose a free name.
     """
-    claim = partial(keystore.claim, client=config.client, now_ms=now_ms())
+    lock_name = partial(keystore.claim, client=config.client, now_ms=now_ms())
     if config.node_id is None:
-        return claim(None)
+        return lock_name(None)
     full_name = keystore.full_name(config.node_id, now_ms())
     preferred = full_name
     if not config.client:
         preferred = _name_on_ephemeral(keystore, config.node_id) or full_name
+    # ``found_elsewhere`` lists the settings that come from environment variables or the settings file. Several nodes of
+    # a machine may share those, so if another node already has the name, this one takes a free name.
     if "node_id" in config.found_elsewhere and preferred in [node.node_id for node in keystore.running()]:
-        return claim(None)  # Another node of this machine uses the same variable or file.
+        return lock_name(None)
     try:
-        return claim(preferred)
+        return lock_name(preferred)
     except KeystoreError:
         # Only one node can have an ephemeral machine's own name. The others are named as on any other machine.
         if not full_name.startswith(f"{preferred}/"):
             raise
-    return claim(full_name)
+    return lock_name(full_name)
 
 
 def _check_not_forgotten(keystore: Keystore, identity: Identity) -> None:
@@ -139,7 +145,11 @@ def _check_not_forgotten(keystore: Keystore, identity: Identity) -> None:
 
 
 def _name_on_ephemeral(keystore: Keystore, node_id: str) -> str | None:
-    """Return ``node_id`` with its machine part replaced by this ephemeral machine's name, or None if not ephemeral."""
+    """Return ``node_id`` with its machine part replaced by this ephemeral machine's name, or None if not ephemeral.
+
+    The CA may have admitted the machine under another name than the configured one. If that name is "box", then "web"
+    becomes "box", and "web/2" becomes "box/2".
+    """
     machine = _ephemeral_machine(keystore)
     _, slash, suffix = node_id.partition("/")
     return None if machine is None else f"{machine}{slash}{suffix}"
@@ -351,6 +361,7 @@ class KeystoreHome(Struct, frozen=True):
 
     keystore: Keystore
     claim: IdentityLock
+    # The addresses from the join string and from ``bootstrap``. The tuple is empty without a join string.
     addresses: tuple[str, ...]
 
     @property
@@ -472,9 +483,11 @@ DAY_MS: Final = 86_400_000
 CHECK_INTERVAL_S: Final = 3600.0
 # An invalid certificate is checked this often, because the node cannot connect to any other until it is valid.
 INVALID_INTERVAL_S: Final = 5.0
-# After this many idle intervals, the clock and the files that other processes may have stored are checked again.
+# Between the hourly checks, a node polls for changes of the clock and of the key directory. The period is a multiple of
+# the interval at which an idle node's ``Timers`` wake up anyway, so that polling causes no extra wake-ups.
 POLL_IDLE_INTERVALS: Final = 5
-# With less than this share of a certificate's lifetime left, its renewal is overdue, and does not wait for its turn.
+# Machines normally wait for their turn to renew, so that they do not all ask the CA at once. With less than this share
+# of the certificate's lifetime left, a machine asks immediately.
 URGENT_SHARE: Final = 0.45
 MAX_ASKED: Final = 4  # Each attempt to renew asks at most this many issuers.
 # A warning is given each time that the certificate's remaining lifetime falls to one of these values.
@@ -560,9 +573,9 @@ class CertificateRenewal:
         is_founder_up = any(issuer.is_founding for issuer in self._issuers())
         has_founder_appeared = is_founder_up and not self._was_founder_up
         self._was_founder_up = is_founder_up
-        return has_founder_appeared or await in_thread(self._have_rulings_changed)
+        return has_founder_appeared or await in_thread(self._has_keystore_changed)
 
-    def _have_rulings_changed(self) -> bool:
+    def _has_keystore_changed(self) -> bool:
         was_root_key_restored = self._keystore.has_authority() and self._authority_part is not AuthorityPart.FOUNDING
         return was_root_key_restored or self._read_rulings_digest() != self._rulings_digest
 
@@ -597,6 +610,7 @@ class CertificateRenewal:
         if newest is not identity or part is not self._authority_part:
             self._authority_part = part
             self._on_renewed()
+        # Warn by the expiry of the machine's certificate, with which those of all its nodes expire.
         self._warn(newest.vouched_until_ms - now)
 
     async def _ask_issuers(self, now: int, *, is_urgent: bool) -> None:
@@ -611,6 +625,7 @@ class CertificateRenewal:
         issuers = sorted(self._issuers(), key=lambda issuer: not issuer.is_founding)[:MAX_ASKED]
         if self._client or not issuers:
             return
+        # A thread cannot be cancelled, so this event stops ``_renew_from`` if this coroutine is cancelled.
         abandoned = threading.Event()
         node_id = self._claim.identity.node_id
         try:
@@ -672,10 +687,10 @@ class CertificateRenewal:
 
     def _warn(self, left_ms: int) -> None:
         """Warn of the expiry if ``left_ms`` has passed another threshold in ``WARNINGS_MS``."""
-        due = len([stage_ms for stage_ms in WARNINGS_MS if left_ms <= stage_ms])
-        if due <= self._warnings_given:
+        warnings_due = len([stage_ms for stage_ms in WARNINGS_MS if left_ms <= stage_ms])
+        if warnings_due <= self._warnings_given:
             return
-        self._warnings_given = due
+        self._warnings_given = warnings_due
         what = (
             f"expires in {show_span(left_ms)}" if left_ms > 0 else "has expired, so other nodes refuse its connections"
         )

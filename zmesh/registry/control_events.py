@@ -19,13 +19,15 @@ class PeerNotice(Struct, frozen=True):
     host: str
     # The node's public CURVE key, in Z85.
     curve_public: bytes
+    # A hash of the node's key, by which users identify it.
     fingerprint: str
     # Whether the mesh has too many members for connections between all of them.
     is_wide: bool = False
-    # The size of the view. Some of its members may not have been reported yet.
+    # The number of members that the control thread knows. The notices about some of them may still be on their way.
     members: int = 0
     # If the node's ports are forwarded, those at ``host`` are this much higher than those in its record.
     shift: int = 0
+    # Whether the node is reached directly, or through which relay.
     path: NetworkPath = DIRECT
 
 
@@ -45,6 +47,7 @@ class ExpelledNotice(Struct, frozen=True):
 class PolicyNotice(Struct, frozen=True):
     """The authority has put a new policy in force."""
 
+    # The authority's numbered order, which contains the policy.
     order: PolicyOrder
     # The delegated CA whose key has signed the policy, or "" for the root CA key.
     delegate: str = ""
@@ -64,8 +67,9 @@ class RelaysNotice(Struct, frozen=True):
 
 
 class ShortageNotice(Struct, frozen=True):
-    """This node's record must announce this ``Shortage``."""
+    """This node's record must announce which resources it lacks, such as file descriptors or CPU time."""
 
+    # The flags of ``Shortage`` in ``base/incidents.py``; 0 if nothing is lacking.
     shortage: int
 
 

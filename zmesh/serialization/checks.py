@@ -1,9 +1,13 @@
-"""Checks of typed values, for what the libraries that decode or encode them let through.
+"""Checks of typed values, for what the libraries that decode or encode them let through, and one repair.
 
 msgspec and pydantic may round a large integer to a float, ignore some constraints, or write an infinite float as null.
 The functions here detect that by walking a value together with its declared type, ``kind`` (see ``graph.py``). A type's
 ``traits`` say what it can contain, so that irrelevant parts are skipped. A *column* is a batch of values that have the
 same declared type, such as one field of all records in a list.
+
+A ``Wrapper`` is a name or metadata around an ``inner`` type, and a type's ``core`` is what remains without wrappers.
+Two wrappers have constraints, such as a minimum: pydantic ignores those of a ``Constrained`` type, and normally checks
+those of a ``Delegated`` type. ``Alternatives`` is a union.
 """
 
 from __future__ import annotations
@@ -51,7 +55,7 @@ def may_have_rounded(kind: Type, value: object) -> bool:
 
 
 def set_class_defaults(kind: Type, value: object) -> None:
-    """Copy the defaults of dataclasses into their instances.
+    """Repair a decoded value: copy the defaults of its dataclasses into their instances.
 
     msgspec leaves such a default in the class, so the instance would lack it in ``vars`` and in a result.
     """
@@ -64,9 +68,12 @@ def set_class_defaults(kind: Type, value: object) -> None:
 
 
 def check_constraints(kind: Type, value: Any, *, all_of_them: bool = False) -> None:
-    """Check an instance against the constraints that pydantic ignores, or against all. Raises ``Mismatch``."""
-    checks_for_pydantic = all_of_them and graph.PYDANTIC_CONSTRAINTS in kind.traits
-    if graph.CONSTRAINTS not in kind.traits and not checks_for_pydantic:
+    """Check an instance against the constraints that pydantic ignores, or against all. Raises ``Mismatch``.
+
+    Set ``all_of_them`` for a value that has not passed through pydantic's validation, such as a function's result.
+    """
+    includes_pydantic_constraints = all_of_them and graph.PYDANTIC_CONSTRAINTS in kind.traits
+    if graph.CONSTRAINTS not in kind.traits and not includes_pydantic_constraints:
         return
     if isinstance(kind, Wrapper):
         if isinstance(kind, Constrained) or (isinstance(kind, Delegated) and all_of_them):
@@ -102,9 +109,11 @@ def check_finite(kind: Type, value: Any) -> None:
         return
     if isinstance(core, Array):
         is_float_array = core.is_class_of(value) and value.dtype.kind == "f"
+        # numpy is optional, and so not imported here. If the value is an array, the program has imported it.
         if is_float_array and sys.modules["numpy"].isinf(value).any():
             raise Mismatch("", "JSON cannot hold the infinite numbers in this array")
     elif isinstance(value, float):
+        # ``shapes`` names the kinds of plain data that the type can be read from.
         if math.isinf(value) or (math.isnan(value) and "null" not in core.shapes):
             raise Mismatch("", f"JSON cannot hold {value}: return None instead, and annotate it as `float | None`")
     elif isinstance(core, Alternatives):
@@ -117,10 +126,11 @@ def check_finite(kind: Type, value: Any) -> None:
 
 
 def _check_parts(kind: Type, value: Any, check: Callable[[Type, Any], None]) -> None:
+    """Apply ``check`` to each field or item of a value. An error's path is extended by that field or index."""
     if not kind.is_class_of(value):
         return
-    for step, part_type, part in kind.children(value):
+    for path_step, part_type, part in kind.children(value):
         try:
             check(part_type, part)
         except Mismatch as error:
-            raise error.inside(step) from None
+            raise error.inside(path_step) from None

@@ -39,14 +39,14 @@ FIRST_SIZE_KEY: Final = "~first-size"
 # The first size is stored in this many bytes, so that twice any value fits into a 64-bit integer.
 FIRST_SIZE_LENGTH: Final = 7
 LARGE_STORE_BYTES: Final = DEFAULT_LIMIT_BYTES // 4
-# A replica needs this much memory for a key, beside its name and value.
+# The overhead of each key: a replica needs this much memory for it, in addition to its name and value.
 KEY_BYTES: Final = 400
 # A function's queue may use a quarter of the budget, and so may its finished jobs.
 FUNCTION_DIVISOR: Final = 4
 WARNING_RATIO: Final = 0.8
 # While a warning lasts, the usage is measured at this interval.
 CHECK_INTERVAL_S: Final = 2.0
-# A measurement is valid for this long. In the Raft store, each renewal of a session brings a new one sooner.
+# A measurement is valid for this long. The Raft leader's replies to a node's keepalives bring a new one sooner.
 MAX_AGE_S: Final = 15.0
 # Between two measurements, a node admits at most the budget divided by this number.
 UNMEASURED_DIVISOR: Final = 32
@@ -119,7 +119,8 @@ class UsageWarning:
                 self._polling = self._tasks.spawn(self._poll(), "checking for free space")
 
     async def _poll(self) -> None:
-        # A node that may no longer read the size stops reporting it.
+        # Polling continues while the store has no majority. Any other error, such as a new policy that denies this node
+        # access to the store, ends the incident.
         with suppress(NetworkError):
             while self._reason:
                 await asyncio.sleep(CHECK_INTERVAL_S)
@@ -169,6 +170,7 @@ class StoreBudget:
 
     def configure(self, config: NetworkConfig) -> None:
         self.configured_bytes = config.store_limit_bytes
+        # The setting ``strong`` is the URL of an etcd cluster that replaces the Raft store.
         self._is_etcd = config.strong is not None
         if config.store_limit_bytes is None:
             self._legacy_limit_bytes = config.durable_limit_bytes
@@ -306,6 +308,7 @@ class StoreBudget:
         return len(after) > max(len(before), SMALL_VALUE_BYTES)
 
     def _would_exceed_limit(self, size: int) -> bool:
+        """Whether ``size`` more bytes would overfill the store. False while the limit is 0, which means unknown."""
         return 0 < self.usage.limit_bytes < self.usage.used_bytes + self._in_flight_bytes + size
 
     async def close(self) -> None:
@@ -319,6 +322,7 @@ class _Reservation(Struct):
     size: int
 
     def __enter__(self) -> str:
+        """Return the ``refusal`` that ``admit`` describes. It is empty, because the bytes fit."""
         return ""
 
     def __exit__(self, *_exception: object) -> None:

@@ -33,9 +33,10 @@ class SimulatedAuthority(Authority):
     """An authority that signs policies, but issues no certificates."""
 
     def __init__(self, world: World, mesh: str) -> None:
+        # ``Authority.__init__`` is not called, because a simulated host has no key files.
         self._world = world
         self._signing_seed = signing_seed_of(mesh)
-        self.share = None
+        self.share = None  # Only a delegated CA has a share. This authority is the root CA.
         self.public = signing_public_of(self._signing_seed)
         self.mesh_id = mesh_id_of(mesh)
 
@@ -77,6 +78,7 @@ class SimulatedRulings:
         return self._rulings.digest
 
     def data(self) -> tuple[bytes, ...]:
+        """Return all rulings of this host in their signed, encoded form."""
         return self._rulings.data()
 
     def merge(self, rulings: Iterable[bytes]) -> tuple[bytes, ...]:

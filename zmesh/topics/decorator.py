@@ -42,13 +42,16 @@ def subscriber(
         zmesh.connect().topic("sensors.hall", Reading).publish(Reading(21.5))
 
     Serve it with ``zmesh-node --agent MODULE`` or ``AgentNetwork.serve``. The parameter's annotation is the type of the
-    values. With ``zmesh.Event[Reading]``, the function gets the whole event. A ``zmesh.Context`` may come first.
+    values. With ``zmesh.Event[Reading]``, the function gets the whole event. The function may also take a
+    ``zmesh.Context`` as its first parameter.
+
     A plain ``def`` runs in a thread. An exception is logged, and a durable event is then delivered again.
 
     Args:
         topic: The topic's name. ``*`` matches one token between dots, and a final ``>`` matches the rest.
         queue: The name of a queue group, whose members share the events. Without it, every worker gets every event.
-        newest: Skip to the newest event of each topic and key. Publishers never wait for this subscriber.
+        newest: Skip to the newest event of each topic, and of each ``key`` that it is published with. Publishers never
+            wait for this subscriber.
         last_values: Receive the retained values first.
         durable: Keep durable events for the ``queue`` while none of its subscribers is running.
         concurrency: How many events one worker handles at a time. The default of 1 keeps them in order.
@@ -56,6 +59,7 @@ def subscriber(
     Raises:
         UsageError: An option is invalid, or the name has MQTT's wildcards.
     """
+    # Used without parentheses, the decorator receives the function in place of the topic.
     if callable(topic):
         raise UsageError('@zmesh.subscriber needs the name of a topic, as in @zmesh.subscriber("sensors.*")')
     options = SubscriberOptions(SubscribeOptions(topic, queue, newest, last_values, durable).checked(), concurrency)

@@ -27,7 +27,7 @@ from zmesh.patterns.machine.protocol import Frames
 logger = logging.getLogger("zmesh.patterns")
 
 CHECK_INTERVAL_S: Final = 0.4
-# A peer is unreachable after its host has answered nothing for this long. The checks add up to about a second.
+# A peer is unreachable after its host has answered nothing for this long. Noticing that can take about a second more.
 UNREACHABLE_S: Final = 4.5
 # The queue of an unreachable peer is kept for this long, if no other peer needs its work.
 MAX_OUTAGE_S: Final = 60.0
@@ -35,7 +35,8 @@ MAX_OUTAGE_S: Final = 60.0
 MAX_STALLED_BYTES: Final = 256 * 1024 * 1024
 # TCP probes a full window with exponential backoff, which would hide the power loss of a slow reader for minutes.
 STALLED_PROBE_INTERVAL_S: Final = 1.0
-# This is the kernel's default. It applies during an outage too, because the kernel gives up after 15 probes.
+# The kernel's default interval is restored once a peer is unreachable. The kernel closes a connection after 15
+# unanswered probes, so with one probe per second, the queue would be lost long before ``MAX_OUTAGE_S``.
 USUAL_PROBE_INTERVAL_S: Final = 120.0
 
 
@@ -92,7 +93,10 @@ class _AcceptedConnection:
 
 
 class StallDetector:
-    """Watches the TCP connections of one listening socket. ``max_queued`` is that socket's high-water mark."""
+    """Watches the TCP connections of one listening socket, which reports each as ``accepted`` and ``closed``.
+
+    ``kind`` is the socket's ZeroMQ type, and ``max_queued`` is its high-water mark.
+    """
 
     def __init__(self, kind: int, max_queued: int) -> None:
         self._is_round_robin = kind in (zmq.PUSH, zmq.DEALER)
@@ -114,6 +118,7 @@ class StallDetector:
         self._connections.pop(descriptor, None)
 
     def sent(self, frames: Frames) -> None:
+        """Add a published message to the estimated queue of each stalled subscriber."""
         size_bytes = held_bytes(frames)
         for connection in self._stalled:
             if connection.queued_messages < self._max_queued:

@@ -83,8 +83,9 @@ def set_no_delay(connection: Any) -> None:
 def keep_alive(connection: Any, idle_s: int = 60, interval_s: int = 10, probes: int = 3) -> None:
     """Probe a silent connection, and end it if the peer has vanished. The defaults are those of ZeroMQ's sockets."""
     set_option(connection, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    idle = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))
-    set_option(connection, socket.IPPROTO_TCP, idle, idle_s)
+    # macOS has this option under the name TCP_KEEPALIVE.
+    idle_option = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))
+    set_option(connection, socket.IPPROTO_TCP, idle_option, idle_s)
     set_option(connection, socket.IPPROTO_TCP, getattr(socket, "TCP_KEEPINTVL", None), interval_s)
     set_option(connection, socket.IPPROTO_TCP, getattr(socket, "TCP_KEEPCNT", None), probes)
 
@@ -111,7 +112,7 @@ SQLITE_FULL_SYNC: Final = "PRAGMA fullfsync = ON"
 class FileAccess(NamedTuple):
     """Who besides this user can use a file or directory. Administrators do not count."""
 
-    other_owner: str  # This is empty if the file belongs to this user.
+    other_owner: str  # The owner's name, or "" if the file belongs to this user.
     is_private: bool
     can_others_write: bool
     permissions: str  # Messages show this text, such as "mode 0644".

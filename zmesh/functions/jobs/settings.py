@@ -18,9 +18,9 @@ from zmesh.functions.signatures import Signature
 from zmesh.serialization.recording.canonical import canonical
 
 logger = logging.getLogger("zmesh.jobs")
-# The rate is bounded, because each start within a second needs a key in the store.
+# The rate is bounded, because each start within a second needs its own entry in the Raft store.
 MAX_RATE_PER_S: Final = 1000
-# The limit per key is bounded, because the work for each change of a key's jobs grows with it.
+# The limit per concurrency key is bounded, because the work for each change of a key's jobs grows with it.
 MAX_PER_KEY: Final = 1000
 _RATE: Final = re.compile(
     r"([1-9][0-9]{0,8}) *(?:/| per ) *([1-9][0-9]{0,3})? *((?:second|minute|hour|day)s?|sec|min|[smhd])"
@@ -42,8 +42,9 @@ class StartRate(NamedTuple):
                 f"rate_limit={text!r:.100} must be a positive whole number per second, minute, hour or day, such as "
                 "'60/minute' or '5/10s'"
             )
-        starts, units, unit = match.groups()
-        limit = cls(int(starts), int(units or 1) * UNIT_S[unit[0]])
+        # For "5/10s", these are "5", "10" and "s". For "60/minute", ``unit_count`` is None.
+        starts, unit_count, unit = match.groups()
+        limit = cls(int(starts), int(unit_count or 1) * UNIT_S[unit[0]])
         if limit.starts > MAX_RATE_PER_S * limit.period_s:
             raise UsageError(f"rate_limit={text!r:.100} is above {MAX_RATE_PER_S:,} per second: lower it, or omit it")
         return limit

@@ -4,6 +4,9 @@ A *route* holds the outbox that leads to an agent, and the header fields of the 
 its last message to each agent. The next message with the same ``SendOptions`` and trace reuses the route, and joins the
 same record group. Any other message gets a new route to the same outbox. Neither case looks up the agent.
 
+An outbox is the send buffer for one node, and its ``budget`` is how many bytes it accepts right now. A *trace* is a
+message's tracing headers. A *sealed* message is encrypted end to end.
+
 Messages to a capability are sent in *streaks*: several in a row go to the same agent (see ``CapabilityRoute``).
 """
 
@@ -66,6 +69,7 @@ class MessageRoutes:
             return None if capability_route is None else capability_route.send(payload, options, trace)
         route = self.by_agent.get(to) if trace is None else None
         if route is None:
+            # Even for an untraced message, such a route supplies the right outbox. It is replaced below.
             route = self._traced.get(to)
         if route is None or type(payload) is not bytes or len(payload) > self.max_bytes:
             return None
@@ -105,8 +109,9 @@ class MessageRoutes:
     def remember_capability(self, router: Router, from_agent: int, to: Capability) -> None:
         """Create the cached route to a capability, unless it exists."""
         if to not in self.by_capability:
+            # So many entries probably come from short-lived routing keys, such as one for each user's session.
             if len(self.by_capability) >= MAX_CAPABILITY_ROUTES:
-                self.by_capability.clear()  # Most entries probably have per-session keys.
+                self.by_capability.clear()
             self.by_capability[to] = CapabilityRoute(router, from_agent, to, self.max_bytes)
 
     def clear(self) -> None:
@@ -117,7 +122,10 @@ class MessageRoutes:
 
 
 def take_room(route: Route) -> bool:
-    """Return whether a message can be sent now. If its mailbox is full, charge it to the receiver's allowance."""
+    """Return whether a message can be sent now.
+
+    A receiver whose mailbox has filled up grants a quota of messages. A result of True has used up one of them.
+    """
     outbox = route.outbox
     if outbox.budget <= 0 and outbox.closed is None:
         # The budget also runs out when only the frame is full. Sending the frame then renews it.
@@ -155,6 +163,7 @@ class CapabilityRoute:
         self._router = router
         self._from_agent = from_agent
         self._capability = capability
+        # The strategies in ``COUNTED`` choose an agent by its number of unacknowledged messages.
         self._is_counted = capability.choice in COUNTED
         self._routes: dict[Destination, Route] = {}
         self._destination: Destination | None = None
@@ -185,6 +194,7 @@ class CapabilityRoute:
         if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
         self._left_in_streak -= 1
+        # The rest inlines ``Outbox.append``, to save a call for each message.
         payloads = route.payloads
         if payloads is None:
             payloads = outbox.open_record_group(route)
@@ -208,6 +218,7 @@ class CapabilityRoute:
         self._route = route
         self._routes[destination] = route
         if self._capability.choice in KEYED:
+            # These strategies always choose the same agent for the same routing key.
             self._streak_length = UNLIMITED_STREAK
         else:
             now = self._router.clock()

@@ -70,23 +70,23 @@ class _WaitQueue:
         self.from_agent = from_agent
         self.capability = capability
         self.waiters: list[_Waiter] = []  # The list is sorted.
-        self.moved_at = now  # A request last got a slot at this time.
+        self.last_grant_at = now
         self.demands: dict[Destination, _SlotDemand] = {}
         self.candidates: Collection[Destination] = ()
-        self.is_due = False  # ``_reconcile`` is scheduled for this queue.
+        self.is_reconcile_scheduled = False
 
     def remove(self, waiter: _Waiter) -> None:
-        at = bisect_left(self.waiters, waiter)
-        if at < len(self.waiters) and self.waiters[at] is waiter:
-            del self.waiters[at]
+        index = bisect_left(self.waiters, waiter)
+        if index < len(self.waiters) and self.waiters[index] is waiter:
+            del self.waiters[index]
 
     def give(self, destination: Destination, now: float) -> bool:
         """Give a granted slot to the first request that can use it. Returns whether there is one."""
-        for at, waiter in enumerate(self.waiters):
+        for index, waiter in enumerate(self.waiters):
             if not waiter.grant.done() and destination not in waiter.excluding:
-                del self.waiters[at]
+                del self.waiters[index]
                 waiter.grant.set_result(destination)
-                self.moved_at = now
+                self.last_grant_at = now
                 return True
         return False
 
@@ -122,6 +122,8 @@ class SlotRequester:
     The requests of one agent to one capability form a wait queue. The queue sends each candidate a ``SlotRequest`` with
     the number of slots that it could use, and gives each ``SlotGrant`` to its first request. A grant that nobody needs
     any more is returned.
+
+    A ``Destination`` is one worker agent. Its ``limit`` is its number of slots, or 0 if requests to it need none.
     """
 
     def __init__(self, plane: DataPlane, registry: Registry, router: Router) -> None:
@@ -157,14 +159,15 @@ class SlotRequester:
         self._reconcile_soon(queue)
         timer: asyncio.TimerHandle | None = None
         restarts_timeout = RESTARTS_TIMEOUT.get()
-        inherited = DEADLINE.get()
+        # A request from inside a handler must not outlast the request that is being handled.
+        inherited_deadline = DEADLINE.get()
         call_statistics = runtime.history.series(to.name, "calls")
 
         def remaining_s() -> float:
-            began = max(waiter.since, queue.moved_at) if restarts_timeout else waiter.since
+            began = max(waiter.since, queue.last_grant_at) if restarts_timeout else waiter.since
             deadline = began + timeout_s
-            if inherited is not None:
-                deadline = min(deadline, inherited)
+            if inherited_deadline is not None:
+                deadline = min(deadline, inherited_deadline)
             return deadline - clock()
 
         def check_time() -> None:
@@ -239,22 +242,23 @@ class SlotRequester:
     # -- asking workers for slots --------------------------------------------------------------------------------------
 
     def _handle_timeout(self, now: float) -> float:
+        """Recheck all queues. Returns when to be called again: at the timers' next tick, or only after a ``wake``."""
         # Workers may have appeared or gone since the last check.
         for queue in self._queues.values():
             self._reconcile_soon(queue)
         return now if self._queues else inf
 
     def _reconcile_soon(self, queue: _WaitQueue) -> None:
-        if not queue.is_due:
-            queue.is_due = True
+        if not queue.is_reconcile_scheduled:
+            queue.is_reconcile_scheduled = True
             self._runtime.loop.call_soon(self._reconcile, queue)
 
     def _reconcile(self, queue: _WaitQueue) -> None:
         """Update the number of slots that the queue requests from each agent."""
-        queue.is_due = False
+        queue.is_reconcile_scheduled = False
         now = self._runtime.clock()
         candidates = self._candidates(queue) if queue.waiters else ()
-        queue.candidates = dict.fromkeys(candidates)
+        queue.candidates = dict.fromkeys(candidates)  # The dict serves as an ordered set.
         is_overdue = False
         if queue.waiters:
             # The list is sorted by priority, so the first request need not be the oldest. Checking both ends is a cheap
@@ -352,6 +356,7 @@ class SlotRequester:
 def _fail(waiters: Sequence[_Waiter], error: NetworkError) -> None:
     for waiter in waiters:
         if not waiter.grant.done():
+            # Each request gets a copy of the error, so that they do not share a traceback.
             waiter.grant.set_exception(type(error)(*error.args))
 
 

@@ -42,9 +42,12 @@ from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Unreached
 
-MICROSECONDS: Final = 1_000_000
-# A report must fit into one record.
+MICROSECONDS_PER_S: Final = 1_000_000
+# A report must fit into one record. 64 bytes are left as a margin for its encoding.
 REPORT_BYTES: Final = INLINE_BYTES - 64
+# This much of a report is reserved for the note that problems were left out.
+OMISSION_NOTE_BYTES: Final = 100
+# This text replaces the reason of a problem that the other node has not disclosed.
 WITHHELD: Final = (
     "the policy does not give this node the 'administer' permission: run 'zmesh doctor' on that machine for details"
 )
@@ -88,7 +91,7 @@ class MeshActivity:
                 node_id=node_id,
                 statistics=self._statistics(),
                 sent_to=self._sent_to(),
-                agents=self._agents(),
+                agents=self._message_counts(),
                 problems=self._problems(),
                 failures=self._failures(),
                 errors=self._errors(),
@@ -118,11 +121,17 @@ class MeshActivity:
         durations: dict[str, tuple[int, list[int]]] = {}
         for name, value in msgspec.structs.asdict(self._statistics()).items():
             if isinstance(value, Durations):
-                durations[name] = round(value.total_s * MICROSECONDS), list(value.counts)
+                durations[name] = round(value.total_s * MICROSECONDS_PER_S), list(value.counts)
             else:
                 numbers[name] = int(value)
         report = ActivityReport(
-            request.ticket, numbers, durations, self._sent_to(), self._agents(), [], self._failures()
+            request.ticket,
+            numbers,
+            durations,
+            self._sent_to(),
+            self._message_counts(),
+            problems=[],
+            failures=self._failures(),
         )
         if reply_to.closed is None:
             reply_to.append_control(self._with_problems(report, reply_to.origin.node_id))
@@ -161,6 +170,7 @@ class MeshActivity:
             lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED),
         )
         if on_unreached is not None:
+            # Besides the nodes that have not answered, this lists the machines that were not asked, being offline.
             for unreached in await self._propagation.unreached([record.node_id for record in records], reported):
                 on_unreached(unreached)
         own = self._runtime.losses.log.losses()[-MAX_REPORTED:]
@@ -204,7 +214,7 @@ class MeshActivity:
         busiest = nlargest(MAX_REPORTED, self._links.all(), key=lambda link: link.next_record)
         return {link.node_id: link.next_record - 1 for link in busiest}
 
-    def _agents(self) -> dict[int, tuple[int, int]]:
+    def _message_counts(self) -> dict[int, tuple[int, int]]:
         """Return the numbers of delivered and of unfinished messages for each of the busiest agents."""
         busiest = nlargest(MAX_REPORTED, self._mailboxes.values(), key=lambda mailbox: mailbox.delivered)
         return {mailbox.agent_id: (mailbox.delivered, mailbox.queued + mailbox.running) for mailbox in busiest}
@@ -212,6 +222,7 @@ class MeshActivity:
     def _failures(self) -> dict[int, int]:
         """The number of failures of each of the agents that have failed most recently."""
         failed = {agent_id: mailbox.failures for agent_id, mailbox in self._mailboxes.items() if mailbox.failures.count}
+        # ``errors`` maps the text of each recent error to the time when it last occurred.
         latest = nlargest(MAX_REPORTED, failed, key=lambda agent_id: max(failed[agent_id].errors.values()))
         return {agent_id: failed[agent_id].count for agent_id in latest}
 
@@ -231,7 +242,7 @@ def _detail(text: str) -> str:
 
 def _room_in(report: ActivityReport) -> int:
     """Return the free bytes of a report, minus a reserve for the note that problems were left out."""
-    return REPORT_BYTES - len(msgspec.msgpack.encode(report)) - 100
+    return REPORT_BYTES - len(msgspec.msgpack.encode(report)) - OMISSION_NOTE_BYTES
 
 
 def _fitting(items: Iterable[T], room: int) -> list[T]:
@@ -267,7 +278,8 @@ def _read_problem(kind: str, at_ms: int, source: str, reason: str) -> Incident:
 def read_report(report: ActivityReport) -> Statistics:
     """Decode a node's statistics. The node may have another version. Raises ``ProtocolViolation``."""
     durations = {
-        name: {"total_s": total / MICROSECONDS, "counts": counts} for name, (total, counts) in report.durations.items()
+        name: {"total_s": total / MICROSECONDS_PER_S, "counts": counts}
+        for name, (total, counts) in report.durations.items()
     }
     try:
         return msgspec.convert(report.numbers | durations, Statistics, strict=False)

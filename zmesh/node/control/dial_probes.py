@@ -2,6 +2,9 @@
 
 An open port is not enough, since another machine may have the same private address. So the node must answer a
 handshake there, and then its other three ports must be open too.
+
+A node listens on four consecutive ports: for handshakes, the control plane, data and publishing. Its address names the
+first. A *probe* is a plain TCP connection that tests whether a port is open.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, HandshakeRequest, 
 from zmesh.registry.protocol.messages import ProbeOutcome
 from zmesh.transport.interfaces import ControlAddress
 
-# The limit on concurrent checks.
+# The limit on concurrent checks. A check with this many waiting callers is also no longer restarted.
 MAX_CHECKS: Final = 16
 # A check waits this long beyond its deadline, in case this thread was stalled and has not read the answers yet.
 LATE_GRACE_S: Final = 0.02
@@ -69,8 +72,10 @@ class DirectChecks:
         self._reactor = context.reactor
         self._clock = context.clock
         self._request = request
-        self._answer_s = DIAL_TIMEOUT_S * context.settings.timeout_scale
+        # A handshake or a DNS lookup may take this long.
+        self._answer_timeout_s = DIAL_TIMEOUT_S * context.settings.timeout_scale
         self._dials = HandshakeSockets(context, request, self._answered, self._failed, _ignore)
+        # Probes get an infinite timeout, because the deadline of their check ends them.
         self._probes = PortProbes(context.reactor, context.clock, float("inf"), self._probed, MAX_CHECKS * MAX_HOSTS)
         self._resolver = Resolver()
         self._checks: dict[str, _DialCheck] = {}
@@ -95,12 +100,14 @@ class DirectChecks:
         check = self._checks[contact.node_id] = _DialCheck(contact, wait_s, self._clock() + wait_s, callbacks)
         is_local = contact.machine == self._request().contact.machine
         addresses = addresses_of(contact)
+        # The loopback address of another machine would lead to this one, so try it only if the node has no other.
         usable = [(host, port) for host, port in addresses if is_local or not is_loopback(host)]
         for host, port in usable or addresses:
             if is_numeric(host):
                 self._probe(check, (host, port), port_offset=0)
             else:
                 self._look_up(check, (host, port))
+        # A node without addresses fails at once. The call is deferred, so that ``done`` runs only after this returns.
         self._reactor.call(partial(self._end_if_all_failed, check))
         return True
 
@@ -147,9 +154,11 @@ class DirectChecks:
             if self._checks.get(check.contact.node_id) is check:
                 for host in found:
                     self._probe(check, (host, port), port_offset=0)
+                # The name itself is no longer pending. After a successful lookup, ``error`` is "", which is not
+                # reported, and the probes above keep the check running.
                 self._fail(check, address, error)
 
-        self._expect(check, address, "the DNS lookup timed out", self._answer_s)
+        self._expect(check, address, "the DNS lookup timed out", self._answer_timeout_s)
         self._resolver.resolve(name, lambda *result: self._reactor.call(partial(looked_up, *result)))
 
     def _probe(self, check: _DialCheck, address: Address, port_offset: int) -> None:
@@ -174,7 +183,7 @@ class DirectChecks:
         elif not port_offset:
             dial = next(self._numbers)
             self._check_of_dial[dial] = check
-            self._expect(check, address, DialFailure.SILENT.value, self._answer_s)
+            self._expect(check, address, DialFailure.SILENT.value, self._answer_timeout_s)
             self._dials.open(dial, *address)
         elif port_offset + 1 < PORTS_PER_NODE:
             self._probe(check, address, port_offset + 1)
@@ -197,6 +206,7 @@ class DirectChecks:
         elif isinstance(answer, Rejection) and answer.code != "self":
             self._fail(check, address, f"the handshake was refused ({answer.code})")
         else:
+            # This includes the rejection "self", which means that this node has dialled itself.
             self._fail(check, address, "a different node is listening at that address")
 
     def _failed(self, dial: int, address: Address, failure: DialFailure) -> None:

@@ -8,6 +8,10 @@ exchanges heartbeats with the nodes next to it in a ring. If one of those falls 
 A ``Watch`` says whether two nodes exchange heartbeats, only keep a connection open, or do neither. Both nodes compute
 it independently from their membership data. If their results differ for a while, the node that expects heartbeats
 requests them.
+
+The ``View`` has the current members, each as its latest ``Alive`` announcement. In a *small* mesh, all members are
+neighbours. In a large, or *wide*, mesh each node has only a few. A *server* is any node that is not a client. A node of
+the kind ``EARLIER`` runs an earlier version of zmesh, which exchanges heartbeats with all its neighbours.
 """
 
 from __future__ import annotations
@@ -44,7 +48,8 @@ class Watch(enum.Enum):
 def local_timings(settings: MembershipSettings, view: View) -> HeartbeatTimings:
     """Return the heartbeat timings for two nodes on the same machine.
 
-    Such nodes need fewer heartbeats, because there is no network between them that could fail.
+    Such nodes need fewer heartbeats, because there is no network between them that could fail. So even in a small
+    mesh, they use the slower timings of a wide one. In a wide mesh, they slow down further.
     """
     wide = settings.wide
     if view.is_small_mesh:
@@ -94,8 +99,8 @@ class _Machines:
     def __init__(self, members: Mapping[str, Alive], kinds: Mapping[str, NodeKind | None]) -> None:
         servers = [members[name] for name, kind in kinds.items() if kind is NodeKind.SERVER]
         clients = [members[name] for name, kind in kinds.items() if kind is NodeKind.CLIENT]
-        has_others = any(kind is not NodeKind.CLIENT for kind in kinds.values())
-        if not has_others:
+        has_non_clients = any(kind is not NodeKind.CLIENT for kind in kinds.values())
+        if not has_non_clients:
             # All nodes are clients, so they must monitor each other.
             servers = clients
             clients = []

@@ -2,7 +2,7 @@
 
 The *guest* is the machine that wants to join, and the *host* is the member that admits it.
 
-The guest shows the code, and a user types it on the host. SPAKE2 derives a strong key from it. A listener learns
+The guest shows the code, and a user types it on the host. SPAKE2 derives a strong key from it. An eavesdropper learns
 nothing, and an impostor has a single guess for each code. The host sends a join string that is encrypted with this key,
 and the guest enrols with it like any other machine.
 
@@ -11,6 +11,8 @@ and the guest enrols with it like any other machine.
                            <-  reply: SPAKE2 message, proof that the host knows the code
     the guest's proof      ->
                            <-  sealed join string
+
+Both sides pass the guest's ``name`` and the host's ``mesh_id`` to SPAKE2, so the key depends on those too.
 """
 
 from __future__ import annotations
@@ -93,7 +95,7 @@ class PairingHost(HoldsSecrets):
         self.reply = message + _proof(self._key, b"host")
 
     def admit(self, proof: bytes, join: str) -> bytes:
-        """Check the guest's proof. Returns the encrypted join string. Raises ``InvitationError`` for a wrong code."""
+        """Return the join string ``join``, encrypted. Raises ``InvitationError`` if the guest's proof is wrong."""
         if not hmac.compare_digest(proof, _proof(self._key, b"guest")):
             raise InvitationError(WRONG_CODE)
         return bytes(SecretBox(self._key).encrypt(join.encode()))

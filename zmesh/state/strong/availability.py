@@ -98,10 +98,15 @@ class QuorumMonitor:
         self.lock_holders: Mapping[str, str] = {}
         # Each known member maps to the node that runs it, or ran it last.
         self._last_hosts: dict[str, str] = {}
-        self._own = own
+        self._own_node_id = own
         self._registry = registry
+        # ``placement.current`` says what runs where. Its ``up`` has the records of all live nodes, and ``nodes`` those
+        # that are not clients. ``hosts`` maps each running member to its hosts: one, or two while the member moves.
         self._placement = placement
-        self._peers = peers
+        # A new node gets to know the mesh in three stages. ``are_met``: it has met the nodes that it expected, or has
+        # waited long enough. ``is_complete``: the nodes that those have named are in the registry too, or the time is
+        # up. ``has_all_records``: no node at all is still awaited.
+        self._initial_sync = peers
         self._clock = clock
         self._memory = memory
         self._tasks = tasks
@@ -118,7 +123,7 @@ class QuorumMonitor:
         # Each member that this node knows maps to the time when it was last up.
         self._seen_at: dict[str, float] = {}
         # These members were up at the last ``reconcile``.
-        self._members_before: list[str] = []
+        self._members_last_up: list[str] = []
         # The members or the voters last changed at this time.
         self._changed_at = self._started_at
         self._has_seen_leader = False
@@ -182,7 +187,11 @@ class QuorumMonitor:
 
     def informants(self) -> list[str]:
         """The nodes that may remember a store of which this one knows nothing, the oldest first."""
-        others = [record for record in self._registry.records_up() if not record.client and record.node_id != self._own]
+        others = [
+            record
+            for record in self._registry.records_up()
+            if not record.client and record.node_id != self._own_node_id
+        ]
         return [record.node_id for record in sorted(others, key=lambda record: record.incarnation)[:INFORMANTS]]
 
     # -- whether a majority is up --------------------------------------------------------------------------------------
@@ -190,8 +199,8 @@ class QuorumMonitor:
     def missing(self, voters: Sequence[str]) -> list[str]:
         """Return the voters whose absence costs the store its majority, or an empty list if it has a majority.
 
-        A caller passes the ``voters`` that a member has just named, or none to use this node's own knowledge. A new
-        node reports none as missing before it has met the other nodes.
+        A caller passes the ``voters`` that a member has just named, or ``voters=()`` to use this node's own list.
+        A new node reports none as missing before it has met the other nodes.
         """
         if voters:
             names = voters
@@ -206,7 +215,7 @@ class QuorumMonitor:
             names = self.voters
             needed = len(self.voters) // 2 + 1
 
-        if not self._peers.are_met():
+        if not self._initial_sync.are_met():
             return []
         gone = [name for name in names if not self._was_up_recently(name)]
         up_count = len(names) - len(gone)
@@ -225,7 +234,7 @@ class QuorumMonitor:
         if self.absence:
             return False
         if self.voters and not self._are_voters_unconfirmed:
-            if not self._peers.are_met():
+            if not self._initial_sync.are_met():
                 return None
             return not self.missing(voters=())
 
@@ -242,21 +251,25 @@ class QuorumMonitor:
 
     def _was_up_recently(self, node_id: str) -> bool:
         was_seen = self._clock() - self._seen_at.get(node_id, self._started_at) <= GONE_S
-        return was_seen or node_id in self._members_before or self._may_be_up(node_id)
+        return was_seen or node_id in self._members_last_up or self._may_be_up(node_id)
 
     def _may_be_up(self, node_id: str) -> bool:
-        return self.is_up(node_id) or self._peers.is_connecting(node_id) or self._placement.current.has_heir(node_id)
+        return (
+            self.is_up(node_id)
+            or self._initial_sync.is_connecting(node_id)
+            or self._placement.current.has_heir(node_id)
+        )
 
     def relay_setup_s(self) -> float:
-        """See ``InitialSync.relay_setup_s``."""
-        return self._peers.relay_setup_s()
+        """How much longer this new node may need until its peers reach it through relays; 0 if it needs none."""
+        return self._initial_sync.relay_setup_s()
 
     def _had_time_to_meet_all(self) -> bool:
         """Whether this node, or an older one on its machine, has had time to find the other machines."""
-        if not self._peers.is_complete():
+        if not self._initial_sync.is_complete():
             return False
         placement = self._placement.current
-        own = placement.up[self._own]
+        own = placement.up[self._own_node_id]
         local_nodes = (own, *placement.on_machine_of(own).values())
         oldest_ms = min(record.incarnation for record in local_nodes if record.machine == own.machine)
         # An incarnation is normally a start time in milliseconds.
@@ -329,7 +342,7 @@ class QuorumMonitor:
         After a restart of all machines, waiting for the other voters is no fault: an orchestrator may start the next
         machine only when this one is ready.
         """
-        own = [name for name in self.voters if machine_of(name) == machine_of(self._own)]
+        own = [name for name in self.voters if machine_of(name) == machine_of(self._own_node_id)]
         if has_leader or not own:
             return ""
         if set(own).isdisjoint(self.members_up()):
@@ -365,18 +378,18 @@ class QuorumMonitor:
 
         Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
         """
-        # Step 1: note which members are up.
+        # Note which members are up.
         records = self._placement.current.member_records()
         members = [record.node_id for record in records]
-        previous_members = self._members_before
-        self._members_before = members
+        previous_members = self._members_last_up
+        self._members_last_up = members
         # The last call may be long ago, and the members that were up then have been up until now.
         self._seen_at |= dict.fromkeys(previous_members, now)
         if members:
             recently_seen = {name: at for name, at in self._seen_at.items() if now - at < FORGET_MEMBER_S}
             self._seen_at = recently_seen | dict.fromkeys(members, now)
 
-        # Step 2: update the voters, and remember where each of them runs.
+        # Update the voters, and remember where each of them runs.
         previous_voters = self.voters
         has_leader = self._update_voters(records, status, member)
         if has_leader:
@@ -389,22 +402,23 @@ class QuorumMonitor:
             name: hosts[name][-1] if name in hosts else self._last_hosts.get(name, "") for name in self.known
         }
 
-        # Step 3: time how long the voters have been up without opening their replicas. No time counts while this node
+        # Measure how long the voters have been up without opening their replicas. No time counts while this node
         # is opening one, because checking or converting a large file takes longer than ``OPENING_S``.
         lacks_majority = bool(self.missing(voters=()))
         is_up_but_unopened = self._needs_unopened_replicas() and not lacks_majority and bool(self.known)
-        if is_up_but_unopened and self._peers.is_complete() and not is_opening:
+        if is_up_but_unopened and self._initial_sync.is_complete() and not is_opening:
             self._unopened_since = min(self._unopened_since, now)
         else:
             self._unopened_since = inf
 
-        # Step 4: send a check if the leader or the majority seems to be gone. If no member is up, a check would ask
+        # Send a check if the leader or the majority seems to be gone. If no member is up, a check would ask
         # some node to create a new store, so the missing majority alone counts as a failed check.
         if not members:
             self._has_check_failed = lacks_majority
             return bool(self.known)
         if not lacks_majority:
             self._has_check_failed = False
+        # A node with a replica hears from the leader itself. Any other node must judge by the members' records.
         is_check_due = now >= self._next_check_at
         has_replica = status is not None
         if has_replica:
@@ -415,10 +429,10 @@ class QuorumMonitor:
             has_lost_member = not set(previous_members).issubset(members)
             may_have_lost_voter = has_lost_member and not placement.has_leader
             # While records are still arriving, the leader's may be among them.
-            lacks_leader = not has_leader and self._peers.has_all_records()
+            lacks_leader = not has_leader and self._initial_sync.has_all_records()
             doubts_leader = may_have_lost_voter or (lacks_leader and is_check_due)
-            # A large mesh leaves this check to the members. Otherwise, all nodes would connect to the voters during
-            # each election, and that load might cause the next election.
+            # A large mesh, of more than ``SHORTLIST`` nodes, leaves this check to the members. Otherwise, all nodes
+            # would connect to the voters during each election, and that load might cause the next election.
             if not self._are_voters_unconfirmed and len(placement.up) > SHORTLIST:
                 doubts_leader = False
         if doubts_leader or (lacks_majority and is_check_due):
@@ -427,7 +441,7 @@ class QuorumMonitor:
         # The store also stays in doubt for a while after each change, and until the voters are being saved.
         is_settled = (
             now > self._changed_at + MEETING_S
-            and self._peers.is_complete()
+            and self._initial_sync.is_complete()
             and self._saved_voters == tuple(sorted(self.known))
         )
         may_be_absent = lacks_majority or self._is_checking or self._is_leaderless()
@@ -436,6 +450,7 @@ class QuorumMonitor:
     def _update_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None, member: str) -> bool:
         """Take the voters from the best available source. Returns whether the store seems to have a leader."""
         if status is not None and status.leader and status.configuration.voters:
+            # While the voters are being changed, the electorate has both the old and the new ones.
             self.voters = status.configuration.electorate
             self._are_voters_unconfirmed = False
             return True

@@ -3,6 +3,10 @@
 A relayed node can be reached only by a *call*: a connection that a relay forwards after a handshake, which ZeroMQ
 cannot perform. So ZeroMQ connects to a local port instead, and this module makes the call and copies the bytes.
 
+A *pipe* (``pipes.py``) does that copying between two connections. Each pipe is tagged with *owners*, which are any
+hashable values. ``Pipes`` counts the pipes of each owner in ``of_owner``, and can close them together. A pipe from here
+is owned by its port, for ``MAX_CALLS``, and by the ``PortForwards`` object, so that all such pipes can be closed.
+
 ZeroMQ's option ``SOCKS_PROXY`` is not used. With libzmq 4.3.5 it aborts the process if a socket is closed after the
 proxy has refused it, and it reads past the end of a buffer if the proxy's answer comes in pieces.
 """
@@ -32,7 +36,7 @@ FAILURE_DELAY_S: Final = 0.25
 # more often than this.
 UNUSED_S: Final = 30.0
 
-# A connection to a relayed node, and the owners of its pipe.
+# The result of a call: the connection to the relayed node, and further owners for its pipe.
 Called = tuple[socket.socket, tuple[Hashable, ...]]
 
 
@@ -42,8 +46,9 @@ class _PortForward(Struct, eq=False):
     port: int
     # Whether the port has been used since the last sweep.
     is_used: bool = True
-    # The number of pending calls.
-    calling: int = 0
+    # These calls are still being set up, and have no pipe yet.
+    pending_calls: int = 0
+    # This task accepts connections. Cancelling it closes the listener.
     accepting: asyncio.Task[None] | None = None
 
 
@@ -54,7 +59,7 @@ class PortForwards:
     """
 
     def __init__(self, call: Callable[[str, int], Awaitable[Called]], pipes: Pipes, tasks: Tasks) -> None:
-        """``call(host, port)`` connects through a relay, or raises ``OSError``. This object co-owns each pipe."""
+        """``call(host, port)`` connects through a relay, or raises ``OSError``."""
         self._call = call
         self._pipes = pipes
         self._tasks = tasks
@@ -66,6 +71,8 @@ class PortForwards:
         """The local port that leads to this port of a relayed node. Safe on any thread. Raises ``OSError``."""
         with self._lock:
             if (forward := self._open.get((host, port))) is None:
+                # ``own`` makes the socket non-blocking, and registers it so that a forked child closes it. Accepted
+                # connections are registered too. ``close_direct`` closes such a socket and unregisters it.
                 listener = own(socket.create_server((LOOPBACK, 0)))
                 _, local_port = listener.getsockname()
                 forward = self._open[host, port] = _PortForward((host, port), listener, local_port)
@@ -84,7 +91,7 @@ class PortForwards:
         """Close the ports that were not used since the last sweep."""
         with self._lock:
             for target, forward in list(self._open.items()):
-                has_calls = forward.calling > 0 or forward in self._pipes.of_owner
+                has_calls = forward.pending_calls > 0 or forward in self._pipes.of_owner
                 if forward.accepting is not None and not (forward.is_used or has_calls):
                     del self._open[target]
                     forward.accepting.cancel()
@@ -96,20 +103,21 @@ class PortForwards:
 
     def _accept(self, forward: _PortForward, connection: socket.socket, _address: str) -> None:
         forward.is_used = True
-        if forward.calling + self._pipes.of_owner[forward] >= MAX_CALLS:
+        if forward.pending_calls + self._pipes.of_owner[forward] >= MAX_CALLS:
             close_direct(connection)
         else:
-            forward.calling += 1
+            forward.pending_calls += 1
             self._tasks.spawn(self._join(forward, connection), "connection through a relay")
 
     async def _join(self, forward: _PortForward, connection: socket.socket) -> None:
+        """Call the relayed node, and join that call to ZeroMQ's ``connection``. On failure, close the connection."""
         try:
             with suppress(OSError), released_on_failure(connection):
                 try:
-                    called, owners = await self._call(*forward.target)
+                    relayed_connection, owners = await self._call(*forward.target)
                 except OSError:
                     await asyncio.sleep(FAILURE_DELAY_S)
                     raise
-                self._pipes.join(connection, called, self, forward, *owners)
+                self._pipes.join(connection, relayed_connection, self, forward, *owners)
         finally:
-            forward.calling -= 1
+            forward.pending_calls -= 1

@@ -2,6 +2,9 @@
 
 The dispatcher is the worker that watches a function's job queue. A worker sends it a ``Demand`` for jobs, and receives
 a ``Supply`` with an ``Offer`` for each job. The worker must then *claim* the job with a transaction in the Raft store.
+
+Messages can be lost, so they are numbered within a *session* between one worker and the dispatcher. A worker that finds
+a gap in the numbers starts a new session, and reads the state of its jobs from the store.
 """
 
 from __future__ import annotations
@@ -41,8 +44,8 @@ class ClaimState(Struct, array_like=True, frozen=True, gc=False):
 
     revision: int
     worker: str = ""
-    uid: str = ""
-    starts: int = 0
+    uid: str = ""  # Unlike a job's id, its uid is never reused.
+    starts: int = 0  # The job has had this many attempts.
     is_cancelled: bool = False
 
     @classmethod
@@ -58,8 +61,9 @@ class ClaimState(Struct, array_like=True, frozen=True, gc=False):
 class Demand(Struct, array_like=True, frozen=True, gc=False, tag=0):
     """A worker's request for jobs. The dispatcher replies at once, even if it has no jobs."""
 
-    # A new number starts a new session. The number 0 ends the current session.
+    # A new value starts a new session, and 0 ends the current one.
     session: int
+    # The worker numbers its demands, and ``Supply.demand`` acknowledges them.
     number: int = 0
     # The worker accepts this many offers in total, counted from the start of the session.
     limit: int = 0
@@ -83,7 +87,7 @@ class Supply(Struct, array_like=True, gc=False, tag=1):
     offers: list[Offer] = []
     # The worker's jobs that have changed, by id.
     claims: dict[str, ClaimState] = {}
-    # The worker's jobs that have received an answer.
+    # The worker's jobs that have received a user's answer to their question.
     answered: list[str] = []
     # The dispatcher has seen the queue up to this revision. The value is 0 while the queue is loading.
     revision: int = 0
@@ -112,6 +116,7 @@ class DispatchChannel:
         self.receivers: dict[tuple[str, str], Callable[[str, Demand | Supply], None]] = {}
         self._channel = channel
         self._processes = processes
+        # ``access.may_offer`` says whether the policy lets a node serve a function. It is unrelated to ``Offer``.
         self._access = access
         channel.listen(Service.JOBS, self._receive)
 

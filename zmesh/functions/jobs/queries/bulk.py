@@ -2,6 +2,9 @@
 
 The jobs are selected once, so one that is spawned or fails again meanwhile is not included. Each job then gets its own
 transaction, which has no effect if the job no longer matches.
+
+``store.index.select`` returns each job's ``status`` entry in the store, the newest first. The entry's key ends with the
+job's id, and its value is the encoded job record. ``default_states`` applies only if the filter names no state.
 """
 
 from __future__ import annotations
@@ -45,10 +48,11 @@ async def retry_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run: 
         ended = read_record(status.value)
         return ended is not None and await store.requeue_ended(job_id, ended, status)
 
-    selected = await store.index.select(wanted, [JobState.FAILED])
+    selected = await store.index.select(wanted, default_states=[JobState.FAILED])
     if dry_run:
         return len(selected)
-    return await _change_each(store, selected[::-1], retry, "retried")
+    oldest_first = selected[::-1]
+    return await _change_each(store, oldest_first, retry, "retried")
 
 
 async def cancel_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run: bool) -> int:
@@ -60,7 +64,7 @@ async def cancel_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run:
     async def cancel(job_id: str, _: KeyValue) -> bool:
         return await store.cancel(job_id, only_if=partial(store.index.matches, wanted))
 
-    selected = await store.index.select(wanted, UNFINISHED)
+    selected = await store.index.select(wanted, default_states=UNFINISHED)
     if dry_run:
         return len(selected)
     return await _change_each(store, selected, cancel, "cancelled")

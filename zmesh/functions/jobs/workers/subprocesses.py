@@ -27,7 +27,7 @@ def awaited_subprocesses(stacks: Iterable[list[tuple[FrameType, int]]], attempt_
 
     Processes that are older than the job's attempt are left out, because other code has started them.
     """
-    objects = (object_waited_for(frame) for stack in stacks for frame, _ in stack)
+    objects = (object_waited_for(frame) for stack in stacks for frame, _line_number in stack)
     processes = (each for each in objects if isinstance(each, subprocess.Popen | asyncio.subprocess.Process))
     return [process for process in processes if process_age_s(process.pid) < attempt_age_s + _AGE_TOLERANCE_S]
 

@@ -3,6 +3,10 @@
 A *span* is a run of consecutive messages to one agent, which share a row of the journal. A *batch* is the spans that
 are sent to a node together.
 
+A span has three forms. The state machine sees a ``SentSpan``, which has only numbers. ``OutboxSpans.stored`` maps that
+to a ``StoredSpan``, the journal's row. A ``DurableSpan`` goes on the wire. "The outbox" means the outgoing messages in
+the journal. The class ``Outbox`` is something else: the send buffer for one peer, which is called ``link`` here.
+
 Most messages are deleted when the receiving node acknowledges them. Two kinds stay in the outbox until they have
 *ended* (are handled, expired or dead letters), and are meanwhile *assigned* to that node:
 
@@ -52,8 +56,9 @@ from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 
-# A node before version 0.8 would take this node for the sender of the messages that it delivers for others
-# (``forwarding/``). The real senders get this long to take such messages back, which is called a recall.
+# This node may deliver messages on behalf of an ephemeral node, their ``origin`` (see ``forwarding/``). They carry a
+# signed *proof* of who has sent them. A receiver before version 0.8 ignores proofs, and would take this node for the
+# sender. So its batches are withheld for this long, during which the origin can *recall* (take back) its messages.
 RECALL_S: Final = 5.0
 
 
@@ -103,9 +108,11 @@ class Shipper:
         self._spans = spans
         self._locator = locator
         self._journal_id = spans.table.journal.journal_id
+        # The producer id tells receivers which process has numbered the messages.
         self._producer_id = producer_id
         self._link_to = link_to
         self._loopback = loopback
+        # The backlog tracks unfinished work items. Its ``assigned`` has the spans that are assigned to a node.
         self.backlog = WorkBacklog()
         self.machine = DurableSender(self.backlog.assigned.last_stored)
         self.receipts = DurableReceipts(runtime.loop, self.machine.is_out)
@@ -122,7 +129,8 @@ class Shipper:
         # Batches are withheld only once for each (original sender's node, receiving agent).
         self._already_withheld: set[tuple[str, int]] = set()
 
-        self._prune_at = SPARE  # Idle agents are pruned when the state machine knows more agents than this.
+        # Idle agents are pruned when the machine knows more agents than this. Up to ``SPARE`` are not worth the work.
+        self._prune_at = SPARE
 
     # -- spans ---------------------------------------------------------------------------------------------------------
 
@@ -199,15 +207,15 @@ class Shipper:
         give the machine further inputs.
         """
         self._runtime.timers.wake(TimerGroup.MESSAGES)
-        ready = {}
+        queues_to_start = {}
         for effect in effects:
             if not isinstance(effect, SendDurableBatch):
                 self._remove_messages(effect, assignee)
                 continue
             idle_queue = self._enqueue(effect)
             if idle_queue is not None:
-                ready[effect.node_id] = idle_queue
-        for node_id, queue in ready.items():
+                queues_to_start[effect.node_id] = idle_queue
+        for node_id, queue in queues_to_start.items():
             if sends_now:
                 self._send_ready(node_id, queue)
             else:
@@ -272,7 +280,11 @@ class Shipper:
         self.lose(span, stored, LossCause.DAMAGED, "damaged", detail)
 
     def end_unwanted(self, span: SentSpan, stored: StoredSpan, ending: GroupState) -> None:
-        """End the copies for a durable group that was deleted, or the provisional ones for one that was replaced."""
+        """End a span of events for a durable queue group that was deleted or replaced.
+
+        For a replaced group, the events were stored only in case it still existed. Its successor gets copies of its
+        own, so nothing is lost.
+        """
         if ending is GroupState.DELETED:
             self.lose(span, stored, LossCause.EXPIRED, "expired", "the message's durable queue group was deleted")
         else:
@@ -316,6 +328,7 @@ class Shipper:
 
     async def _resume_later(self, node_id: str) -> None:
         """Send the withheld batches once ``RECALL_S`` has passed without a recall."""
+        # Sleep once, and again whenever a recall has changed ``self.recalled_at`` during the sleep.
         recalled_at = None
         while recalled_at != self.recalled_at:
             recalled_at = self.recalled_at
@@ -401,7 +414,8 @@ class Shipper:
         """Build a batch for the wire. Returns None if all its messages have been acknowledged or have expired."""
         spans: list[DurableSpan] = []
         options: list[DurableBatchOptions] = []
-        previous_key = None
+        previous_options_key = None
+        # ``after`` is the number of the message before the span. The receiver uses it to detect gaps.
         for span, after in zip(effect.spans, effect.afters, strict=True):
             stored = self._spans.stored.get(span)
             if stored is None:
@@ -411,20 +425,22 @@ class Shipper:
                 continue
             self.receipts.sent(span)
 
-            # ``after`` names the preceding message. Skip over damaged spans, or the receiver would see a gap.
+            # Damaged spans are never sent, so name the message before them, or the receiver would see a gap.
             while (span.to_agent, span.priority, after) in self._damaged:
                 after = self._damaged[span.to_agent, span.priority, after]
             ttl_ms = ttl_ms_of(stored, self._runtime) if stored.expires_ms else 0
+            # A span is normally sent whole. It is split only if some of its messages have been attempted or have ended.
             parts = _parts_to_resend(stored, payloads[span]) if stored.attempts else (stored,)
             for part in parts:
                 # An entry of ``options`` applies to all following spans, so add one only when something changes.
                 target = part.target if len(part.target) <= MAX_TARGET_CHARS else ""
                 option_values = target, part.earlier_attempts, part.is_poison_candidate, part.origin, part.encoding
                 options_key = span.to_agent, span.priority, part.producer_id, option_values
-                if options_key != previous_key:
-                    previous_key = options_key
+                if options_key != previous_options_key:
+                    previous_options_key = options_key
                     oldest = self.oldest(span.to_agent, span.priority)
-                    options.append(DurableBatchOptions(len(spans), part.producer_id, oldest, *option_values))
+                    first_span_index = len(spans)
+                    options.append(DurableBatchOptions(first_span_index, part.producer_id, oldest, *option_values))
 
                 start = part.first - span.first
                 end = part.last - span.first + 1
@@ -449,6 +465,7 @@ class Shipper:
                 after = part.last
         if not spans:
             return None
+        # The empty list is ``messages``, which ``as_records`` fills for receivers that do not support spans.
         return DurableBatch(self._journal_id, [], self._producer_id, options, spans, self.receipts.ignores_outcomes)
 
     def _drop_damaged(self, span: SentSpan, after: int, stored: StoredSpan) -> None:

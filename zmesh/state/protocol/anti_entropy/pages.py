@@ -5,6 +5,9 @@ A shard's keys are divided into *buckets*, each with a hash. A node that lacks d
 bucket, key and *dot* (the id of a write). A *page* is one message of that listing, and a ``Cursor`` marks its end.
 
 The sender of a page keeps no state, because each request and each page has all that the other side needs.
+
+A *delta* is a list of changes to keys, and to *join* it is to merge it into a shard. A *digest* summarizes a shard by
+its context and one hash. Throughout, ``piece_bytes`` is the size limit of one message.
 """
 
 from __future__ import annotations
@@ -24,6 +27,10 @@ from zmesh.state.protocol.crdt import CrdtItem, Delta, KeyDelta, Shard, total_of
 
 # A context in a message has at most this many ranges of out-of-order writes. If there are more, all are left out.
 MAX_SPANS: Final = 1000
+# MessagePack needs at most this much for a number, for the header of a string or list, and for a character.
+NUMBER_BYTES: Final = 9
+HEAD_BYTES: Final = 5
+CHARACTER_BYTES: Final = 4
 
 
 def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage:
@@ -32,6 +39,8 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
     An item that the requester has already seen is listed only by its dot.
     """
     after = request.after
+    # A node that needs only a part of the shard names it in a scope. Only the items from the replicas that have written
+    # to that part, the ``writers``, are then compared and listed.
     scope = request.scope
     writers = None if scope is None else scope.writers_in(shard)
     first_bucket = 0 if after is None else after.bucket
@@ -63,9 +72,12 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
 
     keys = tuple(KeyListing(key, tuple(items), tuple(seen)) for key, (items, seen) in found.items())
     context = shard.committed_context if writers is None else shard.committed_context.of_writers(writers)
-    tag = None if scope is None else scope.tag
-    total = total_of(request.buckets)
-    return ShardPage(request.shard, total, context.shortened(MAX_SPANS), buckets, keys, after, until, tag)
+    # The page echoes the requester's scope and overall hash, so that the requester can recognize an outdated page.
+    scope_tag = None if scope is None else scope.tag
+    requester_hash = total_of(request.buckets)
+    return ShardPage(
+        request.shard, requester_hash, context.shortened(MAX_SPANS), buckets, keys, after, until, scope_tag
+    )
 
 
 def _walk(
@@ -125,11 +137,6 @@ def removed_since(shard: Shard, page: ShardPage) -> Delta:
 
 # -- sizes: messages are split without encoding them, by the maximum size of each part ---------------------------------
 
-# MessagePack needs at most this much for a number, for the header of a string or list, and for a character.
-NUMBER_BYTES: Final = 9
-HEAD_BYTES: Final = 5
-CHARACTER_BYTES: Final = 4
-
 T = TypeVar("T")
 
 
@@ -142,6 +149,7 @@ def item_bytes(item: CrdtItem) -> int:
     """The maximum size of an item."""
     value = len(item.value) if isinstance(item.value, bytes) else NUMBER_BYTES
     dots = dot_bytes(item.dot) + sum(map(dot_bytes, item.clock))
+    # The last two terms allow for the item's numeric fields, and for the headers of its strings and lists.
     return dots + value + len(item.name) + 5 * NUMBER_BYTES + 5 * HEAD_BYTES
 
 
@@ -149,6 +157,7 @@ def context_bytes(context: CausalContext) -> int:
     """The maximum size of a context."""
     replica_ids = context.replica_ids
     id_bytes = sum(map(len, replica_ids)) + len(replica_ids) * (NUMBER_BYTES + 3 * HEAD_BYTES)
+    # ``cloud`` has each replica's ranges of out-of-order writes. A range is a list of two numbers.
     return id_bytes + sum(map(len, context.cloud.values())) * (2 * NUMBER_BYTES + HEAD_BYTES)
 
 
@@ -193,9 +202,12 @@ def _batches(parts: Iterable[T], size_of: Callable[[T], int], piece_bytes: int) 
 def _parts(change: KeyDelta, piece_bytes: int) -> Iterator[KeyDelta]:
     """Split a change that is too large for a message.
 
-    The last part has a new dot, so a node that has not received all parts lacks that dot, and asks for the rest.
-    Removals travel with the item that replaces the removed ones, as far as there is room. Otherwise the key would be
-    empty for a moment.
+    Each added item but the last gets its own part. Then come parts with only removals, if needed. The final part has
+    the last item, and as many removals as fit. There are two reasons for this order:
+
+    - Nodes notice missing data by the dots of added items. If the transfer breaks off, the receiver lacks the last
+      item's dot, and so asks for the rest.
+    - If all old items were removed before their replacement arrives, the key would be empty for a moment.
     """
     if _change_bytes(change) <= piece_bytes:
         yield change
