@@ -24,6 +24,8 @@ TAP: Final = "tap"
 
 
 class _EspressoProxy(NamedListener):
+    """The constructor that both proxies share. ``_drive`` connects the state machine to its sockets."""
+
     def __init__(
         self,
         publishers: str | Sequence[str],
@@ -66,7 +68,7 @@ class EspressoMachine(PatternMachine[None]):
     """Passes publications one way and subscriptions the other, and sends a copy of both to the tap."""
 
     def __init__(self) -> None:
-        self.refused = 0
+        self.refused = 0  # This counts the messages from subscribers that neither subscribe nor unsubscribe.
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         if socket == PUBLISHERS:

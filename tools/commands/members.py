@@ -1,4 +1,9 @@
-"""The commands that list nodes and agents, and take a node out of service."""
+"""The commands that list nodes and agents, and take a node out of service.
+
+A command is typed at a node's prompt, or in a shell (``context.is_shell``). From a shell, either a running node
+executes it, or it joins the mesh as a short-lived client (``context.is_client``). The parameter ``every`` is the option
+``--all``, without which a large mesh is only summarized.
+"""
 
 from __future__ import annotations
 
@@ -52,12 +57,12 @@ async def members(context: CommandContext, every: bool = False) -> Reports:
 
     status = context.network.coordinator.status()
     missing = {node.node_id for node in status.missing}
-    reasons = await _path_problems(context)
-    nodes = _with_unreachable(nodes, reasons)
+    path_problems = await _path_problems(context)
+    nodes = _with_unreachable(nodes, path_problems)
     # A node is "cut off", and shown as unreachable, if a partition or a problem with the route separates it from us.
-    cut_off = missing | reasons.keys()
+    cut_off = missing | path_problems.keys()
     reports = table_reports("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in cut_off))
-    warnings = [f"! {reason}" for reason in reasons.values()]
+    warnings = [f"! {reason}" for reason in path_problems.values()]
     if len(nodes) > MAX_LISTED and not every:
         reports = summarized(reports, _nodes_summary(context, nodes, cut_off), "members")
         warnings = first_rows([[warning] for warning in warnings])
@@ -117,17 +122,17 @@ async def _path_problems(context: CommandContext) -> dict[str, str]:
     return {problem.source: problem.reason for problem in problems if problem.kind in PATH_PROBLEMS and problem.source}
 
 
-def _with_unreachable(nodes: list[NodeInfo], reasons: dict[str, str]) -> list[NodeInfo]:
+def _with_unreachable(nodes: list[NodeInfo], path_problems: dict[str, str]) -> list[NodeInfo]:
     """Add the members that the registry lacks, because there has never been a route to them. None of them is active."""
     listed = {node.node_id: node for node in nodes}
-    for name in reasons:
+    for name in path_problems:
         if name not in listed:
             listed[name] = NodeInfo(
                 node_id=name, status=NodeStatus.INACTIVE, address="", port=0, incarnation=0, last_heartbeat=0
             )
         elif listed[name].status is NodeStatus.ACTIVE:
             listed[name] = replace(listed[name], status=NodeStatus.INACTIVE)
-    return sorted(listed.values(), key=lambda node: node.node_id) if reasons else nodes
+    return sorted(listed.values(), key=lambda node: node.node_id) if path_problems else nodes
 
 
 # The keys are values of ``NodeInfo.connection``, which is empty if nothing was sent to the node recently.
@@ -151,6 +156,7 @@ def node_row(node: NodeInfo, *, is_cut_off: bool = False) -> list[str]:
 
 
 def _route(node: NodeInfo) -> str:
+    """Describe the path to a node. ``relay`` is the relay that we use, and ``relays`` are those that any peer can."""
     if node.relay:
         return node_route(node) + CONNECTIONS[node.connection]
     direct = "this node" if node.is_self else node_address(node) + CONNECTIONS[node.connection]

@@ -126,19 +126,20 @@ async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id
 def _nodes_to_ask(own_node_id: str, registry: Registry, message_id: str) -> list[str]:
     """The nodes to ask: those that the id names, or all active ones if it names no known receiver."""
     present = [node for node in registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
-    active = [node.node_id for node in present]
+    present_ids = [node.node_id for node in present]
     id_parts = parse_message_id(message_id)
     if id_parts is None or id_parts.receiver not in registry.names():
         # The message was probably published to a group.
-        named = []
-    elif id_parts.sender != own_node_id and id_parts.sender not in active and own_node_id != id_parts.receiver:
+        named_in_id = []
+    elif id_parts.sender != own_node_id and id_parts.sender not in present_ids and own_node_id != id_parts.receiver:
         # The sender's node is gone, so only the receiver's can answer.
-        named = [id_parts.receiver]
+        named_in_id = [id_parts.receiver]
     else:
-        named = [id_parts.sender, id_parts.receiver]
+        named_in_id = [id_parts.sender, id_parts.receiver]
     # Clients store nothing for other nodes, and most are about to leave.
     full_nodes = [node.node_id for node in present if not node.is_client]
-    chosen = [node_id for node_id in active if node_id in named] if named else full_nodes
+    # In every case, only nodes that are present are asked.
+    chosen = [node_id for node_id in present_ids if node_id in named_in_id] if named_in_id else full_nodes
     return [node_id for node_id in chosen if node_id != own_node_id]
 
 
@@ -182,7 +183,10 @@ def _account_of(node_id: str, report: MessageReport) -> NodeAccount:
 
 
 def _conclude(message_id: str, accounts: Sequence[NodeAccount]) -> Explanation:
-    """Combine the nodes' accounts. The one with the lowest rank is the most conclusive, and decides the state."""
+    """Combine the nodes' accounts. The one with the lowest rank is the most conclusive, and decides the state.
+
+    The order is: a dead letter, the states in ``_RANKS``, a lost peer, any other state, and "unknown".
+    """
 
     def rank(account: NodeAccount) -> int:
         if account.cause == LossCause.PEER_LOST:

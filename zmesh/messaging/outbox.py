@@ -89,6 +89,7 @@ class Route(Struct, eq=False):
     @property
     def mailbox(self) -> int | None:
         """The agent whose mailbox the records go to; None for answers."""
+        # ``kind <= REQUEST`` means MESSAGE or REQUEST.
         return self.to_agent if self.kind <= REQUEST or self.kind in (Kind.STREAM, Kind.QUEUED) else None
 
 
@@ -102,16 +103,19 @@ class _UnblockedRoute(Route):
 
 def message_route(outbox: Outbox, from_agent: int, to: int, options: SendOptions, trace: TraceHeaders | None) -> Route:
     """The route of an agent's messages with these options."""
+    # On the wire, adding ``SEALED`` to the type marks a message as end-to-end encrypted.
     message_type = options.message_type + SEALED if options.is_sealed else options.message_type
     priority = options.priority
     ttl_ms = options.ttl_ms
     encoding = options.encoding
-    return Route(outbox, MESSAGE, to, from_agent, message_type, priority, ttl_ms, trace, encoding, False, options)
+    is_job_work = False
+    return Route(outbox, MESSAGE, to, from_agent, message_type, priority, ttl_ms, trace, encoding, is_job_work, options)
 
 
 def answer_route(outbox: Outbox, kind: Kind, to_agent: int, from_agent: int, priority: int = NORMAL) -> Route:
     """The route of answers: ``kind`` is REPLY, FAILURE, ITEM or PROGRESS."""
-    return Route(outbox, kind, to_agent, from_agent, MessageType.RESPONSE, priority, 0)
+    ttl_ms = 0
+    return Route(outbox, kind, to_agent, from_agent, MessageType.RESPONSE, priority, ttl_ms)
 
 
 class OpenRequest(Struct, eq=False):
@@ -171,7 +175,8 @@ class Outbox(SendQueue):
     group, which lists an *address* (receiver, sender, message type) for each message.
 
     ``budget``, which comes from ``SendQueue``, is the number of bytes that senders may append without waiting.
-    ``budget_base`` is the budget of an empty outbox, so their difference is the size of the unflushed records.
+    ``budget_base`` is the budget of an empty outbox, so their difference is the size of the unflushed records. They are
+    flushed when they exceed ``frame_bytes``. In a burst, a link *enlarges* that limit beyond ``FRAME_BYTES``.
     """
 
     __slots__ = (
@@ -361,6 +366,7 @@ class Outbox(SendQueue):
         self.next_record += 1
         if request.options:  # Every stream has options.
             self.next_record += len(request.options)
+            # Charge each option's overhead, and as much again as an estimate of its small payload.
             self.budget -= len(request.options) * 2 * RECORD_OVERHEAD_BYTES
             if record_group.correlations is not None:
                 record_group.correlations.append(request.offset or 0)
@@ -404,7 +410,10 @@ class Outbox(SendQueue):
                         payloads[request.number] = payload
             if payloads:
                 fields = route.to_agent, route.from_agent, route.message_type, route.priority
-                self.record_groups.append(RecordGroup(kind, *fields, 0, list(payloads.values()), list(payloads)))
+                ttl_ms = 0
+                option_payloads = list(payloads.values())
+                correlations = list(payloads)
+                self.record_groups.append(RecordGroup(kind, *fields, ttl_ms, option_payloads, correlations))
 
     # -- answers, and other records about a request --------------------------------------------------------------------
 
@@ -437,9 +446,9 @@ class Outbox(SendQueue):
         await self.wait_for_room(len(payload), route.priority)
         self.append(route, payload, correlation)
 
-    def append_about(self, kind: Kind, request: Route, number: int, payload: bytes = b"") -> None:
-        """Send a record about request ``number`` to the agent that has it, even without credit."""
-        self._append_about(kind, request.to_agent, request.from_agent, request.priority, number, payload)
+    def append_about(self, kind: Kind, route: Route, number: int, payload: bytes = b"") -> None:
+        """Send a record about request ``number`` to the receiver of its ``route``, even without credit."""
+        self._append_about(kind, route.to_agent, route.from_agent, route.priority, number, payload)
 
     def append_progress(self, message: ReceivedMessage, payload: bytes = b"") -> None:
         """Notify the requester that its request is being worked on, even without credit."""
@@ -447,7 +456,7 @@ class Outbox(SendQueue):
             Kind.PROGRESS,
             message.from_agent,
             message.to_agent or 0,
-            priority=1,
+            priority=1,  # NORMAL
             number=message._number,
             payload=payload,
         )
@@ -567,6 +576,7 @@ class Outbox(SendQueue):
     def _extend_with_trace(self, before: Route, route: Route) -> list[bytes] | None:
         """Continue the open record group if the two routes differ only in their traces, and neither trace is sampled.
 
+        Nobody records an unsampled trace, and its only header is ``traceparent``. The group lists one per message.
         Returns the group's list of payloads, or None if ``route`` needs a new group.
         """
         record_group = self.record_groups[-1]
@@ -649,7 +659,10 @@ class Outbox(SendQueue):
             self._call_soon(self.flush)
 
     def add_to_bundle(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
-        """Add a large payload if it continues a burst, and need not wait. Returns the number of its record, else 0."""
+        """Let a large payload share a frame with others of a burst. Returns its record number, or 0 if not added.
+
+        Only links bundle payloads, so this default adds nothing.
+        """
         return 0
 
     @property
@@ -658,7 +671,7 @@ class Outbox(SendQueue):
         return LAST_CHUNK_BYTES
 
     def flush_soonest(self) -> None:
-        """Send what was appended, without waiting for more."""
+        """Flush now. ``LocalOutbox`` waits for the next tick instead, so that no handler runs inside its sender."""
         self.flush()
 
     def break_reference_cycles(self) -> None:
@@ -793,6 +806,7 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
 
     The fields are private to zmesh, not to this module: mailboxes use them directly, to save calls for each message.
     Do not rename or alias them. If a message is an argument of a job's step, the stored history depends on their names.
+    For that reason, two fields keep a different stored name, with ``field(name=...)``.
     """
 
     _origin: Origin | None = None
@@ -856,6 +870,7 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
 
     @property
     def classes(self) -> str:
+        # The class names of a typed event are sent among the trace headers, although they belong to no trace.
         return "" if self._trace is None else self._trace.get(CLASSES_HEADER, "")
 
     def open_stream_state(self) -> StreamState:

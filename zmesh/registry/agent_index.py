@@ -54,7 +54,7 @@ class AgentIndex:
     def add(self, node_id: str, agent: AgentRecord, since_ms: int = 0) -> None:
         """Add an agent that has been on the node since ``since_ms``."""
         insort(self._homes.setdefault(agent.agent_id, []), (since_ms, node_id))
-        self._list(node_id, agent)
+        self._add_entries(node_id, agent)
 
     def claim(self, node_id: str, agent_id: int, since_ms: int) -> None:
         """Correct the time since which an agent is on a node."""
@@ -63,17 +63,17 @@ class AgentIndex:
 
     def change(self, node_id: str, before: AgentRecord, after: AgentRecord) -> None:
         """Replace the description of an agent."""
-        self._unlist(node_id, before)
-        self._list(node_id, after)
+        self._remove_entries(node_id, before)
+        self._add_entries(node_id, after)
 
     def remove(self, node_id: str, agent: AgentRecord) -> None:
         """Remove an agent from a node."""
         homes = [(since, home) for since, home in self._homes.pop(agent.agent_id) if home != node_id]
         if homes:
             self._homes[agent.agent_id] = homes
-        self._unlist(node_id, agent)
+        self._remove_entries(node_id, agent)
 
-    def _list(self, node_id: str, agent: AgentRecord) -> None:
+    def _add_entries(self, node_id: str, agent: AgentRecord) -> None:
         entry = (agent.agent_id, node_id, agent.healthy, agent.weight)
         if RELOADING_KEY in agent.metadata:
             self.reloads[node_id] = agent.metadata[RELOADING_KEY]
@@ -83,7 +83,7 @@ class AgentIndex:
             insort(self._queued.setdefault(queue, []), entry)
             self._queues_of.clear()
 
-    def _unlist(self, node_id: str, agent: AgentRecord) -> None:
+    def _remove_entries(self, node_id: str, agent: AgentRecord) -> None:
         entry = (agent.agent_id, node_id, agent.healthy, agent.weight)
         if RELOADING_KEY in agent.metadata:
             self.reloads.pop(node_id, None)
@@ -114,13 +114,15 @@ class AgentIndex:
         """
         capable = self._capable.get(capability, ())
         if capability == ECHO:  # The built-in agents yield to a user's service of that name.
-            of_users = [
-                (agent_id, node_id, is_well, weight)
-                for agent_id, node_id, is_well, weight in capable
+            user_agents = [
+                (agent_id, node_id, is_healthy, weight)
+                for agent_id, node_id, is_healthy, weight in capable
                 if not is_builtin_echo(agent_id, node_id)
             ]
-            capable = of_users or capable
-        healthy = [(agent_id, node_id, weight) for agent_id, node_id, is_well, weight in capable if is_well]
+            capable = user_agents or capable
+
+        # Prefer healthy agents on nodes that take work, and fall back on those of the last resort.
+        healthy = [(agent_id, node_id, weight) for agent_id, node_id, is_healthy, weight in capable if is_healthy]
         found = [(agent_id, node_id, weight) for agent_id, node_id, weight in healthy if not why_idle(node_id)]
         if not found:
             found = [

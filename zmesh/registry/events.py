@@ -67,7 +67,10 @@ class RegistrySnapshot(msgspec.Struct):
 
 
 class RegistryUpdate(msgspec.Struct, omit_defaults=True):
-    """An item of a client's watch. The first item from each node has the snapshot, and each later one has an event."""
+    """An item of a client's watch.
+
+    Whenever the client attaches to a node, the first item has the snapshot. Each later one has an event.
+    """
 
     snapshot: RegistrySnapshot | None = None
     event: RegistryEvent | None = None
@@ -122,10 +125,10 @@ def _with_node_status(node: NodeInfo, agent: AgentNode) -> AgentNode:
     )
 
 
-def agent_status(node: NodeStatus, healthy: bool) -> NodeStatus:
+def agent_status(node_status: NodeStatus, healthy: bool) -> NodeStatus:
     """An agent has the status of its node, unless the node is up and the agent is not healthy."""
-    is_up = node in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
-    return NodeStatus.INACTIVE if is_up and not healthy else node
+    is_up = node_status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
+    return NodeStatus.INACTIVE if is_up and not healthy else node_status
 
 
 def absence_of(node: NodeInfo) -> RegistryEventKind | None:

@@ -43,7 +43,7 @@ KIND_OF: Final = {kind: RegistryEventKind[f"NODE_{kind.name}"] for kind in Membe
 
 
 class ListedNode:
-    """One node of the table. ``routable`` is false once messages for the node are no longer held."""
+    """One node of the table: the ``record`` that it announces, and what this node has observed about it."""
 
     __slots__ = (
         "agents",
@@ -78,10 +78,12 @@ class ListedNode:
         # Whether the node has announced that it leaves.
         self.has_left = False
         self.is_expelled = False  # Its machine was revoked or forgotten.
+        # Messages for a dead node wait for a while, in case it returns. This becomes false when that wait is over, or
+        # when the node has left.
         self.routable = True
         # The member through which this node reaches it, if any.
         self.relay = ""
-        # The difference between the ports at which it is reached and those that it announces. See ``PeerNotice``.
+        # With port forwarding, the ports at ``host`` are this much higher than those in the node's record.
         self.shift = 0
         # When the node was last heard, or 0 if never.
         self.heard_ms = 0
@@ -160,7 +162,13 @@ class MeshMemberTable:
         connection_to: Callable[[str], str],
         why_not_dialled: Callable[[], str],
     ) -> None:
-        """The parameters are those of ``Registry``."""
+        """Create an empty table.
+
+        - ``last_heard_ms(node_id)`` returns when the control plane last heard from a node.
+        - ``shared_id(agent_id, node_id)`` is called when another node uses the id of a local agent.
+        - ``connection_to(fingerprint)`` returns the name of the transport to a peer.
+        - ``why_not_dialled()`` returns why peers cannot connect to this node, or "".
+        """
         # The nodes by name, in the order in which they were first seen.
         self.nodes: dict[str, ListedNode] = {}
         self.own: ListedNode | None = None
@@ -173,7 +181,7 @@ class MeshMemberTable:
         self.thread = LoopThread(running_loop())
         self._last_heard_ms = last_heard_ms
         self._wall_ms = wall_ms
-        self._shared_id = shared_id
+        self._on_id_conflict = shared_id
         self._connection_to = connection_to
         self._why_not_dialled = why_not_dialled
         # The results of ``records_up`` and ``nodes_named`` are cached until a node changes.
@@ -312,7 +320,7 @@ class MeshMemberTable:
         unlisted = {name: getattr(old, name) for name in ("version", "publishes", "subscriptions", "publications")}
         if replace(node.record, **unlisted) != old:
             self._emit(self._event(node, RegistryEventKind.NODE_CHANGED))
-        self._replace_agents(node, record.agents, has_moved=old.introduction_port != record.introduction_port)
+        self._replace_agents(node, record.agents, has_new_port=old.introduction_port != record.introduction_port)
 
     def apply(self, event: MemberEvent, host: str, fingerprint: str, shift: int = 0, relay: str = "") -> None:
         """Apply a change of the membership."""
@@ -330,7 +338,7 @@ class MeshMemberTable:
         node.update_liveness(event.kind)
         # Copy the time, because the control plane may forget the node before this table does.
         node.heard_ms = self.last_heard_ms(node)
-        has_moved = node.record.introduction_port != record.introduction_port
+        has_new_port = node.record.introduction_port != record.introduction_port
         has_restarted = node.record.incarnation != record.incarnation
         # The agents are stored separately below, and each gets an event of its own.
         node.record = replace(record, agents=())
@@ -340,12 +348,12 @@ class MeshMemberTable:
             self.forget_agents(record.node_id)
 
         if not is_watched:
-            self._emit()  # This only wakes the calls that wait.
+            self._emit()  # Nobody reads events, so build none, and only wake the callers of ``wait``.
         elif event.kind is not MemberEventKind.CHANGED or node.info(heard_ms=0) != before:
             # The node gets no event if only its agents have changed.
             self._emit(self._event(node, KIND_OF[event.kind], event.reason))
         if event.kind is not MemberEventKind.LEFT:
-            self._replace_agents(node, record.agents, has_moved, has_restarted)
+            self._replace_agents(node, record.agents, has_new_port, has_restarted)
 
     def change_own_agent(self, agent_id: int, after: AgentRecord | None) -> None:
         """Add, change or remove (None) an agent of this node. This costs the same with thousands of agents."""
@@ -375,7 +383,7 @@ class MeshMemberTable:
             self._note_change(self.nodes[node_id])
 
     def forget_agents(self, node_id: str) -> None:
-        """Remove the agents of a node until it returns, because messages for it are no longer held."""
+        """Remove the agents of a node that has left or stayed away too long, so that no more messages wait for it."""
         node = self.nodes.get(node_id)
         if node is not None:
             node.routable = False
@@ -404,7 +412,7 @@ class MeshMemberTable:
             notify(node.record.node_id)
 
     def _replace_agents(
-        self, node: ListedNode, agents: tuple[AgentRecord, ...], has_moved: bool = False, has_restarted: bool = False
+        self, node: ListedNode, agents: tuple[AgentRecord, ...], has_new_port: bool = False, has_restarted: bool = False
     ) -> None:
         """Set all agents of a node, update the index, and emit an event for each difference."""
         before = node.agents
@@ -412,7 +420,7 @@ class MeshMemberTable:
         gone = [agent for agent_id, agent in before.items() if agent_id not in after]
         added = [agent for agent_id, agent in after.items() if agent_id not in before]
         remaining = [agent for agent_id, agent in after.items() if agent_id in before]
-        changed = [agent for agent in remaining if has_moved or before[agent.agent_id] != agent]
+        changed = [agent for agent in remaining if has_new_port or before[agent.agent_id] != agent]
         node_id = node.record.node_id
 
         # Remember what the node had, for ``former_queues`` and ``last_home_of``.
@@ -423,9 +431,10 @@ class MeshMemberTable:
 
         # A restarted node claims its agent ids again, because other nodes may have taken them over.
         if has_restarted:
+            # The previous process's list of agents must not limit the new claims (see ``_claimed_since_ms``).
             node.seen_ms = 0
             for agent in remaining:
-                self.index.claim(node_id, agent.agent_id, self._since(node, agent))
+                self.index.claim(node_id, agent.agent_id, self._claimed_since_ms(node, agent))
         for agent in gone:
             self.index.remove(node_id, agent)
         for agent in changed:
@@ -439,23 +448,24 @@ class MeshMemberTable:
         self._emit_agents(node, RegistryEventKind.AGENT_CHANGED, changed)
         self._emit_agents(node, RegistryEventKind.AGENT_ADDED, added)
 
-    def _since(self, node: ListedNode, agent: AgentRecord) -> int:
+    def _claimed_since_ms(self, node: ListedNode, agent: AgentRecord) -> int:
         """Return since when the node has had this agent id, in ms since the epoch. The earliest claim owns an id.
 
         The time comes from the node's own record, so that all nodes agree on it, including those that join later or
         were partitioned. Two bounds correct implausible claims: an agent cannot be older than its node's start, nor
         much older than the node's last record without that agent.
         """
+        # An incarnation is normally the node's start time in ms.
         since_ms = max(agent.since_ms, node.record.incarnation)
         return node.seen_ms if since_ms < node.seen_ms - CLOCKS_APART_MS else since_ms
 
     def _add_agent(self, node_id: str, agent: AgentRecord) -> None:
         """Index an agent, and report a conflict if both this node and another live node have its id."""
-        self.index.add(node_id, agent, self._since(self.nodes[node_id], agent))
+        self.index.add(node_id, agent, self._claimed_since_ms(self.nodes[node_id], agent))
         up = [home for home in self.index.homes_of(agent.agent_id) if self._is_up(home)]
         if self.own is not None and len(up) > 1 and self.own.record.node_id in up:
             other = next(home for home in up if home != self.own.record.node_id)
-            self._shared_id(agent.agent_id, other)
+            self._on_id_conflict(agent.agent_id, other)
 
     # -- events --------------------------------------------------------------------------------------------------------
 
@@ -480,7 +490,10 @@ class MeshMemberTable:
         await self.wait(lambda: len(self.records_up()) > 1, timeout_s, "no other node is up")
 
     async def wait_at_most(self, condition: Callable[[], bool], timeout_s: float, error_text: str) -> bool:
-        """Like ``wait``, but return False at the timeout. Use this for polling: ``wait`` reads files to explain it."""
+        """Like ``wait``, but return False at the timeout.
+
+        Use this for polling, because ``wait`` may read files to build its error message.
+        """
         self.thread.check()
         check_timeout(timeout_s)
         try:

@@ -42,6 +42,7 @@ class Reach(Struct, frozen=True):
     @property
     def is_complete(self) -> bool:
         """Whether it has taken effect on all machines that it concerns."""
+        # The change or query is complete once every node that should respond has done so.
         return not self.unreached
 
     def without(self, names: Collection[str], cause: Cause, detail: str) -> Reach:
@@ -51,10 +52,10 @@ class Reach(Struct, frozen=True):
 
     def shortfall(self) -> str:
         """A sentence that names the machines that were not reached, with the reasons; "" if there are none."""
-        names: dict[str, list[str]] = {}
+        by_detail: dict[str, list[str]] = {}
         for node in self.unreached:
-            names.setdefault(node.detail, []).append(node.node_id)
-        return "; ".join(f"{some_of(found)} ({detail})" for detail, found in names.items())
+            by_detail.setdefault(node.detail, []).append(node.node_id)
+        return "; ".join(f"{some_of(node_ids)} ({detail})" for detail, node_ids in by_detail.items())
 
 
 @exported_from("zmesh.security")

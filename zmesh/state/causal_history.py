@@ -2,7 +2,7 @@
 
 The history has a version vector for each shard. ``{3: {"a": 7}}`` means that the writes of the replica "a" to shard 3
 have been seen up to its counter 7. A CAUSAL read of that shard waits until the local copy has them. The history that is
-stored with a value is called the value's *causes*.
+stored with a value is called the value's *causes*. An *entry* is one replica's counter in one shard.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ class CausalPast:
         for shard, vector in vectors.items():
             seen = self._seen.setdefault(shard, {})
             for replica_id, counter in vector.items():
-                # Versions before 0.8 have stored and sent a program's own entries, which stand for no write.
+                # A program can add names of its own to a value's vector clock, and versions before 0.8 passed them on.
+                # Skip them: they stand for no write, so a read would wait for them in vain.
                 if counter > seen.get(replica_id, 0) and is_replica_id(replica_id):
                     seen[replica_id] = counter
                     unseen.setdefault(shard, {})[replica_id] = counter
@@ -89,7 +90,8 @@ class CausalPast:
     def split(self, archives: Sequence[bytes]) -> tuple[bytes, bytes]:
         """Encode a long history as a compressed *archive* and the later causes. Raises ``UsageError``.
 
-        The archive of the replaced value is used again if possible, because replication then does not send it.
+        ``archives`` are those that the key being written already has. The last one is reused if the remaining causes
+        fit in ``CAUSES_BYTES``, because replication then need not send a new archive.
         """
         if archives:
             archive = archives[-1]
@@ -157,7 +159,7 @@ class CausalAnnouncer:
                 call(vectors)
 
 
-# The causal history in a value's head has at most this size, because its length field has 16 bits.
+# The causes in a stored value's header have at most this size, because their length field has 16 bits.
 CAUSES_BYTES: Final = 60_000
 # This limits an archive's size after decompression. No real history compresses by a factor of 64.
 MAX_ARCHIVED_BYTES: Final = 64 * MAX_VALUE_BYTES

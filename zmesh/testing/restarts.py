@@ -1,4 +1,8 @@
-"""``restart_after_every_step``: finds jobs that cannot be replayed, before a crash does."""
+"""``restart_after_every_step``: finds jobs that cannot be replayed, before a crash does.
+
+A job is *blocked* when its code no longer makes the calls that its history has recorded. One kind of recorded outcome
+is an *answer*: the user's input for which the job has asked.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +27,12 @@ async def restart_after_every_step(call: CallInfo) -> AsyncIterator[None]:
     Args:
         call: The call, job or step that the middleware surrounds. zmesh supplies it.
     """
+    # The import is local, because the core must load without ``zmesh.functions``.
     from zmesh.functions.jobs.execution import current_scope
 
     current = current_scope()
     if call.kind == "job" and current is not None:
-        # To restart, the worker puts the job back into the queue, with a grace period of 0 seconds.
+        # The job calls ``restart`` after storing an outcome. ``hand_over`` then puts the job back into the queue, with
+        # a grace period of 0 seconds.
         current.scope.attempt.restart = partial(current.execution.hand_over, 0, waits_for_threads=False)
     yield

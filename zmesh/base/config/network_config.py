@@ -69,9 +69,9 @@ class NetworkConfig:
         config = zmesh.NetworkConfig(node_id="desk", bootstrap=("tcp://10.0.0.5:7650",), preset="wan")
         network = zmesh.AgentNetwork(config)
 
-    An omitted setting that ``zmesh-node`` has too is read from its ``ZMESH_*`` environment variable, or else from the
-    file named by ``ZMESH_CONFIG``. Otherwise the default applies. Paths and numbers may be given as strings. A list may
-    be given as one comma-separated string.
+    Most settings are also options of ``zmesh-node``. If you omit one of those, it is read from its ``ZMESH_*``
+    environment variable, or else from the file named by ``ZMESH_CONFIG``. Otherwise the default applies. Paths and
+    numbers may be given as strings. A list may be given as one comma-separated string.
 
     Most programs need only the settings below. Each field has a docstring, and ``zmesh-node --help`` describes most.
 
@@ -231,7 +231,8 @@ class NetworkConfig:
         # Skip hidden directories: a mesh that another process is creating has a hidden name until it is complete.
         present = []
         with contextlib.suppress(OSError):  # The keystore explains why ``home`` cannot be read.
-            present = sorted(key.parent.name for key in self.home.glob("[!.]*/mesh.msgpack") if ASIDE not in str(key))
+            mesh_files = self.home.glob("[!.]*/mesh.msgpack")
+            present = sorted(path.parent.name for path in mesh_files if ASIDE not in str(path))
             joined = (self.home / JOINED_LAST).read_text(encoding="utf-8").strip()
             if joined in present:
                 return joined

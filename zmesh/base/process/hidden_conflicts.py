@@ -64,9 +64,9 @@ def _accepts(address: str, port: int) -> bool:
 # -- routing ids -------------------------------------------------------------------------------------------------------
 
 ROUTING_ID_ADVICE: Final = "probably because another peer has the same routing id: set a unique one, or none"
-# A plain handshake is symmetric, except that the client also sends its routing id. With CURVE, the client sends 266
-# more bytes. A connection whose surplus exceeds the id and this constant has therefore carried a message. The constant
-# can include a margin, because a CURVE message has over 100 bytes.
+# A connection's *surplus* is the bytes that the ROUTER has received, minus those that it has sent. After a plain
+# handshake, the surplus is the client's routing id. CURVE adds 266 bytes. A larger surplus means that a message has
+# arrived. The constant includes a margin, which is safe because a CURVE message has over 100 bytes.
 CURVE_SURPLUS_BYTES: Final = 330
 USUAL_ID_BYTES: Final = 27  # The clients of ``zmesh.patterns`` choose ids of this length.
 # A large first message may still be in transit. So a connection counts as ignored only if fewer than ``IDLE_BYTES``
@@ -110,10 +110,10 @@ class IgnoredPeers:
         if not self._longest_id_bytes:
             return []
         ignored = []
-        handshake_bytes = self._surplus_bytes + self._longest_id_bytes
+        handshake_surplus_bytes = self._surplus_bytes + self._longest_id_bytes
         for descriptor, last in self._unheard.items():
             counters = counters_of(descriptor)
-            if counters is None or counters.received_bytes - counters.sent_bytes <= handshake_bytes:
+            if counters is None or counters.received_bytes - counters.sent_bytes <= handshake_surplus_bytes:
                 # As far as is known, the peer has sent only its handshake.
                 self._unheard[descriptor] = None
             elif last is None or counters.received_bytes - last.received_bytes >= IDLE_BYTES:

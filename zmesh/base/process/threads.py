@@ -2,6 +2,8 @@
 
 Once the main thread has ended, Python closes all thread pools, and versions 3.12.0 to 3.12.2 refuse new threads too.
 Other threads and ``atexit`` functions still run then. A node must be able to serve their calls, and to leave the mesh.
+
+A thread cannot be interrupted, so ``check_cancelled`` lets a served function find out that its call was cancelled.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) 
     try:
         result = asyncio.get_running_loop().run_in_executor(None, once)
     except RuntimeError:
+        # If a thread of the pool has already taken the work, its result is out of reach, and it must not run again.
         if not claim.acquire(blocking=False):
             raise
         result = asyncio.wrap_future(start_thread(lambda: context.run(work, *args, **kwargs)))

@@ -26,19 +26,21 @@ class AsyncClientTopics(ClientPublisher):
 
     A burst, which is a rapid series of events, is sent by a background thread instead (see ``publishing.py``). A thread
     cannot use the async connection, so these threads share one ``BlockingClient``.
+
+    Normally, each topic has its own burst. With ``shares_burst``, all topics of the backend use a single one.
     """
 
     def __init__(self, dispatcher: Dispatcher, bursts: Bursts | None = None, *, shares_burst: bool = False) -> None:
         super().__init__(dispatcher, bursts or Bursts(), shares_burst=shares_burst)
         self._dispatcher = dispatcher
         self._burst_client: BlockingClient | None = None
-        self._sharing: AsyncClientTopics | None = None
+        self._shared_burst_backend: AsyncClientTopics | None = None
 
     def with_shared_burst(self) -> AsyncClientTopics:
         """Return the backend of this client's topics with ``batch=True``."""
-        if self._sharing is None:
-            self._sharing = AsyncClientTopics(self._dispatcher, self._bursts, shares_burst=True)
-        return self._sharing
+        if self._shared_burst_backend is None:
+            self._shared_burst_backend = AsyncClientTopics(self._dispatcher, self._bursts, shares_burst=True)
+        return self._shared_burst_backend
 
     async def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> None:
         """Publish an event.
@@ -46,6 +48,8 @@ class AsyncClientTopics(ClientPublisher):
         If the caller is itself a subscriber of the topic, the request names that subscriber. Its node can then see that
         a publisher who waits for this subscriber would be waiting for itself.
         """
+        # The caller can be a served subscriber only if this process has a node. Other processes skip the import, which
+        # ``load_small`` does on first use.
         if LocalNodes.exist and not options.durable:
             subscriber = load_small("zmesh.topics.local").current_subscriber_of(topic)
             if subscriber is not None:
@@ -53,6 +57,7 @@ class AsyncClientTopics(ClientPublisher):
         await super().publish(topic, payload, key, options)
 
     def _start_burst(self, topic: str, options: PublishOptions) -> None:
+        # Bursts are only for a connection to the machine's node. Otherwise, the client runs its own node on this loop.
         if isinstance(self._dispatcher.channel, AttachedChannel):
             config = self._dispatcher.config
             self._burst_client = self._burst_client or BlockingClient(config)
@@ -64,8 +69,8 @@ class AsyncClientTopics(ClientPublisher):
     async def close(self) -> None:
         """Send all remaining events. The shared blocking client closes itself once no burst refers to it."""
         self._burst_client = None
-        if self._sharing is not None:
-            await self._sharing.close()
+        if self._shared_burst_backend is not None:
+            await self._shared_burst_backend.close()
         await self.flush_all()
 
     def subscribe(self, options: SubscribeOptions) -> ReattachingStream:

@@ -20,6 +20,7 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.serialization.encoding import is_json
 
+# A probe's payload has this prefix. It extends ``DESCRIBE``, which marks a request that does not run the method.
 PROBE: Final = DESCRIBE + b"!"
 T = TypeVar("T")
 
@@ -44,18 +45,20 @@ def key_of(payload: bytes) -> str | None:
 async def wait_for_actor(
     runtime: NodeRuntime, agent: Agent, method: str, payload: bytes, wait: Callable[[], Awaitable[T]]
 ) -> T:
-    """Await the reply or the next item of a method. Raises ``RequestTimeout`` at once to break a deadlock."""
+    """Await ``wait()``, which returns a method's reply or next item. Raises ``RequestTimeout`` to break a deadlock."""
 
     async def send(probe: DeadlockProbe) -> Cycle:
         try:
             reply = await agent.request(Capability(method), PROBE + msgspec.msgpack.encode(probe))
             return msgspec.msgpack.decode(reply.payload, type=Cycle)
         except (NetworkError, msgspec.DecodeError):
-            return []
+            return []  # No cycle was found.
 
-    # Only a caller that holds its own actor's turn, and so blocks that actor, can be part of a deadlock.
+    # A *turn* is the one call that an actor is running. Outside a turn, the caller blocks no actor, and so cannot be
+    # part of a deadlock.
     turn = TURN.get()
     key = key_of(payload)
     if turn is None or turn.is_over or not key:
         return await wait()
+    # ``is_awaited`` assumes that the turn waits for this call, whichever of its tasks or threads has made it.
     return await unless_deadlocked(turn, key, wait, send, runtime.tasks, runtime.incidents, is_awaited=True)

@@ -3,11 +3,17 @@
 Nearly every change has the same form: read the job's record, and write the new one with ``Txn(conditions, writes,
 otherwise)``. The conditions say that the record is unchanged. If they fail, the reads in ``otherwise`` show why, and
 the method raises or tries again. ``item_at`` and ``page_at`` pick the result of one read by its position in the
-transaction. ``records.py`` describes the keys.
+transaction.
+
+A job's record is stored twice. Callers read its *status key* (``keys.status``). While the job is unfinished, its *open
+key* (``keys.open``) has a copy, and these copies form the queue. ``records.py`` describes all keys.
 
 The store numbers its transactions with *revisions*, and each key remembers the revision that last wrote it. A job's
 *obstacle* is the message in its status that says why it cannot continue. The *backlog* is the total size of a
-function's unfinished jobs, which is limited.
+function's unfinished jobs, which is limited. A *grant* is this node's allowance to add jobs to the backlog.
+
+A worker *declines* a job that it cannot run. If the reason is that the code no longer matches the job's history, the
+job is also *blocked*. A job's *storage format* is a version number, which keeps workers that are too old away from it.
 """
 
 from __future__ import annotations
@@ -184,6 +190,8 @@ class JobStore(ABC):
 
     The store limits the number of watches per node. So all callers that wait for this function's jobs share one watch.
 
+    The subclass ``IndexedJobStore`` adds a ``JobIndex``, with which it implements ``_check_quota``.
+
     Methods can raise the Raft store's errors ``MinorityPartition`` and ``Refused``.
     """
 
@@ -225,8 +233,8 @@ class JobStore(ABC):
         self._waiters: dict[str, dict[_StatusWaiter, None]] = {}
         self._watch_task: asyncio.Task[None] | None = None
         self._is_watching = False
-        # The watch has yet to deliver every change after this revision. Until its first change arrives, its position is
-        # unknown, and the value is infinite so that nobody relies on it.
+        # The watch has reached this revision, and will deliver every later change. Before its first change arrives, its
+        # position is unknown. The value is then infinite, so that callers read the store instead.
         self._watch_revision = inf
         # These are the id and the store revision of the last job that this node queued.
         self._last_spawn = "", 0
@@ -284,6 +292,7 @@ class JobStore(ABC):
             return False
 
     def _new_record(self, arguments: bytes, owner: str, tags: Mapping[str, str], options: JobOptions) -> JobRecord:
+        # Use the generator of message ids, which a simulation replaces with a repeatable one.
         _, new_id = message_sources.get()
         uid = new_id()[:-ID_SUFFIX_CHARS] + id_suffix(self.function)
         now_ms = self.runtime.wall_ms()
@@ -307,6 +316,8 @@ class JobStore(ABC):
             # The format number keeps older workers, which would ignore the time limit, from claiming the job.
             format=FORMAT_5 if options.time_limit_s else 0,
         )
+        # Large arguments are stored in chunks, which need a current worker. Size classes end at 1 MiB, which is
+        # ``2**MAX_SIZE_CLASS`` bytes, so ``extra_mib`` counts the rest.
         if needs_chunks(from_caller(record.caller, arguments)):
             return replace(record, format=JOB_FORMAT, extra_mib=(len(arguments) - 1) >> MAX_SIZE_CLASS)
         return record
@@ -331,15 +342,16 @@ class JobStore(ABC):
     ) -> bool:
         """Queue a new or retried job. Returns False if its status key no longer has ``status_revision``.
 
-        The transaction needs a *grant*: this node's allowance to add jobs to the backlog (see ``JobBacklog``). If the
-        grant is missing or used up, the transaction reads the backlog's counters instead of writing the job. The node
-        then computes a new grant, and tries again. So most spawns take one round trip, and some take two.
+        The transaction needs a grant (see ``JobBacklog``). If the grant is missing or used up, the transaction reads
+        the backlog's counters instead of writing the job. The node then computes a new grant, and tries again. So most
+        spawns take one round trip, and some take two.
 
         ``guards`` are extra conditions for the transaction, each created with ``unchanged()``. Raises ``GuardFailed``
         if a guard fails, and ``BacklogFull`` if there is no room for the job.
         """
         keys = self.keys
         status_key = keys.status + job_id
+        # Count the job as one that has entered the backlog.
         writes = [*keys.count_writes("in", record), *other_writes]
         # Queue a child job only while the parent job is still running on the same worker. Otherwise, a cancelled parent
         # could leave an orphaned child.
@@ -355,12 +367,15 @@ class JobStore(ABC):
         counters_at = 1
         first_guard_at = 2
         reads: list[Operation] = [Get(status_key), Range(keys.counts), *(Get(guard.key) for guard in guards)]
+        # The writer uploads large arguments in chunks, and stores a reference in their place. ``from_caller`` prefixes
+        # the reference with the caller's node id, as it does for small arguments.
         writer = ChunkWriter(self.strong, lambda _, reference: from_caller(record.caller, reference))
         size = backlog_bytes(record.backlog_class)
 
         # A large job always gets a new grant first, so that its arguments are not uploaded only to be refused.
         needs_new_grant = size > LARGE_JOB_BYTES
-        async with self._large_spawns.turn(size) if needs_new_grant else nullcontext(), aclosing(writer):
+        large_spawn_turn = self._large_spawns.turn(size) if needs_new_grant else nullcontext()
+        async with large_spawn_turn, aclosing(writer):
             while True:
                 # The condition ``has_room`` tests the grant. Build it before awaiting the quota check, so that both
                 # rely on the same queue size. A later grant could admit a job whose quota check is out of date.
@@ -553,6 +568,7 @@ class JobStore(ABC):
         with suppress(UsageError):
             cron = Cron(state.cron, state.timezone)
             next_ms = state.next_ms(cron, now_ms)
+            # ``spans`` are the sorted time ranges that the scheduler has already handled.
             _, handled_until_ms = state.spans[-1]
             if self.no_worker_reason and cron.next_after(handled_until_ms) < now_ms - RETENTION_MS:
                 # The function has had no scheduled run for a week and has no worker, so it was probably removed.
@@ -597,9 +613,9 @@ class JobStore(ABC):
         # Since storage format 5, workers copy a job's most recent steps to ``JOB_RECENT``. Reading those copies is
         # cheaper than reading all steps. Older workers do not update the copies, and so leave them stale.
         if record.worker_format >= FORMAT_5:
-            ring, _ = await self.strong.items(prefix + JOB_RECENT, self.timeout_s)
-            if ring:
-                return latest_steps(ring)
+            recent_copies, _ = await self.strong.items(prefix + JOB_RECENT, self.timeout_s)
+            if recent_copies:
+                return latest_steps(recent_copies)
         entries, _ = await self.strong.items(prefix + JOB_STEP, self.timeout_s)
         entries.sort(key=lambda entry: entry.create_revision)
         return [msgspec.msgpack.decode(entry.value, type=StepRecord).step for entry in entries[-TIMELINE_STEPS:]]

@@ -137,6 +137,7 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
         # With ``and``, a list that is None stays None, which means "unknown".
         nodes = [replace(node, problems=node.problems and list(map(withheld, node.problems))) for node in self.nodes]
         agents = [replace(agent, errors=[]) for agent in self.agents]
+        # One entry shows that jobs are stuck. Without their texts, further entries would add little.
         jobs = self.jobs_without_worker and list(map(withheld, self.jobs_without_worker[:1]))
         return replace(self, nodes=nodes, agents=agents, jobs_without_worker=jobs)
 
@@ -160,6 +161,7 @@ class MeshSampler:
 
     def __init__(self, network: AgentNetwork) -> None:
         self._network = network
+        # If a background task fails, the node reports that as one of its own incidents.
         self._tasks = Tasks(
             IncidentLog(lambda incident: network.report_incident(incident.kind, incident.reason, incident.source))
         )
@@ -177,7 +179,7 @@ class MeshSampler:
 
         # The task that counts the jobs, its latest result, and the time of that result.
         self._counting: asyncio.Task[None] | None = None
-        self._jobs: list[Incident] | None = None
+        self._job_problems: list[Incident] | None = None
         self._counted_at = 0.0
 
         # The number of open dashboards.
@@ -219,12 +221,13 @@ class MeshSampler:
         nodes = [node for node in network.registry.nodes() if not node.is_client]
         present = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED]
         # Asking all other nodes once takes this many samples.
-        rounds = max(1, ceil((len(present) - 1) / MAX_QUERIED))
+        turns_per_round = max(1, ceil((len(present) - 1) / MAX_QUERIED))
         asked = self._next_turn(present)
         jobs, answers = await asyncio.gather(self._jobs_without_worker(), asyncio.gather(*map(self._ask, asked)))
-        self._add_samples(present, dict(zip(asked, answers, strict=True)), RECENT_S * rounds)
+        self._add_samples(present, dict(zip(asked, answers, strict=True)), RECENT_S * turns_per_round)
 
-        pairs = {name: (earlier, self._samples[name]) for name, earlier in self._earlier.items()}
+        # Each node's rates come from its (previous, latest) samples.
+        sample_pairs = {name: (earlier, self._samples[name]) for name, earlier in self._earlier.items()}
         agents = network.registry.agents()
         info = network.info()
         return LiveMesh(
@@ -233,13 +236,13 @@ class MeshSampler:
             mesh=info.mesh,
             version=__version__,
             status=network.coordinator.status(),
-            nodes=[self._node(node, pairs.get(node.node_id)) for node in nodes],
-            agents=self._agents(agents[:MAX_AGENTS], pairs),
+            nodes=[self._node(node, sample_pairs.get(node.node_id)) for node in nodes],
+            agents=self._agents(agents[:MAX_AGENTS], sample_pairs),
             agent_count=len(agents),
-            traffic=[flow for pair in pairs.values() for flow in _traffic(*pair)],
+            traffic=[flow for pair in sample_pairs.values() for flow in _traffic(*pair)],
             jobs_without_worker=jobs,
             functions=_nodes_by_function(agents),
-            round_s=rounds * INTERVAL_S,
+            round_s=turns_per_round * INTERVAL_S,
         )
 
     def _next_turn(self, present: list[str]) -> list[str]:
@@ -288,16 +291,16 @@ class MeshSampler:
         if self._counting is None or self._counting.done():
             self._counting = self._tasks.spawn(self._count_jobs(), "counting jobs for the dashboard")
         await asyncio.wait((self._counting,), timeout=NODE_TIMEOUT_S)
-        return self._jobs if monotonic() - self._counted_at < RECENT_S else None
+        return self._job_problems if monotonic() - self._counted_at < RECENT_S else None
 
     async def _count_jobs(self) -> None:
         try:
             counts = await self._network.jobs.counts()
         except NetworkError:
-            self._jobs = None
+            self._job_problems = None
             return
         self._counted_at = monotonic()
-        self._jobs = [
+        self._job_problems = [
             Incident(kind=_kind_of_obstacle(each), source=each.function, reason=each.obstacle, count=1)
             for each in counts
             if each.obstacle
@@ -328,13 +331,13 @@ class MeshSampler:
             problems = [*(problems or ()), Incident(kind=kind, reason=reason, source=info.node_id, count=1)]
         return LiveNode(info, None if pair is None else _rates(*pair), problems, is_unanswered)
 
-    def _agents(self, agents: list[AgentNode], pairs: Mapping[str, tuple[_Sample, _Sample]]) -> list[LiveAgent]:
+    def _agents(self, agents: list[AgentNode], sample_pairs: Mapping[str, tuple[_Sample, _Sample]]) -> list[LiveAgent]:
         breakers = {(route.agent_id, route.node_id): route.breaker for route in self._network.routes()}
         found = []
         for agent in agents:
             handled = waiting = failed = None
-            if agent.node_id in pairs:
-                earlier, later = pairs[agent.node_id]
+            if agent.node_id in sample_pairs:
+                earlier, later = sample_pairs[agent.node_id]
                 handled_before, _ = earlier.activity.agents.get(agent.agent_id, (0, 0))
                 handled_now, waiting = later.activity.agents.get(agent.agent_id, (0, 0))
                 handled = _rate(handled_before, handled_now, earlier, later)

@@ -3,6 +3,12 @@
 A *subject* is a (group, publishing agent, key) tuple. Each subscription has one ``ConflationBuffer`` per priority,
 which keeps only the latest message of each subject. The subscriber requests these messages in batches, called *rounds*.
 The subscriber's side is in ``conflating_subscriber.py``.
+
+A request is of one of two kinds. A regular one asks for the next round, and is answered once there are messages. A
+*refresh* lists subjects whose messages still wait at the subscriber, and is answered even if there are no newer ones.
+
+Messages are published to a *group*. A subscription names a *topic*: a group or a wildcard pattern, encoded as bytes.
+Rounds and requests use the ``UnicastChannel``, which sends over the link to one node.
 """
 
 from __future__ import annotations
@@ -34,7 +40,7 @@ MAX_SUBJECTS: Final = 10_000
 MAX_WAITING_BYTES: Final = 256 * 1024 * 1024
 # Subscriptions are limited, so that peers cannot exhaust this node's memory.
 MAX_SUBSCRIPTIONS: Final = 10_000
-# A message takes this many bytes in a batch, in addition to its payload, group and key.
+# A message takes this many bytes in a round, in addition to its payload, group and key.
 MESSAGE_BYTES: Final = 32
 
 
@@ -79,7 +85,8 @@ def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage]
     return messages, replaced
 
 
-def _decoded(held: HeldFrame) -> PublishedMessages:
+def _decode_held_frame(held: HeldFrame) -> PublishedMessages:
+    """Decode a frame that the publisher has kept after sending it. A large payload is kept apart, as its ``body``."""
     data = held.data
     head = data.head if isinstance(data, LargeFrame) else data
     _topic, _, encoded = head.partition(b"\0")
@@ -87,7 +94,9 @@ def _decoded(held: HeldFrame) -> PublishedMessages:
     record_groups = frame.record_groups
     if isinstance(data, LargeFrame):
         record_groups[0].payloads[0] = data.body
-    return PublishedMessages(record_groups, frame.first, frame.timestamp, 0, frame.options, record_groups[0].priority)
+    return PublishedMessages(
+        record_groups, frame.first, frame.timestamp, size=0, options=frame.options, priority=record_groups[0].priority
+    )
 
 
 class LatestMessages:
@@ -105,7 +114,8 @@ class LatestMessages:
     def put(self, message: LatestMessage) -> Iterator[tuple[LatestMessage, LossCause]]:
         """Add a message. Yields ``(lost_message, cause)`` for each older message that is replaced or evicted.
 
-        A retained message (one that was kept for late subscribers) is replaced silently.
+        A retained message (one that was kept for late subscribers) is replaced silently. The caller must exhaust
+        the iterator, because the queue changes only during the iteration.
         """
         subject = subject_of(message)
         before = self.by_subject.get(subject)
@@ -143,7 +153,7 @@ class ConflationBuffer:
         # id, and the buffer skips that agent's messages.
         self.not_from: int | None = None
         self.waiting = LatestMessages()
-        # This is true while the subscriber is ready for the next batch of messages.
+        # This is true while the subscriber is ready for the next round of messages.
         self.is_wanted = True
         # The subscriber is waiting to hear whether there are newer messages for these (group, agent, key) tuples.
         self.asked: list[Subject] = []
@@ -151,11 +161,11 @@ class ConflationBuffer:
         self.is_sending = False
 
     def take_round(self) -> tuple[list[LatestMessage], int]:
-        """Remove the next batch from the buffer, and return ``(messages, covered)``.
+        """Remove the next round from the buffer, and return ``(messages, covered)``.
 
-        A batch is one large message, or up to a frame of small messages.
+        A round is one large message, or up to a frame of small messages.
 
-        The subscriber can request updates of specific subjects, which ``self.asked`` lists. The batch is then limited
+        The subscriber can ask to refresh specific subjects, which ``self.asked`` lists. The round is then limited
         to those subjects. They might not all fit, so ``covered`` says how many were checked, from the start of the
         list. Without such a request, ``covered`` is 0.
         """
@@ -179,7 +189,7 @@ class ConflationBuffer:
         messages = [waiting.take(subject) for subject in chosen]
         if asked:
             return messages, covered
-        # Only a regular round uses up the subscriber's request for the next batch.
+        # Only a regular round uses up the subscriber's request for the next round.
         self.is_wanted = False
         return messages, 0
 
@@ -210,6 +220,7 @@ class ConflatingPublisher:
         self._index: WildcardIndex[tuple[str, bytes]] = WildcardIndex()
         # This caches the buffers of the subscriptions that match each group.
         self._matching: dict[str, list[list[ConflationBuffer]]] = {}
+        # These buffers send a round in the next iteration of the event loop.
         self._due: dict[ConflationBuffer, None] = {}
         # This node gives up on a peer that is unreachable for too long, although the peer may still be running. This
         # maps each such peer's id to (its incarnation, the messages that were never sent to it).
@@ -221,8 +232,8 @@ class ConflatingPublisher:
     def subscribe(self, node_id: str, topic: bytes, not_from: int | None = None) -> bool:
         """Add or renew a subscription. Returns False if there are too many subscriptions.
 
-        Messages from the agent ``not_from`` are skipped. The first batch of messages is sent automatically, and the
-        subscriber must request each later batch.
+        Messages from the agent ``not_from`` are skipped. The first round of messages is sent automatically, and the
+        subscriber must request each later round.
         """
         if (node_id, topic) not in self.buffers:
             if len(self.buffers) >= MAX_SUBSCRIPTIONS and node_id != self._runtime.node_id:
@@ -304,11 +315,12 @@ class ConflatingPublisher:
         for buffers in subscriptions:
             buffer = buffers[frame.priority]
             self._put(buffer, messages)
+            # Messages that were superseded within this frame never enter the buffer, so record their loss here.
             for from_agent, first, count in replaced:
                 if from_agent != buffer.not_from:
                     detail = detail_of(LossCause.SUPERSEDED, f"node {buffer.node_id}")
-                    lose = partial(self._runtime.losses.record, detail=detail, to_node=buffer.node_id)
-                    lose(LossCause.SUPERSEDED, prefix, first, count, from_agent=from_agent)
+                    record_loss = partial(self._runtime.losses.record, detail=detail, to_node=buffer.node_id)
+                    record_loss(LossCause.SUPERSEDED, prefix, first, count, from_agent=from_agent)
 
     def offer_earlier(self, node_id: str, topic: bytes, group: str, first: int, frames: Sequence[HeldFrame]) -> None:
         """Queue a group's newest messages from number ``first`` on, for a subscription that arrived late.
@@ -323,7 +335,7 @@ class ConflatingPublisher:
             detail = "the subscription arrived after the publisher had dropped the message"
             self._runtime.losses.record(LossCause.TOPIC_GAP, prefix, first, detail=detail, to_node=node_id)
         newest: dict[tuple[int, Subject], LatestMessage] = {}
-        for frame in map(_decoded, frames):
+        for frame in map(_decode_held_frame, frames):
             if frame.is_durable:
                 continue
             latest, _ = latest_of(group, frame)
@@ -401,8 +413,11 @@ class ConflatingPublisher:
         elif request.subjects:
             # The node has left and joined again, and its new subscription has yet to be restored. Without an answer, it
             # would never ask for another round.
-            sent = self._runtime.incarnation, self._runtime.wall_ms()
-            answer = ConflatedRound(request.topic, request.priority, *sent, [], len(request.subjects))
+            incarnation = self._runtime.incarnation
+            now_ms = self._runtime.wall_ms()
+            answer = ConflatedRound(
+                request.topic, request.priority, incarnation, now_ms, messages=[], covered=len(request.subjects)
+            )
             self._unicast.send_control(node_id, answer)
 
     def _resume_after_reset(self, node_id: str) -> None:
@@ -411,7 +426,7 @@ class ConflatingPublisher:
             self.subscribe(node_id, topic)
 
     def _send_soon(self, buffer: ConflationBuffer) -> None:
-        """Schedule the buffer to be sent in the next loop iteration. The delay lets more messages join the batch."""
+        """Schedule the buffer to be sent in the next loop iteration. The delay lets more messages join the round."""
         has_wanted_messages = buffer.is_wanted and buffer.waiting.by_subject
         if not buffer.is_sending and (buffer.asked or has_wanted_messages):
             if not self._due:
@@ -427,6 +442,7 @@ class ConflatingPublisher:
         copies: dict[bytes, None] = {}
         for buffer in sorted(due, key=lambda buffer: -buffer.priority):
             messages, covered = buffer.take_round()
+            # At shutdown, keep sending rounds without waiting for further requests.
             if self._is_leaving:
                 buffer.is_wanted = True
             round_ = ConflatedRound(
@@ -440,7 +456,8 @@ class ConflatingPublisher:
                 link = self._links.get(buffer.node_id)
                 is_urgent = buffer.priority >= HIGH and messages
                 if is_urgent and link is not None and link.unacknowledged:
-                    # The link may be congested, so urgent messages are also sent on the PUB socket.
+                    # The link may be congested, so urgent messages are also sent on the PUB socket. Without the time of
+                    # sending, the copies for different subscribers are equal.
                     copies[buffer.topic + encode(replace(round_, sent_ms=0))] = None
                 self._unicast.send_control(buffer.node_id, round_)
                 self._send_soon(buffer)
@@ -464,10 +481,11 @@ class ConflatingPublisher:
         """Send all buffered messages at shutdown, without waiting for the subscribers to ask for them."""
         self._is_leaving = True
         for (node_id, topic), buffers in self.buffers.items():
+            # Renewing a subscription schedules its next round.
             self.subscribe(node_id, topic, buffers[0].not_from)
 
     def busy_nodes(self) -> list[str]:
-        """Return the nodes to which a batch is being sent, or is about to be."""
+        """Return the nodes to which a round is being sent, or is about to be."""
         return [
             buffer.node_id
             for buffers in self.buffers.values()

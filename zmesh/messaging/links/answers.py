@@ -33,6 +33,7 @@ ACK_TICK_S: Final = 0.001
 class _DeferredAnswer(Struct):
     route: Route
     payload: bytes
+    # The answer is for the request with this record number, which arrived in this session of the peer.
     correlation: int
     request_session: int
 
@@ -87,7 +88,7 @@ class AnswerSender:
         else:
             size_class = _AnswerSize.WHOLE
             has_room = self._sending.path_room_bytes > self._outbox.pending_bytes
-            # Without room, an urgent answer can still be charged to the reserve of its priority.
+            # HIGH and CRITICAL answers may exceed the window by a small amount, their priority's *reserve*.
             if has_room or self._reserve.take_ignoring_credit(priority, size):
                 self._large.send_now(route, payload, correlation)
                 return
@@ -147,6 +148,7 @@ class AnswerSender:
         """Acquire the chunk lock and return True, or return False once the lock's holder may be waiting for credit."""
         while self._sending.room_bytes > 0 or not self._large.chunk_lock.is_taken:
             try:
+                # The credit may run out during the wait, so wake up regularly to check the loop's condition.
                 async with asyncio.timeout(PROBE_WAIT.first_s):
                     await self._large.chunk_lock.enter(priority)
             except TimeoutError:

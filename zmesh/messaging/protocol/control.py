@@ -36,6 +36,9 @@ _MessageId = Annotated[str, Meta(min_length=1, max_length=2 * MESSAGE_ID_BYTES)]
 MAX_ASKED: Final = 4096  # One ``AskOutcome`` covers at most as many records as a frame can hold.
 
 
+# -- delivery and backpressure -----------------------------------------------------------------------------------------
+
+
 class AskOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
     """Asks the receiver to report the outcome of record ``number``, as soon as the record is handled or lost."""
 
@@ -100,6 +103,8 @@ class MessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     trace_id: _ShortText = ""
 
 
+# -- policies and audit checkpoints ------------------------------------------------------------------------------------
+
 # These are the maximum lengths of the lists in a ``PolicyReport``.
 MAX_REFUSALS: Final = 100
 MAX_POLICIES: Final = 64
@@ -116,6 +121,7 @@ class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     wanted: WireNumber = 0
 
 
+# Each item is (refused node, action, count). A list of the sender's own refusals omits the node.
 _Refusals = Annotated[list[tuple[WireNodeName, _Detail, WireNumber]], Meta(max_length=MAX_REFUSALS)]
 _OwnRefusals = Annotated[list[tuple[_Detail, WireNumber]], Meta(max_length=MAX_REFUSALS)]
 
@@ -192,6 +198,8 @@ class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, t
     refusal: _Detail | None = None
 
 
+# -- activity, group members, draining, losses and audit searches ------------------------------------------------------
+
 # This is the maximum length of each list in a report, so that the report fits in one record.
 MAX_REPORTED: Final = 100
 
@@ -220,6 +228,7 @@ class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     problems: (
         Annotated[list[tuple[_ShortText, WireTimestamp, _Detail, _Detail]], Meta(max_length=MAX_REPORTED)] | None
     ) = None
+    # These have each agent's number of failures, and the latest errors as (agent, time, message).
     failures: Annotated[dict[WireAgentId, WireNumber], Meta(max_length=MAX_REPORTED)] = {}
     errors: Annotated[list[tuple[WireAgentId, WireTimestamp, _Detail]], Meta(max_length=MAX_REPORTED)] = []
 
@@ -309,10 +318,11 @@ class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
     """Asks a node to search its audit log. It is sent only to nodes that announce ``supports_audit``."""
 
     ticket: WireNumber
+    # An entry matches if it contains all these words.
     words: Annotated[tuple[Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)], ...], Meta(max_length=16)]
     since_ms: WireTimestamp
     until_ms: WireTimestamp
-    refused: bool
+    refused: bool  # True selects only refusals and failures.
 
 
 class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
@@ -324,6 +334,8 @@ class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20
     # If entries are missing, the report with ``is_last`` gives the reason here.
     error: _Detail = ""
 
+
+# -- rulings and certificates ------------------------------------------------------------------------------------------
 
 # The following control messages are sent only to nodes that announce ``supports_rulings``.
 
@@ -366,6 +378,9 @@ class InventoryChanged(msgspec.Struct, array_like=True, frozen=True, gc=False, t
     """Tells other certificate issuers that the sender's inventory has changed. They then send ``AskInventory``."""
 
 
+# -- concurrency slots -------------------------------------------------------------------------------------------------
+
+
 class SlotRequest(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=27):
     """Asks ``agent`` to reserve concurrency slots for the requests of ``from_agent`` (docs/spec/14).
 
@@ -386,6 +401,9 @@ class SlotGrant(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
     to_agent: WireAgentId
 
 
+# -- Raft replicas -----------------------------------------------------------------------------------------------------
+
+
 class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
     """The log position of a Raft replica, and the voters that it knows (docs/spec/12-shared-state.md)."""
 
@@ -393,6 +411,7 @@ class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
     group_id: bytes
     last_term: WireNumber
     last_index: WireNumber
+    # These are the index of the last committed entry, the store's revision, and its number of keys.
     commit: WireNumber
     revision: WireNumber
     keys: WireNumber
@@ -419,6 +438,8 @@ class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, tag=30):
     replicas: list[ReplicaState] = []
     refusal: _Detail = ""
 
+
+# -- statistics of functions and topics --------------------------------------------------------------------------------
 
 # A node announces that it answers ``AskHistory`` by including this key in ``ActivityReport.numbers``.
 SUPPORTS_HISTORY: Final = "supports_history"
@@ -476,9 +497,9 @@ class ReportedSubscriber(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
     group: _TopicName
     agent_id: WireAgentId
-    mode: _ShortText
+    mode: _ShortText  # The modes are "all", "newest", "observer" and "queue".
     queue: Annotated[str, Meta(max_length=255)]
-    waiting: WireNumber
+    waiting: WireNumber  # This many messages are in the agent's mailbox.
     is_slow: bool
 
 
@@ -493,6 +514,8 @@ class TopicsReport(msgspec.Struct, array_like=True, frozen=True, tag=34):
 class ReleaseConnection(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=35):
     """Tells a node of revision 7 that the sender has finished querying it, so that it closes its idle connection."""
 
+
+# -- durable queue groups and dead letters -----------------------------------------------------------------------------
 
 # A control message has at most this many durable groups or backlogs, so that it always fits into one record.
 GROUPS_PER_PART: Final = 2
@@ -513,10 +536,12 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
 
     pattern: _TopicName
     queue: Annotated[str, Meta(min_length=1, max_length=256)]
+    # The record was last changed at this time.
     changed_ms: WireNumber
     state: GroupState
     # This pattern replaces the group's own, unless it is empty.
     successor: Annotated[str, Meta(max_length=255)]
+    # The group was created at this time.
     since_ms: WireNumber
     # The subscriber has this qualified name, which is "" if it is unknown.
     function: Annotated[str, Meta(max_length=255)]
@@ -593,6 +618,8 @@ class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):
     letters: Annotated[list[WireNumber], Meta(max_length=MAX_LETTERS)] = []
     limit: Annotated[int, Meta(ge=0, le=MAX_LETTERS)] = 0  # The answer lists at most this many dead letters.
 
+
+# -- encoding ----------------------------------------------------------------------------------------------------------
 
 ControlMessage = (
     AskOutcome

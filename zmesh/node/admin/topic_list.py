@@ -26,6 +26,7 @@ from zmesh.security.propagation import Unreached
 MAX_ENTRIES: Final = 2000
 # A report is split into parts of this many entries, so that each part always fits into one control message.
 ENTRIES_PER_PART: Final = 12
+# A publisher's entry names at most this many nodes with slow subscribers.
 MAX_SLOW_NODES: Final = 8
 # A member of a queue group is reported as slow when its mailbox holds at least this many messages. Other slow
 # subscribers are detected by the topic's flow control, which does not cover queue groups.
@@ -57,12 +58,15 @@ class TopicList:
         checked_group(pattern)
         records = sorted(self._registry.table.present_records(), key=lambda record: record.node_id)
         entries: dict[str, list[Entry]] = {record.node_id: [] for record in records}
+        # ``query_each`` skips nodes once many have timed out, so put this node first.
+        own_node_first = sorted(records, key=lambda record: record.node_id != self._runtime.node_id)
         failures = await query_each(
             lambda record: self._ask(record, pattern, timeout_s, entries[record.node_id]),
-            sorted(records, key=lambda record: record.node_id != self._runtime.node_id),
+            own_node_first,
             timeout_s,
             lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED),
         )
+        # A node that has left or died during the query does not count as unreached.
         return entries, [
             failure for failure in failures if failure and self._registry.table.is_present(failure.node_id)
         ]
@@ -71,6 +75,7 @@ class TopicList:
         """Add a node's entries to ``entries``. Returns None if they are complete, and otherwise the reason why not."""
 
         def add_part(report: TopicsReport) -> bool:
+            """Collect one part of the answer, and return whether to stop reading."""
             entries.extend(report.entries)
             return report.is_last or len(entries) > MAX_ENTRIES
 

@@ -29,6 +29,7 @@ class ShortageMonitor:
         self._incidents = incidents
         self._node_id = node_id
         self._overload = OverloadReporter(incidents, node_id, least_wait_s)
+        # The guard needs the port of each listening descriptor. The node's ports are consecutive from ``base_port``.
         self._guard = ListenerGuard(
             lambda: {monitor.listener: port for port, monitor in enumerate(bound.monitors, bound.base_port)}
         )
@@ -37,10 +38,14 @@ class ShortageMonitor:
         self.present = Shortage.NONE
 
     def check(self, now: float, slowdown: float) -> None:
-        """Update ``present``. Call this periodically, with the real time and the ``DilatedClock``'s slowdown."""
+        """Update ``present``. Call this periodically, with the real time.
+
+        ``slowdown`` says how much the ``DilatedClock`` stretches the node's timeouts, because the CPUs are busy.
+        """
         self._overload.check(now, slowdown)
         cpu = Shortage.CPU if self._overload.explains_lateness else Shortage.NONE
         self.present = self._check_files() | cpu
+        # Other faults may have been blamed on a shortage. Report those that have outlasted it.
         self._incidents.diagnose_again()
 
     def announced(self, *, is_small_mesh: bool) -> Shortage:

@@ -66,7 +66,10 @@ def is_sealed(data: bytes) -> bool:
 
 
 def sealed_purpose(data: bytes) -> str:
-    """The purpose that sealed data claims to have; "" if it is not sealed. Only ``Sealer.open`` verifies it."""
+    """The purpose that sealed data claims to have; only ``Sealer.open`` verifies it.
+
+    Returns "" if the data is not sealed, and "unknown" if it is malformed.
+    """
     if not is_sealed(data):
         return ""
     try:
@@ -105,6 +108,7 @@ class Sealer:
         identity = self._identity()
         if not identity.signing_seed:
             raise UsageError("a simulated node has no keys, so it cannot seal (end-to-end encrypt) data")
+        # Accept only a collection whose items are all strings. A bare string would be read as a list of letters.
         if isinstance(readers, str) or not isinstance(readers, Collection) or set(map(type, readers)) - {str}:
             raise UsageError(f"readers must be a list of node names, such as readers=['desk'], not {readers!r:.80}")
         if not 1 <= len(readers) <= MAX_READERS:
@@ -127,6 +131,7 @@ class Sealer:
     def certified_until_ms(self, reader: str) -> int:
         """When this node's certificate or the reader's expires, whichever is first. Raises as ``seal`` does."""
         identity = self._identity()
+        # ``prove`` checks and decodes a certificate chain, but ignores its dates and revocations.
         _, own, _ = prove(identity.certificate, identity.mesh_id, identity.authority_public)
         return min(own.not_after_ms, self._verify_reader(reader).not_after_ms)
 
@@ -203,6 +208,7 @@ class Sealer:
 
         The first half is the encryption key, and the second half is the key for deriving nonces.
         """
+        # ``gate_secret`` is the CURVE key of the ports at which nodes introduce themselves. Every member has it.
         return hashlib.blake2b(self._identity().gate_secret, person=b"zmesh members 1").digest()
 
     def _verify_envelope(self, sealed: bytes) -> _Envelope:
@@ -220,6 +226,8 @@ class Sealer:
             _, verified, _ = prove(envelope.certificate, identity.mesh_id, identity.authority_public)
         except CertificateRefused as refusal:
             raise Refused(f"the sender's certificate is invalid: {refusal}") from None
+        # Stored data can outlive its sender's certificate, which need only have been valid at the time of sealing. A
+        # time outside that period gets the same error as a wrong name.
         is_in_time = verified.not_before_ms - CLOCK_GRACE_MS <= envelope.at_ms <= verified.not_after_ms
         if verified.name != envelope.sender or not is_in_time:
             raise Refused(

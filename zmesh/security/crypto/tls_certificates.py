@@ -43,8 +43,10 @@ class TlsCertificate(HoldsSecrets, Struct, frozen=True):
     def generate(cls, password: bytes = b"") -> TlsCertificate:
         """Create a key and its certificate.
 
-        With a password, the key is encrypted. The first call takes 50 ms, for the import. Raises ``ImportError``.
+        With a password, the key is encrypted. The first call takes 50 ms, because it imports ``cryptography``, and may
+        raise ``ImportError``.
         """
+        # ``load`` imports the package faster, with the garbage collector off. The statements below bind its names.
         load("cryptography.x509")
         from cryptography import x509
         from cryptography.hazmat.primitives import hashes, serialization
@@ -108,6 +110,7 @@ class WebAuthority(HoldsSecrets):
         from cryptography.hazmat.primitives.asymmetric import ec
 
         order = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # the order of the curve P-256
+        # ``founding_seed`` is the root CA's secret key. Its hash is mapped to a valid key, from 1 to ``order - 1``.
         derived = hmac.digest(founding_seed, b"zmesh/web-authority/1", "sha512")
         self._key = ec.derive_private_key(int.from_bytes(derived) % (order - 1) + 1, ec.SECP256R1())
         self._name = x509.Name(
@@ -126,7 +129,7 @@ class WebAuthority(HoldsSecrets):
         names = [x509.DNSName(name) for name in LOCAL_NAMES]
         public = self._key.public_key()
         serial = x509.random_serial_number()
-        made = (
+        certificate = (
             x509.CertificateBuilder(self._name, self._name, public, serial, *AUTHORITY_PERIOD)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(x509.NameConstraints([*names, *networks], None), critical=True)
@@ -134,7 +137,7 @@ class WebAuthority(HoldsSecrets):
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
             .sign(self._key, hashes.SHA256())
         )
-        return made.public_bytes(serialization.Encoding.PEM)
+        return certificate.public_bytes(serialization.Encoding.PEM)
 
     def issue(self, hosts: Iterable[str]) -> bytes:
         """Issue a certificate for local names and addresses, in PEM with its new key. Raises ``UsageError``."""
@@ -156,7 +159,7 @@ class WebAuthority(HoldsSecrets):
             x509.CertificateBuilder(self._name, subject, key.public_key(), x509.random_serial_number())
             .not_valid_before(now - MAX_CLOCK_SKEW)
             .not_valid_after(now + WEB_LIFE)
-            .add_extension(x509.SubjectAlternativeName(list(map(_alternative, hosts))), critical=False)
+            .add_extension(x509.SubjectAlternativeName(list(map(_subject_alternative_name, hosts))), critical=False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage([x509.oid.ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
@@ -170,7 +173,7 @@ class WebAuthority(HoldsSecrets):
         return secret + certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def _alternative(host: str) -> x509.GeneralName:
+def _subject_alternative_name(host: str) -> x509.GeneralName:
     from cryptography import x509
 
     try:

@@ -6,8 +6,13 @@ the node and its agents in the registry, and asks the policy. It caches its deci
 A second policy may be *observed* beside the *enforced* one, as a dry run. The observed policy refuses nothing. The node
 only counts the requests that it would decide differently.
 
-``rules.py`` explains acts, targets and parties. An agent's *record* is its entry in the registry, with its
-capabilities. The record may arrive after the agent's first message, so some decisions have to wait.
+A policy (``rules.py``) lets *parties*, which are sets of nodes and agents, perform an *act* on a *target*, such as
+PUBLISH on a group, or ASK on a capability. WATCH allows plain subscriptions, and SUBSCRIBE also allows queue groups. An
+``Actor`` is whoever is being judged: a node's name and roles, with an agent's capabilities. ``Policy.find`` returns the
+grant that allows an actor's act, or None.
+
+An agent's *record* is its entry in the registry, with its capabilities. The record may arrive after the agent's first
+message, so some decisions have to wait.
 
 A policy can also require that data is *sealed* (encrypted end to end), and that a node is *suspended*, and so allows
 nothing, while it cannot write its audit log.
@@ -49,6 +54,7 @@ SUSPENDED: Final = "the node cannot write its audit log, and the mesh policy den
 # The next two are the values of ``Refusal.observed``.
 REFUSES = "refuses"
 ALLOWS = "allows"
+# The list of refusals uses this text for serving as a replica, which has no ``Act`` of its own.
 KEEP_STATE: Final = "store shared state for others"
 
 # A rule asks one question of a policy, and returns a true value if the policy allows the act. The same rule is applied
@@ -162,6 +168,7 @@ class AccessControl:
         """``roles_of(node, certificate)`` checks the certificate, and returns its roles."""
         # A stored message may outlast the certificate of the ephemeral machine that sent it. This callback returns the
         # roles of such a certificate, which the message keeps unless the machine is revoked.
+        # ``roles_of`` is only a default: the node replaces it with the result of ``former_roles``.
         self.former_roles_of = roles_of
         # This callback returns why a certificate was revoked, or "" if it was not.
         self.revocation_of: Callable[[bytes], str] = lambda certificate: ""
@@ -213,7 +220,7 @@ class AccessControl:
     # -- changes of the policy, the mesh and the audit log -------------------------------------------------------------
 
     def install(self, policy: Policy | None, *, beside: Policy | None = None) -> None:
-        """Use this policy from now on, and observe the one ``beside`` it. None allows everything."""
+        """Enforce ``policy``, or allow everything if it is None. ``beside`` is a second policy to observe, if any."""
         for call in self.before_policy:
             call()
         self.enforced = policy
@@ -318,7 +325,9 @@ class AccessControl:
                 return None
             if self.policy is not None:
                 rule = partial(self._policy_allows_message, node_id=node_id, from_agent=from_agent, to_agent=to_agent)
-                verdict = self._decide(node_id, from_agent, _describe_act(*self._act_to_reach(to_agent)), rule, count)
+                verdict = self._evaluate_or_postpone(
+                    node_id, from_agent, _describe_act(*self._act_to_reach(to_agent)), rule, count
+                )
                 if not verdict:
                     return verdict
         if len(self.admitted) >= MAX_ADMITTED:
@@ -450,7 +459,9 @@ class AccessControl:
             return None
         if self.policy is None:
             return True
-        return self._decide(node_id, agent_id, _describe_act(act, target), self._rule(node_id, agent_id, act, target))
+        return self._evaluate_or_postpone(
+            node_id, agent_id, _describe_act(act, target), self._rule(node_id, agent_id, act, target)
+        )
 
     def may_here(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> bool:
         """Whether other nodes allow this to an agent of this node.
@@ -467,7 +478,7 @@ class AccessControl:
             raise Refused(self.explain(self._own, act, target))
 
     def check_below(self, act: Act, prefix: str) -> None:
-        """Raises ``Refused`` if there is no name with this prefix to which this node may do this."""
+        """Raises ``Refused`` unless this node may perform ``act`` on at least one name that begins with ``prefix``."""
 
         def rule(policy: Policy) -> bool:
             return policy.allows_below(self._actor(policy, self._own, None), act, prefix)
@@ -500,7 +511,7 @@ class AccessControl:
         return policy is not None and policy.find(self._actor(policy, node_id, None), act, target) is not None
 
     def may_some(self, node_id: str, act: Act) -> bool:
-        """Whether there is any target to which a node may do this."""
+        """Whether a node may perform ``act`` on at least one target."""
         policy = self.enforced
         is_allowed = policy is None or policy.allows_some(self._actor(policy, node_id, None), act)
         return is_allowed and not self.must_wait(node_id)
@@ -648,6 +659,7 @@ class AccessControl:
         actor = self._actors.get((policy, node_id, agent_id))
         if actor is None:
             agents = self._directory.agents_of(node_id)
+            # An agent whose record has not arrived is left out, and so has no capabilities.
             chosen = agents.values() if agent_id is None else filter(None, [agents.get(agent_id)])
             claimed = dict.fromkeys(name for agent in chosen for name in _claims_of(agent))
             if len(self._actors) >= MAX_ACTORS:
@@ -663,7 +675,9 @@ class AccessControl:
 
     # -- refusals ------------------------------------------------------------------------------------------------------
 
-    def _decide(self, node_id: str, agent_id: int | None, what: str, rule: Rule, count: int = 1) -> bool | None:
+    def _evaluate_or_postpone(
+        self, node_id: str, agent_id: int | None, what: str, rule: Rule, count: int = 1
+    ) -> bool | None:
         """Like ``_evaluate``, for an agent whose record or certificate may not have arrived yet.
 
         While either is missing, return None instead of refusing, because the missing data may still grant the right.
@@ -741,7 +755,8 @@ def explain_refusal(who: str, act: Act, target: str, policy: Policy | None = Non
     other = other_lines_for(policy, act, target) if policy is not None else ""
     needs = f"in addition to {other}, it needs" if other else "it needs"
     what = _describe_act(act, shown or target)
-    # ``may.watch`` is advised only where it is in use, since all nodes must be upgraded for it.
+    # Older nodes do not understand ``may.watch``. So advise it only if the policy already uses it, and otherwise advise
+    # the wider right to subscribe. A policy that uses it needs SUBSCRIBE only for queue groups.
     has_watchers = policy is not None and policy.has_watchers
     if act is Act.SUBSCRIBE and has_watchers:
         what += " in a queue group"

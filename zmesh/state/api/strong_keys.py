@@ -3,6 +3,9 @@
 A *strong key* is stored in the Raft store, so all nodes agree on its value. A *fence* makes a write conditional on
 still holding a lock. Transactions are optimistic: the commit checks that no key that was read has changed, and
 otherwise the transaction's function runs again.
+
+``marking_user_timeout`` sets a flag on an escaping ``MinorityPartition`` if the user has chosen the timeout. Jobs use
+that flag to tell such an error from one after the default timeout.
 """
 
 from __future__ import annotations
@@ -77,7 +80,7 @@ class StrongValue(Generic[B]):
         self.key = key
         """The key's name."""
         self._codec = codec
-        self._backend = client
+        self._backend = client  # All reads and writes reach the Raft store through this object.
         self._timeout_s = timeout_s
         self._fence = fence
 
@@ -139,11 +142,12 @@ class StrongValue(Generic[B]):
         # First let the store compare the bytes.
         deadline = self._backend.clock() + self._timeout_s
         data = self._encode(expected)
-        is_equal = Compare(self.key, CompareTarget.VALUE, Relation.EQUAL, data)
+        precondition = Compare(self.key, CompareTarget.VALUE, Relation.EQUAL, data)
         if needs_chunks(data):
-            # The store cannot compare a value in chunks. This condition is never true, so only the fence is checked.
-            is_equal = Compare(self.key, CompareTarget.VERSION, Relation.LESS, 0)
-        done = await self._change((is_equal,), operation, fence)
+            # A large value is stored in chunks, which the store cannot compare. Send a condition that is never true:
+            # this transaction then only checks the fence, and the loop below compares the value.
+            precondition = Compare(self.key, CompareTarget.VERSION, Relation.LESS, 0)
+        done = await self._change((precondition,), operation, fence)
         if done.succeeded:
             return True
         if self._codec is UNTYPED and not needs_chunks(data):
@@ -285,6 +289,7 @@ class Transaction:
         )
 
 
+# While a transaction's function runs, this variable holds the transaction.
 RUNNING: Final[ContextVar[Transaction | None]] = ContextVar("zmesh_transaction", default=None)
 # A transaction fails after this many successive runs in which its function has made its own commit impossible.
 MAX_SELF_CONFLICTS: Final = 5
@@ -307,7 +312,7 @@ async def _run(function: Callable[[Transaction], Awaitable[T]], transaction: Tra
 
 
 async def transact(
-    client: StrongBackend,
+    backend: StrongBackend,
     retries: RetryQueue,
     function: Callable[[Transaction], Awaitable[T]],
     timeout_s: float,
@@ -322,12 +327,13 @@ async def transact(
     self_conflicts = 0
     conflict = None
     while True:
-        transaction = Transaction(client, timeout_s, codec_for)
+        transaction = Transaction(backend, timeout_s, codec_for)
         attempt = partial(transaction._attempt, function, fence)
         # A nested transaction must not wait for the transaction that has started it.
         if conflict is None or RUNNING.get() is not None:
             outcome = await attempt()
         else:
+            # Retries that use the same keys run one at a time, so that they do not conflict again.
             outcome = await retries.run(conflict, attempt)
         if not isinstance(outcome, Conflict):
             return outcome

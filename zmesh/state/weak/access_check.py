@@ -14,6 +14,10 @@ that it may not touch, by claiming to have seen them.
 Second, a refused write looks like a removed one, so anti-entropy would delete it from its writer's copy. A node that
 loses the right to write a key therefore leaves its writes to that key out of the contexts that it sends. These
 *unwritable* writes wait on its disk for a policy that allows them again.
+
+To compare their copies, nodes exchange a ``Digest``, which has only contexts, and then fetch the missing items as
+``ShardPage`` messages. For a short time after a policy change, the *hand-over*, the messages of former replicas are
+still accepted unfiltered, so that their data reaches the new replicas.
 """
 
 from __future__ import annotations
@@ -63,7 +67,7 @@ class WeakAccessCheck:
         self._clock = clock
         self._dots_of = dots_of
         # Each replica from before a policy change maps to the deadline for its hand-over.
-        self._former: dict[str, float] = {}
+        self._hand_over_deadlines: dict[str, float] = {}
         # Maps each shard to this machine's writes to keys that it may no longer write.
         self._unwritable: dict[int, list[Dot]] = {}
 
@@ -75,8 +79,8 @@ class WeakAccessCheck:
     def policy_changed(self, replicas: Iterable[str]) -> None:
         """Let the nodes that held copies until now hand them over for ``HAND_OVER_S``."""
         now = self._clock()
-        self._former = {node: until for node, until in self._former.items() if now < until}
-        self._former |= dict.fromkeys(replicas, now + HAND_OVER_S)
+        self._hand_over_deadlines = {node: until for node, until in self._hand_over_deadlines.items() if now < until}
+        self._hand_over_deadlines |= dict.fromkeys(replicas, now + HAND_OVER_S)
 
     def find_unwritable_dots(self, machine: str, copies: Mapping[int, ShardCopy]) -> None:
         """Find this machine's writes that other nodes would refuse now."""
@@ -94,10 +98,12 @@ class WeakAccessCheck:
             return message
         if isinstance(message, ShardPage):
             return replace(message, context=message.context.without(self._unwritable.get(message.shard, ())))
-        if isinstance(message, Digest) and self._clock() >= self._former.get(node_id, -inf) - LATE_S:
-            dots_of = self._unwritable.get
+        # During a hand-over, the receiver may still accept these writes, so a digest lists them. Stop ``LATE_S`` before
+        # the deadline, because the receiver may have got the policy earlier, and then stops accepting them earlier.
+        if isinstance(message, Digest) and self._clock() >= self._hand_over_deadlines.get(node_id, -inf) - LATE_S:
+            unwritable_in = self._unwritable.get
             shards = (
-                replace(reported, context=reported.context.without(dots_of(reported.shard, ())))
+                replace(reported, context=reported.context.without(unwritable_in(reported.shard, ())))
                 for reported in message.shards
             )
             return replace(message, shards=tuple(shards))
@@ -133,7 +139,7 @@ class WeakAccessCheck:
 
     @property
     def is_restricted(self) -> bool:
-        """Whether there are keys that this node may not read."""
+        """Whether there are keys that this node may not read. Restrictions on writing do not count here."""
         return not self._access.allows(Act.READ, ANYTHING)
 
     def may_replicate(self, node_id: str) -> bool:
@@ -154,9 +160,11 @@ class WeakAccessCheck:
             return None
         if self.is_open or self.may_replicate(node_id):
             return message
-        if self._clock() < self._former.get(node_id, 0.0):
+        if self._clock() < self._hand_over_deadlines.get(node_id, 0.0):
             return message
-        # While access is suspended, drop the whole message: filtering it would remove the writes at their source.
+        # This node is *suspended*, and refuses every write, while it cannot write a required audit log. Drop the whole
+        # message then. If it were filtered, valid writes would count as seen and removed, and their writer would delete
+        # them too.
         if not self.may_have(node_id) or isinstance(message, ReplicaIdTransfer) or self._access.is_suspended:
             return None
         return self._own_part(node_id, message)
@@ -176,14 +184,15 @@ class WeakAccessCheck:
             keys = tuple(self._admit_listing(node_id, listed) for listed in message.keys)
             return replace(message, keys=keys, context=_own_context(machine, message.context))
         if isinstance(message, ReadAnswer):
-            items = message.items if self._may_write(node_id, message.key) else ()
+            items = message.items if self._sender_may_write(node_id, message.key) else ()
             context = _own_context(machine, message.context) if items else CausalContext()
             return replace(message, items=_own_items(machine, items), context=context)
         if isinstance(message, Observe):
-            return replace(message, is_new=False)  # A restricted node may write only under its own name.
+            # ``is_new`` asks for the replica id of a departed client. A restricted node may write only under its own.
+            return replace(message, is_new=False)
         return message
 
-    def _may_write(self, node_id: str, key: str) -> bool:
+    def _sender_may_write(self, node_id: str, key: str) -> bool:
         return self._access.may(node_id, Act.WRITE, key) is True
 
     def _admit_delta(self, node_id: str, shard: int, delta: Delta) -> Delta:
@@ -194,7 +203,7 @@ class WeakAccessCheck:
         machine = machine_of(node_id)
         admitted = []
         for change in delta:
-            if self._may_write(node_id, change.key):
+            if self._sender_may_write(node_id, change.key):
                 present = set(self._dots_of(shard, change.key))
                 removed = tuple(dot for dot in change.removed if dot in present or _is_of(machine, dot.replica_id))
                 admitted.append(KeyDelta(change.key, _own_items(machine, change.added), removed))
@@ -202,7 +211,7 @@ class WeakAccessCheck:
 
     def _admit_listing(self, node_id: str, listed: KeyListing) -> KeyListing:
         """Remove items that are not allowed, but list their dots: an item that is not listed would be removed here."""
-        items = _own_items(machine_of(node_id), listed.items) if self._may_write(node_id, listed.key) else ()
+        items = _own_items(machine_of(node_id), listed.items) if self._sender_may_write(node_id, listed.key) else ()
         others = (item.dot for item in listed.items if item not in items)
         return KeyListing(listed.key, items, (*listed.seen, *others))
 
@@ -218,6 +227,7 @@ def _own_items(machine: str, items: tuple[CrdtItem, ...]) -> tuple[CrdtItem, ...
 
 
 def _own_context(machine: str, context: CausalContext) -> CausalContext:
+    """Keep only a machine's writes. ``vector`` has each replica's consecutive writes, ``cloud`` those after a gap."""
     own = CausalContext(
         {replica_id: last for replica_id, last in context.vector.items() if _is_of(machine, replica_id)}
     )

@@ -29,7 +29,11 @@ ATTEMPT_LIMIT: Final = 300_000
 def explain(
     model: Model, part: Hashable, required: list[Operation], optional: list[Operation], stuck_at: Operation
 ) -> tuple[str, tuple[Operation, ...]]:
-    """Describe why no order got past the end of ``stuck_at``. Returns the text, and the operations that it lists."""
+    """Describe why no order got past the end of ``stuck_at``. Returns the text, and the operations that it lists.
+
+    ``part`` is the part of the store that the operations use, such as a key. The ``required`` operations have taken
+    effect, whereas the outcome of the ``optional`` ones is unknown.
+    """
     finder = _CounterexampleSearch(model, required, optional, stuck_at)
     chosen = finder.find()
     if chosen is None:
@@ -124,11 +128,16 @@ class _CounterexampleSearch:
         return has_order is False
 
     def _search_with_others_optional(self, chosen: list[Operation]) -> tuple[bool | None, OrderSearch]:
-        """Look for an order while all others may take effect late or never."""
+        """Look for an order while all others may take effect late or never.
+
+        The first result says whether an order exists. It is None if the search has reached its limit.
+        """
         others = _excluding(self._ended, chosen)
         search = OrderSearch(self._model, chosen, [*self._unfinished, *others], ATTEMPT_LIMIT)
         found = search.run()
-        self._steps_left -= ATTEMPT_LIMIT - search.steps_left + len(others)
+        steps_used = ATTEMPT_LIMIT - search.steps_left
+        # Preparing the search counts as one step for each of the other operations.
+        self._steps_left -= steps_used + len(others)
         return found, search
 
     def find_sources(self, chosen: list[Operation]) -> tuple[list[Operation], OrderSearch]:

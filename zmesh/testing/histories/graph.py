@@ -14,7 +14,7 @@ class Edge(NamedTuple):
 
     source: int
     target: int
-    kind: str
+    kind: str  # Each checker names its own kinds, such as "cause". A search follows only the kinds that it is given.
     why: str
 
 
@@ -31,14 +31,15 @@ class Graph:
 
     def path(self, start: int, end: int, kinds: tuple[str, ...]) -> list[Edge] | None:
         """Return the shortest non-empty path along edges of these kinds, or None. The search is breadth-first."""
-        reached: dict[int, Edge] = {}
+        # Each visited operation maps to the edge that first led to it.
+        reached_by: dict[int, Edge] = {}
         waiting = deque([start])
         while waiting:
             for edge in self.edges[waiting.popleft()]:
-                if edge.kind in kinds and edge.target not in reached:
-                    reached[edge.target] = edge
+                if edge.kind in kinds and edge.target not in reached_by:
+                    reached_by[edge.target] = edge
                     if edge.target == end:
-                        return _path_back(reached, start, end)
+                        return _path_back(reached_by, start, end)
                     waiting.append(edge.target)
         return None
 
@@ -96,15 +97,15 @@ class Graph:
         Each operation in ``candidates`` has an edge to another one, so a walk along those edges must visit one twice.
         """
         node = next(iter(candidates))
-        visited = dict[int, None]()
+        visited: dict[int, None] = {}
         while node not in visited:
             visited[node] = None
             node = next(edge.target for edge in self.edges[node] if edge.kind in kinds and edge.target in candidates)
         return node
 
 
-def _path_back(reached: dict[int, Edge], start: int, end: int) -> list[Edge]:
-    path = [reached[end]]
+def _path_back(reached_by: dict[int, Edge], start: int, end: int) -> list[Edge]:
+    path = [reached_by[end]]
     while path[-1].source != start:
-        path.append(reached[path[-1].source])
+        path.append(reached_by[path[-1].source])
     return path[::-1]

@@ -3,6 +3,7 @@
 When a job is replayed, it makes its calls again, but possibly in another order or with slightly different arguments,
 such as a new timestamp. Matching uses these terms:
 
+- A step that fails and is called again has several *tries*. An *entry* of the history records one try.
 - A call's *digest* is a hash of what identifies it, such as a step's function and arguments, or the step's id.
 - *Namesakes* are calls with the same digest. Each gets a distinct *name*, under which its outcome is recorded.
 - A call's *origin* says which task has made it, and how often that task had made the same call before.
@@ -10,12 +11,14 @@ such as a new timestamp. Matching uses these terms:
   recorded ones. For example, the URL of an HTTP request is binding, whereas a prompt in its body may change.
 - A recorded name is *unclaimed* until the replay has assigned it to a call.
 - A call's *spelling* is a hash of the arguments that the caller wrote, without the default values.
+- A call's *legacy name* is the one under which workers of older versions look for its result (see ``legacy.py``).
 
 For example, two tasks may each call a step with the id "fetch", with different URLs. The calls are namesakes. If the
 tasks run in the other order after a crash, each must still get its own page.
 
 Matching has two stages. ``CallHistory.identify`` names a call at once if the match is certain, as it usually is.
 Otherwise, the call waits without a name, until the ``Driver`` lets ``CallHistory.match`` compare all waiting calls.
+The ``Driver`` is the part of the replay that decides when the job's code receives each outcome.
 """
 
 from __future__ import annotations
@@ -33,7 +36,8 @@ from zmesh.functions.jobs.replay.names import POSITION_BYTES, Call, CallIdentity
 from zmesh.functions.jobs.replay.timing.tasks import ScopeTask, TaskTree
 from zmesh.functions.plain_values import agree
 
-# An entry whose checksums begin with this one goes only to a call with exactly the recorded arguments.
+# ``find_misdelivered`` puts this marker before the checksums of an entry that went to the wrong call. From then on, the
+# entry matches only a call with exactly the recorded arguments.
 EXACT: Final = (1,)
 
 
@@ -63,7 +67,7 @@ class _Retry(NamedTuple):
     name: Name
     failed: CallIdentity
     # This is the number of tasks that had been created when the step failed. It is used to recognize newer tasks.
-    tasks: int
+    tasks_created: int
 
     def is_reserved_for(self, identity: CallIdentity, task_number: int) -> bool:
         """Whether a call, made by the task with this number, is the next try of the failed step."""
@@ -74,7 +78,7 @@ class _Retry(NamedTuple):
         if origin.task == self.failed.origin.task:
             return True
         # A retry can also come from a new task, as with ``wait_for``, but must then have the same arguments.
-        return task_number > self.tasks and origin.arguments == self.failed.origin.arguments
+        return task_number > self.tasks_created and origin.arguments == self.failed.origin.arguments
 
 
 class CallHistory:
@@ -84,6 +88,7 @@ class CallHistory:
         self, names: Names, entries: Sequence[Entry], history: ScopeHistory, legacy: LegacyScope, tasks: TaskTree
     ) -> None:
         self.names = names
+        # This is false for a history from an older version. Its namesakes are told apart only by their order.
         self.has_origins = legacy.has_origins
         self._history = history
         self._legacy = legacy
@@ -127,11 +132,15 @@ class CallHistory:
         return replace(identity, name=name or no_name)
 
     def identify_key(self, call: Call, task: ScopeTask, *, is_alone: bool) -> CallIdentity:
-        """Return the identity of a request for an idempotency key. Its name is the key."""
+        """Return the identity of a request for an idempotency key. Its name is the key.
+
+        ``is_alone`` means that requests are told apart by their order alone: only one task is running, or the history
+        has no origins.
+        """
         namesakes = self._namesakes_of(self.names.digest_of(call.identity))
         identity = CallIdentity(call, Name(namesakes.digest, "", 0), CallOrigin(task.path))
-        # Give this task the key that it had in an earlier attempt, if any. Otherwise, choose an unused key. Unless all
-        # tasks are idle, choose a brand-new key, because another task may still need its old key.
+        # A task gets the key that it had in an earlier attempt, if any. Otherwise it gets the next free key. That may
+        # be a recorded key of another task only if no task is busy, because a busy task may still ask for its key.
         name = None if is_alone else namesakes.take(identity, task.number)
         if name is None:
             may_reuse = is_alone or self._tasks.is_idle
@@ -163,6 +172,8 @@ class CallHistory:
             identity = replace(identity, legacy_name=None)
         of_try = identity.of_try
         entry = self._history.find(of_try)
+        # ``opened`` has the operations that an earlier attempt has begun. They already have an *alias*, the name under
+        # which their result is stored.
         known = entry or self._history.opened.get(of_try)
         if known is None:
             alias, entry = self._legacy.find(identity, is_shared=namesakes.is_shared)
@@ -188,8 +199,8 @@ class CallHistory:
 
         if entry is not None:
             self._inexactly_matched[entry.digest, entry.origin.arguments] = entry
-        own = self._inexactly_matched.get((identity.name.digest, arguments))
-        return None if own is None else replace(own, checksums=EXACT + own.checksums)
+        misdelivered = self._inexactly_matched.get((identity.name.digest, arguments))
+        return None if misdelivered is None else replace(misdelivered, checksums=EXACT + misdelivered.checksums)
 
     # -- the second stage: calls that had no certain match -------------------------------------------------------------
 
@@ -213,8 +224,9 @@ class CallHistory:
         """Do the work of ``match`` for the waiting calls that have one digest."""
         unclaimed = namesakes.unclaimed()
         recorded_arguments = {origin.arguments for origin in unclaimed.values()}
-        # A retried job may call a step with new arguments on purpose. Such a call must not get a result that was
-        # recorded for other arguments.
+        # A retried job may call a step with new arguments on purpose, and must then not get the old result. So other
+        # arguments match only if they seem to vary between attempts, or if the replay is waiting for a recorded call:
+        # ``entry``, or one of the ``required`` entries, which it may not skip.
         is_match_expected = entry is not None or bool(self._history.required)
         may_differ = is_match_expected or not namesakes.has_stable_arguments
 
@@ -308,11 +320,12 @@ class Namesakes:
         # this class for each step, and unlike sets, such dicts cost the garbage collector nothing.
         self._recorded_checksums: dict[tuple[int, ...], None] = {}
         self._recorded_tasks: dict[bytes, None] = {}
+
         for entry in entries:
             name = Name(digest, entry.name, entry.tries, entry.occurrence)
             self._name_by_origin.setdefault((entry.origin.task, entry.origin.ordinal), name)
-            # After a retry of the job, a try that had failed gets the result of a later try, which may have had other
-            # arguments. So those are the ones to compare.
+            # Suppose that try 0 failed, and try 1 succeeded with other arguments. If the whole job is retried, try 0
+            # gets the result of try 1. So compare calls with the arguments of the entry that supplies the outcome.
             outcome = history.find(entry.of_try) or entry
             origin = replace(entry.origin, arguments=outcome.origin.arguments)
             self._recorded[name] = _Recorded(origin, outcome.checksums, outcome.spelling)
@@ -372,7 +385,8 @@ class Namesakes:
             # A prompt may have changed, but not into the prompt of another recorded call.
             may_change = may_change and checksums not in self._recorded_checksums
         else:
-            # If only one task uses an explicit id, a deploy may also have replaced that task.
+            # The step has an explicit id. If one task used it in the history, and one task uses it now, then it is the
+            # same call, even if a deploy has moved it to another task.
             may_change = may_change or len(self._recorded_tasks) == len(self._call_counts) == 1
         return Likeness.CHANGED if may_change else Likeness.OTHER
 
@@ -459,22 +473,23 @@ class Namesakes:
             del self._unclaimed[recorded.task]
         return name
 
-    def give_back(self, failed: CallIdentity, tasks: int) -> None:
+    def give_back(self, failed: CallIdentity, tasks_created: int) -> None:
         """Reserve the name of a failed or abandoned step for the step's next try.
 
-        ``tasks`` is the number of tasks created so far. Of those tasks, only the step's caller can reuse the name. This
+        ``tasks_created`` counts the tasks so far. Of those tasks, only the step's caller can reuse the name. This
         keeps the others from receiving a result that was meant for that caller.
         """
         next_try = replace(failed.name, tries=failed.name.tries + 1)
         recorded = self._recorded.get(next_try)
         if recorded is None:
-            self._retries.append(_Retry(next_try, failed, tasks))
+            self._retries.append(_Retry(next_try, failed, tasks_created))
         else:
             self._unclaimed.setdefault(recorded.origin.task, deque()).appendleft(next_try)
 
     def may_repeat(self, identity: CallIdentity) -> bool:
-        return any(self._may_match(name, identity) for own in self._unclaimed.values() for name in own)
+        return any(self._may_match(name, identity) for of_task in self._unclaimed.values() for name in of_task)
 
     def unclaimed(self) -> dict[Name, CallOrigin]:
-        names = sorted((name for own in self._unclaimed.values() for name in own), key=lambda name: name.occurrence)
+        unordered = (name for of_task in self._unclaimed.values() for name in of_task)
+        names = sorted(unordered, key=lambda name: name.occurrence)
         return {name: self._recorded[name].origin for name in names}

@@ -56,7 +56,7 @@ class Call(Struct, frozen=True):
 
     # This encodes what identifies the operation, such as a step's function and arguments, or the step's id.
     identity: bytes
-    # Workers of the formats 3 and 4 identify the operation by these bytes instead.
+    # Older workers, which store histories in the formats 3 and 4, identify the operation by these bytes instead.
     legacy_identity: bytes | None = None
     # This encodes only the arguments that the caller passed explicitly. It lets a replay recognize the call even if a
     # parameter's default value has changed.
@@ -75,6 +75,7 @@ class CallIdentity(Struct, frozen=True):
     # ``name.text`` is empty while a replay is still looking for the recorded call that this one repeats.
     name: Name
     origin: CallOrigin = CallOrigin()
+    # This holds the hash of ``call.spelling``, if the call has one.
     spelling: bytes = b""
     # This is the name that a worker of the formats 3 and 4 gives the call.
     legacy_name: Name | None = None
@@ -83,6 +84,7 @@ class CallIdentity(Struct, frozen=True):
 
     @property
     def of_try(self) -> tuple[str, int]:
+        """The key under which the history lists this try of the call."""
         return self.name.text, self.name.tries
 
     @property

@@ -13,6 +13,9 @@ this node. A job is *dropped* if the store may assign it to this worker, althoug
 
 A function can have two mesh-wide *limits*. Under a rate limit, each start needs a *permit*. Under a limit per
 concurrency key, each running attempt has a *hold* in the store. ``HeldLimits`` acquires and releases both.
+
+A job is *suspended* while it only waits, as in a sleep, and uses no slot. A claim is *settled* once the store has the
+attempt's outcome, or another worker has taken the job.
 """
 
 from __future__ import annotations
@@ -111,11 +114,14 @@ class Worker:
         self._workers: dict[str, KeyValue] = {}
         # This has the event loop time at which each registration was seen.
         self._seen_at: dict[str, float] = {}
+        # The watchdog reports a queue that makes no progress.
         self._watchdog = QueueWatchdog(name, context.store, self._workers)
         self._limits = HeldLimits(name, context.store)
-        self._client = DispatchClient(name, context, shared.channel, self._may_claim)
+        # This client sends the dispatcher each ``Demand``, and keeps the last ``Supply`` as ``latest``. ``refill`` asks
+        # for more jobs if slots are free, and ``ask_soon`` reports a change of ``deferred`` or ``dropped``.
+        self._dispatch_client = DispatchClient(name, context, shared.channel, self._may_claim)
         new_dispatcher = partial(JobDispatcher, name, context, shared.channel, self._watchdog)
-        self._election = DispatcherElection(name, context, self._workers, self._client, new_dispatcher)
+        self._election = DispatcherElection(name, context, self._workers, self._dispatch_client, new_dispatcher)
 
         # A job has a task from the start of its claim, and an execution once the claim has succeeded.
         self._job_tasks: dict[str, asyncio.Task[None]] = {}
@@ -154,7 +160,7 @@ class Worker:
     @property
     def keeps_jobs_waiting(self) -> bool:
         """Whether jobs wait for one of this worker's slots, or for the end of an earlier attempt on this node."""
-        is_deferring = bool(self._client.deferred) and self._client.latest.has_ready_jobs
+        is_deferring = bool(self._dispatch_client.deferred) and self._dispatch_client.latest.has_ready_jobs
         return is_deferring or (self._activity().has_waiting_jobs and not self._context.slots.free)
 
     async def run(self) -> None:
@@ -168,14 +174,14 @@ class Worker:
                     self._strong, self._keys.registrations, self._load_registrations, self._apply_registrations
                 ),
                 self._election.run(),
-                self._client.run(),
+                self._dispatch_client.run(),
                 self._limits.run(),
                 self._verify_loop(),
                 self._watchdog.run(self._activity),
                 self._store_error,
             )
         finally:
-            self._client.connect("")
+            self._dispatch_client.connect("")  # An empty name disconnects.
             del receivers[self._store.function, self._name]
 
     def stop_claiming(self) -> None:
@@ -284,6 +290,7 @@ class Worker:
     def _lease_duration_s(self) -> float:
         """Return a duration that outlasts the longest allowed stall, even if that begins just before a renewal."""
         busy_s = max(self._processes.own_busy_limit_s(), self._runtime.max_block_s)
+        # A lease is renewed ``RENEWALS`` times per duration. With 3, two thirds of it remain just before a renewal.
         return max(LEASE_S, busy_s * RENEWALS / (RENEWALS - 1))
 
     async def _prune_jobs_until_lease_is_lost(self) -> None:
@@ -307,7 +314,7 @@ class Worker:
     def on_membership_change(self) -> None:
         """React to a change of the nodes, the workers, the access policy or this worker's health."""
         # This worker may just have become able to claim jobs.
-        self._client.refill()
+        self._dispatch_client.refill()
         self._revoke_dead_workers()
 
     def _revoke_dead_workers(self) -> None:
@@ -379,8 +386,9 @@ class Worker:
         if isinstance(message, Demand) or self._has_left:
             return
 
-        before = self._client.latest
-        is_accepted = self._client.accept(sender, message)
+        # From here on, the message is a ``Supply``: new offers, and changes of the jobs that this worker has claimed.
+        before = self._dispatch_client.latest
+        is_accepted = self._dispatch_client.accept(sender, message)
         is_dispatcher_loading = not message.revision
         if not is_accepted or is_dispatcher_loading:
             return
@@ -389,7 +397,7 @@ class Worker:
         # changes from the store, and let every job check for an answer to its question.
         is_first_update = not before.revision
         if is_first_update:
-            self._verify_claims_soon([*self._job_tasks, *self._client.dropped])
+            self._verify_claims_soon([*self._job_tasks, *self._dispatch_client.dropped])
         for job_id, state in message.claims.items():
             self._check_claim(job_id, state)
         maybe_answered = self._executions if is_first_update else message.answered
@@ -399,7 +407,7 @@ class Worker:
 
         for offer in message.offers:
             self._take_offer(offer)
-        self._client.refill()
+        self._dispatch_client.refill()
 
         self._statistics.set_queued(message.queued)
         if message.interval != before.interval or is_first_update:
@@ -441,10 +449,10 @@ class Worker:
                 known = self._updates_during_claim.get(job_id)
                 if known is None or state.revision >= known.revision:
                     self._updates_during_claim[job_id] = state
-            elif job_id in self._client.dropped:
-                is_newer = state.revision > self._client.dropped[job_id]
+            elif job_id in self._dispatch_client.dropped:
+                is_newer = state.revision > self._dispatch_client.dropped[job_id]
                 if is_newer and state.worker != self._name:
-                    del self._client.dropped[job_id]
+                    del self._dispatch_client.dropped[job_id]
             return
 
         if state.revision <= execution.claim.revision:
@@ -479,17 +487,17 @@ class Worker:
         lacks_key = self._context.settings.key_limit is not None and not offer.concurrency_key
         key_for_dispatcher = record.computed_key if record is not None and lacks_key else ""
         if record is None or key_for_dispatcher or has_earlier_attempt:
-            self._client.give_back(job_id, key_for_dispatcher)
+            self._dispatch_client.give_back(job_id, key_for_dispatcher)
             return
 
-        has_slot = self._client.take_slot() if self._may_claim() else False
+        has_slot = self._may_claim() and self._dispatch_client.take_slot()
         if not has_slot:
-            self._client.give_back(job_id)
+            self._dispatch_client.give_back(job_id)
             return
 
-        if job_id in self._client.dropped:
-            del self._client.dropped[job_id]
-            self._client.ask_soon()
+        if job_id in self._dispatch_client.dropped:
+            del self._dispatch_client.dropped[job_id]
+            self._dispatch_client.ask_soon()
 
         self._shared.attempts[self._store.function, job_id] = self._loop.create_future()
         self._claimed_at = self._loop.time()
@@ -505,16 +513,16 @@ class Worker:
 
     def _defer(self, job_id: str) -> None:
         """Ask not to be offered a job until its earlier attempt here has ended, since a thread cannot be stopped."""
-        if job_id not in self._client.deferred:
-            self._client.deferred[job_id] = None
-            self._client.ask_soon()
+        if job_id not in self._dispatch_client.deferred:
+            self._dispatch_client.deferred[job_id] = None
+            self._dispatch_client.ask_soon()
             earlier = self._shared.attempts[self._store.function, job_id]
             earlier.add_done_callback(partial(self._on_earlier_attempt_done, job_id))
             self._store.explain_wait(job_id, EARLIER_ATTEMPT, earlier)
 
     def _on_earlier_attempt_done(self, job_id: str, _attempt: object) -> None:
-        del self._client.deferred[job_id]
-        self._client.ask_soon()
+        del self._dispatch_client.deferred[job_id]
+        self._dispatch_client.ask_soon()
 
     # -- after a job's task has ended ----------------------------------------------------------------------------------
 
@@ -536,8 +544,9 @@ class Worker:
         self._updates_during_claim.pop(job_id, None)
         execution = self._executions.pop(job_id, None)
 
+        claim.release_isolation()  # See ``SharedByWorkers.isolation``.
+
         # A claim that has certainly not reached the store has acquired no limits, so there are none to release.
-        claim.release_isolation()
         if not claim.may_be_written:
             self._limits.forget(job_id)
         self._limits.release_permit(job_id)
@@ -555,20 +564,20 @@ class Worker:
         else:
             self._end_attempt_later(execution, has_threads=has_threads)
         self._interrupted.discard(job_id)
-        self._client.refill()
+        self._dispatch_client.refill()
 
         # The store may still assign the job to this worker, for example if the reply to a successful claim was lost.
         # Report such a job as dropped, so that the dispatcher offers it again.
         if execution is None:
             may_still_own_job = was_assigned_here or claim.may_be_written
         else:
-            # A claim is settled once the store has the attempt's outcome, or another worker has taken the job.
             may_still_own_job = not execution.claim.is_settled
         if may_still_own_job and not self._is_leaving:
             self._report_dropped(job_id, claim.revision)
 
+        # The claim has failed, usually because another worker holds the job or a limit. Let the dispatcher try again.
         if claim.is_held_elsewhere:
-            self._loop.call_later(WATCH_LAG_S, self._client.give_back, job_id)
+            self._loop.call_later(WATCH_LAG_S, self._dispatch_client.give_back, job_id)
 
     def _end_attempt_later(self, execution: Execution, *, has_threads: bool) -> None:
         """Call ``_end_attempt`` when the attempt's remaining tasks and threads have ended."""
@@ -581,9 +590,11 @@ class Worker:
             self._defer(execution.job_id)
 
     def _report_dropped(self, job_id: str, revision: int) -> None:
-        self._client.dropped[job_id] = revision
-        self._client.ask_soon()
+        self._dispatch_client.dropped[job_id] = revision
+        self._dispatch_client.ask_soon()
         self._verify_claims_soon([job_id])
+
+    # -- a job's task --------------------------------------------------------------------------------------------------
 
     async def _claim_and_run(self, job_id: str, claim: ClaimRequest) -> None:
         try:
@@ -592,7 +603,7 @@ class Worker:
                 return
             execution = Execution(self._context, job_id, record, claim.revision, claim.release_isolation)
             self._executions[job_id] = execution
-            self._client.known_revision = execution.claim.revision
+            self._dispatch_client.known_revision = execution.claim.revision
             if job_id in self._updates_during_claim:
                 self._check_claim(job_id, self._updates_during_claim[job_id])
             data = await claim.read_data()
@@ -624,7 +635,7 @@ class Worker:
         executions = self._executions.values()
         active = [execution for execution in executions if execution.slot.is_needed]
         running = [execution.job_id for execution in active if execution.slot.has_slot]
-        has_waiting_jobs = self._client.latest.has_ready_jobs or len(running) < len(active)
+        has_waiting_jobs = self._dispatch_client.latest.has_ready_jobs or len(running) < len(active)
         return WorkerActivity(
             progressed_at=max([self._claimed_at, *(execution.progressed_at for execution in executions)]),
             has_waiting_jobs=has_waiting_jobs and not self._is_leaving,

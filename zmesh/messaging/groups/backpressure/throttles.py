@@ -44,7 +44,8 @@ class ThrottledTopics(Protocol):
 
     def receiving_nodes(self, group: str | None) -> list[str]: ...
 
-    def update_room(self, group: str | None) -> None: ...
+    def update_room(self, group: str | None) -> None:
+        """Recalculate how much may be published to the group, and wake the tasks that wait for room."""
 
 
 class _Throttle(Struct):
@@ -63,7 +64,8 @@ class _SlowGroup(Struct):
 
     # Each key is a node id and an agent id.
     throttles: dict[tuple[str, int], _Throttle] = {}
-    # For each node, this has the backlog of its fastest subscriber, or None if no subscriber there counts.
+    # For each node, this has the backlog of its fastest subscriber. It is None if the node has not answered yet, or if
+    # all its subscribers have stopped or are configured to drop messages.
     backlogs: dict[str, int | None] = {}
     # These nodes have yet to answer the first survey. Nothing is granted before they do, or the next survey begins.
     awaited: dict[str, None] = {}
@@ -90,7 +92,7 @@ class Throttles:
         self._runtime = runtime
         self._unicast = unicast
         self._topics = topics
-        self._away = away
+        self._away = away  # These peers are dead or have left. The caller keeps the collection up to date.
         self._lifetime_s = runtime.with_min_wait(LAG_LIMIT_S)
         # Publishing calls this class only while this is not empty.
         self.groups: dict[str | None, _SlowGroup] = {}
