@@ -116,7 +116,9 @@ class _PlainPublisher(Listener[None]):
 
 @exported_from("zmesh.patterns")
 class PlainPublisher(_PlainPublisher, BlockingHandle[None]):
-    """Publishes to any SUB socket. It sends exactly the frames that you pass, without headers or heartbeats.
+    """Publishes your frames, and no others, to any SUB socket.
+
+    It adds no headers or heartbeats, so subscribers need not use zmesh.
 
     Example::
 
