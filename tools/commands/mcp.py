@@ -41,7 +41,7 @@ if TYPE_CHECKING:  # zmesh-node lists this command without loading the gateway.
     from zmesh.gateway.mcp.jsonrpc import Message, Notify
 
 
-def _name(text: str) -> str:
+def _parse_name(text: str) -> str:
     if text.isascii() and text.isdigit():
         raise UsageError(f"invalid assistant name {text!r:.80}: it would be mistaken for an agent id, so add a letter")
     if re.fullmatch(r"[A-Za-z0-9][\w.-]{0,62}", text, re.ASCII):
@@ -49,13 +49,13 @@ def _name(text: str) -> str:
     raise UsageError(f"invalid assistant name {text!r:.80}: it must be {NAME_FORM}")
 
 
-def _group(text: str) -> str:
+def _parse_group(text: str) -> str:
     from zmesh.messaging.validation import checked_group
 
     return checked_group(text)
 
 
-def _patterns(text: str) -> list[str]:
+def _parse_functions(text: str) -> list[str]:
     from zmesh.gateway.mcp.function_tools import parse_patterns
 
     return parse_patterns(text)
@@ -66,21 +66,21 @@ ARGUMENTS: Final = (
         "--as",
         "the name under which other agents find the AI assistant",
         "NAME",
-        _name,
+        _parse_name,
         options={"dest": "own_name", "default": "assistant"},
     ),
     Argument(
         "--group",
         "also subscribe to this group (topic); may be repeated",
         "GROUP",
-        _group,
+        _parse_group,
         options={"dest": "groups", "action": "append", "default": []},
     ),
     Argument(
         "--functions",
         "expose these functions as tools; * matches any text",
         "NAME,...",
-        _patterns,
+        _parse_functions,
         options={"action": "append", "default": []},
     ),
     Argument("--no-builtin-tools", "offer only the tools of --functions", options=SWITCH),
@@ -123,7 +123,10 @@ def mcp(
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run ``zmesh mcp`` directly. ``argv`` has the arguments after it. Returns the exit code."""
+    """Run ``zmesh mcp`` with the arguments that follow these words, and return the exit code.
+
+    The program ``zmesh`` calls this directly, without going through its table of commands, in which ``mcp`` is listed.
+    """
     return run_program("zmesh mcp", lambda: _main(argv))
 
 
@@ -169,11 +172,11 @@ async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[st
         await asyncio.to_thread(import_module, "zmesh.api")
         await _until_name_is_free(assistant, config)
         async with zmesh.AgentNetwork(config) as network:
-            # Without this wait, the first call of the tool 'who' would show no other nodes.
+            # Wait until the other nodes are known, or the first call of the tool 'who' would show none.
             await network.wait_for_news()
             await assistant.register(network)
             await assistant.join_groups(groups, may_wait=True)
-            await asyncio.Event().wait()
+            await asyncio.Event().wait()  # Stay in the mesh until this task is cancelled.
     except Exception as error:  # noqa: BLE001  # any error is reported to the assistant
         assistant.fail(error)
         logging.getLogger("zmesh.mcp").error("could not join the mesh: %s", error)
@@ -207,6 +210,7 @@ def _config(settings: ClientSettings, name: str) -> NetworkConfig:
     keystore = Keystore(config.home, config.mesh_name)
     machine = ""
     if keystore.exists():
+        # The machine's own name has no slash, unlike the names of the form MACHINE/NAME below it.
         machine = next((node_id for node_id in keystore.names() if "/" not in node_id), "")
     own = config.with_changes(client=False, node_id=f"{machine or default_node_name()}/{name}")
     return own.with_changes(bootstrap=(*own.bootstrap, *local_addresses(own)))
@@ -293,10 +297,10 @@ class StdioServer:
         async for change in jsonrpc.changes(self._assistant, self._functions):
             self._write(change)
 
-    def _forget(self, request: object, task: asyncio.Task[None]) -> None:
+    def _forget(self, request_id: object, task: asyncio.Task[None]) -> None:
         # A later request may have reused the id.
-        if self._open.get(request) is task:
-            del self._open[request]
+        if self._open.get(request_id) is task:
+            del self._open[request_id]
 
     async def _answer(self, message: Message, emit: Notify) -> None:
         from zmesh.gateway.mcp import jsonrpc
@@ -336,7 +340,7 @@ def _write(message: object) -> None:
 
 async def _serve_standard_streams(assistant: Assistant, functions: Sequence[str]) -> None:
     """Serve the assistant that started this program, one message a line, until it closes standard input."""
-    requests = StdioServer(assistant, _write, functions)
+    server = StdioServer(assistant, _write, functions)
     ended = asyncio.Event()
     parts: list[bytes] = []
 
@@ -344,17 +348,17 @@ async def _serve_standard_streams(assistant: Assistant, functions: Sequence[str]
         *line_ends, rest = data.split(b"\n")
         for line_end in line_ends:
             parts.append(line_end)
-            requests.receive(b"".join(parts))
+            server.receive(b"".join(parts))
             parts.clear()
         parts.append(rest)
         # Empty data means the end of the input, whose last line may lack a line break.
         if not data:
-            requests.receive(b"".join(parts))
+            server.receive(b"".join(parts))
             ended.set()
 
     try:
         with reading(sys.stdin.fileno(), receive):
             await ended.wait()
-        await requests.finish()
+        await server.finish()
     finally:
-        await requests.close()
+        await server.close()

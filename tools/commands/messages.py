@@ -2,6 +2,8 @@
 
 A message goes to an agent id, to any agent with a *capability* (a service name), or to all subscribers of a *group*,
 which is the byte-level API's word for a topic. ``why`` traces one message: each node gives its *account* of it.
+
+Modules that load the node's code are slow to import, so only the commands that need them import them.
 """
 
 from __future__ import annotations
@@ -55,9 +57,7 @@ from zmesh.tools.framework.output import (
 from zmesh.topics.backend import PublishOptions, SubscribeOptions, publish_options
 
 if TYPE_CHECKING:
-    from zmesh import (
-        Explanation,
-    )
+    from zmesh import Explanation
     from zmesh.frontend.topics import TopicSummary
 
 
@@ -298,10 +298,12 @@ async def publish(
         yield Report("cleared_retained", [f"cleared the retained value of #{group}"], {"group": group, "key": key})
         return
     encoding = _encoding_of(payload, payload_format)
-    rank = zmesh.MessagePriority[priority.upper()]
+    message_priority = zmesh.MessagePriority[priority.upper()]
     async with context.agent() as agent:
         await context.wait_for_sync()
-        receipt = await topics.publish_payload(context.network, agent, group, payload, encoding, key, options, rank)
+        receipt = await topics.publish_payload(
+            context.network, agent, group, payload, encoding, key, options, message_priority
+        )
         if not durable:
             await receipt.delivered(context.timeout_s)
     line = f"published {len(payload):,} bytes to #{group}, as message {receipt.message_id}"
@@ -367,6 +369,7 @@ def _lossless_for_scripts(arguments: Mapping[str, Any], as_json: bool) -> dict[s
         "NAME",
         options={"action": "append", "default": []},
     ),
+    # The options within a tuple are mutually exclusive.
     (
         Argument("--last-values", "start with the last retained message of each key", options=SWITCH),
         Argument("--last", "start with the last N retained messages of each group", "N", whole_number),
@@ -469,7 +472,7 @@ def _show_hints(context: CommandContext, patterns: Sequence[str]) -> None:
         "TOPIC",
         options={"nargs": "?", "default": ">"},
     ),
-    LIST_ALL,
+    LIST_ALL,  # The function receives --all as ``every``.
     DELETE,
     listed_as="topics",
 )
@@ -489,12 +492,12 @@ async def topics(
         return
     listing = await list_topics(context.rights, pattern, context.timeout_s)
     await add_durable_groups(context.rights, listing, pattern, context.timeout_s)
-    is_large = len(context.network.registry.records_up()) > MAX_LISTED
-    for report in _topic_reports(listing.topics, pattern, may_summarize=is_large and not every):
+    is_large_mesh = len(context.network.registry.records_up()) > MAX_LISTED
+    for report in _topic_reports(listing.topics, pattern, may_summarize=is_large_mesh and not every):
         yield report
-    for report in group_reports(listing.topics, may_summarize=is_large and not every):
+    for report in group_reports(listing.topics, may_summarize=is_large_mesh and not every):
         yield report
-    for report in unreached_reports(zmesh.security.Reach((), tuple(listing.unreached))):
+    for report in unreached_reports(zmesh.security.Reach(unreached=tuple(listing.unreached))):
         yield report
 
 
@@ -644,10 +647,12 @@ def why_on_disk(settings: ClientSettings, message_id: str, node: str | None) -> 
                 detail="the message is not in this node's journal, or has been removed from it",
             )
         ]
-    best = accounts[0]
+    first_account = accounts[0]
     return [
         _why_report(
-            zmesh.Explanation(message_id=message_id, state=best.state, cause=best.cause, accounts=tuple(accounts)),
+            zmesh.Explanation(
+                message_id=message_id, state=first_account.state, cause=first_account.cause, accounts=tuple(accounts)
+            ),
         )
     ]
 

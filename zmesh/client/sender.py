@@ -5,6 +5,10 @@ Backends and public classes are written once, as coroutines. The sender of a blo
 
 In a blocking client, a thread opens a ``NodeSession`` with one node, and each sending of a request is an ``Attempt``.
 If a request must be sent again, for example because the node has restarted, ``RequestQueue`` makes a new attempt.
+
+A client prefers to be *attached*: connected to the ``zmesh-node`` of its machine. Otherwise it runs its *own node*
+within its process. A *miss* is a call for which that own node finds no worker. The worker may be the machine's node,
+in the middle of a restart, so the client then tries once more to attach.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.node.clients.messages import Options, Request
 
 T = TypeVar("T")
-_SECONDS = ("timeout_s", "idle_timeout_s", "hedge_after_s", "delay_s", "time_limit_s")
+_OPTIONS_IN_SECONDS = ("timeout_s", "idle_timeout_s", "hedge_after_s", "delay_s", "time_limit_s")
 
 
 class ReplyStream(Protocol):
@@ -70,7 +74,7 @@ class Attempt(Protocol):
 
 
 class NodeSession(Protocol):
-    """One thread's access to one node: a connection to it, or a portal to its event loop."""
+    """One thread's access to one node: a connection to it, or calls into its event loop if it is in this process."""
 
     is_attached: bool
 
@@ -90,15 +94,19 @@ class SessionSource(Protocol):
     @property
     def _attachment(self) -> Attachment: ...
 
-    def _idle_session(self, on_progress: OnProgress | None) -> NodeSession | None: ...
+    def _idle_session(self, on_progress: OnProgress | None) -> NodeSession | None:
+        """Open a session on an idle connection to the machine's node, or return None if that is not possible."""
 
-    def _session_for(
-        self, pending: PendingRequest, on_progress: OnProgress | None, until: float = inf
-    ) -> NodeSession: ...
+    def _session_for(self, pending: PendingRequest, on_progress: OnProgress | None, until: float = inf) -> NodeSession:
+        """Choose the node for a request, which may need a search, and open a session with it."""
 
 
 class QueuedRequest(PendingRequest):
-    """A request in a ``RequestQueue``, with its latest attempt."""
+    """A request in a ``RequestQueue``, with its latest attempt.
+
+    The inherited ``handle_failure`` asks for another attempt after ``MustResend``, and after a miss, which arrives as a
+    ``UsageError`` and is kept in ``miss``.
+    """
 
     attempt: Attempt
 
@@ -129,7 +137,8 @@ class RequestQueue:
             try:
                 result = first.attempt.result()
             except (MustResend, UsageError) as error:
-                if not first.handle_failure(error):
+                should_resend = first.handle_failure(error)
+                if not should_resend:
                     raise
             else:
                 self.pending.popleft()
@@ -143,9 +152,11 @@ class RequestQueue:
             try:
                 item = first.attempt.next_item(until)
             except (MustResend, UsageError) as error:
-                if not first.handle_failure(error):
+                should_resend = first.handle_failure(error)
+                if not should_resend:
                     raise
             else:
+                # A worker has answered, so no later error of this stream is a miss.
                 first.may_miss = False
                 return item
             self._resend(inf if until is None else until)
@@ -168,8 +179,9 @@ class RequestQueue:
         queued.attempt = session.start(queued.request, queued.limits)
 
     def _resend(self, until: float = inf) -> None:
-        """Start a new attempt at each request that needs one. A sole request first closes its old sessions."""
+        """Start a new attempt at each request that needs one."""
         if len(self.pending) == 1:
+            # No other request is running in the old sessions.
             self.close()
         for queued in self.pending:
             if queued.miss is not None or queued.attempt.must_resend:
@@ -232,7 +244,7 @@ class BlockingReplyStream:
         try:
             item = self._requests.next_item(inf if timeout_s is None else time.monotonic() + timeout_s)
         except TimeoutError:
-            raise
+            raise  # This is an ``OSError`` too, but must leave the stream open.
         except (NetworkError, OSError):
             was_open = self._close()
             if was_open:
@@ -313,7 +325,7 @@ def plain_options(given: dict[str, Any]) -> Options:
     to = given.get("to")
     if isinstance(to, Capability) and not (type(to.choice) is Choice and type(to.key) is str):
         raise UsageError(f"a Capability's choice must be a zmesh.Choice, and its key must be a string, not {to!r:.200}")
-    converted: dict[str, Any] = {name: float(given[name]) for name in _SECONDS if name in given}
+    converted: dict[str, Any] = {name: float(given[name]) for name in _OPTIONS_IN_SECONDS if name in given}
     if "start_at" in given:
         converted["start_at"] = in_utc("start_at", given["start_at"])
     if "resume" in given:

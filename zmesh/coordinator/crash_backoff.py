@@ -1,5 +1,8 @@
 """``CrashBackoff``: delays work that crashes its process, so that it cannot kill one node after another.
 
+*Work* is the user's function of a singleton or a periodic task. It runs on the node that holds its lock, which is
+called ``term`` here, as in a term of office.
+
 Before a node calls the user's function, it writes a record of this *attempt* to the Raft store. It deletes the record
 when the function has ended or was cancelled, even if the node has lost its lease by then. So a record remains only if
 the process has died, or if the function has blocked the event loop for longer than the lease lasts. The more records
@@ -79,7 +82,7 @@ class CrashBackoff:
         wall_ms: Callable[[], int],
         incidents: IncidentLog,
     ) -> None:
-        """``is_up`` says whether a process, given by its node's name and incarnation, is known to be alive."""
+        """``process()`` names this process, as in ``StoredAttempt``. ``is_up(process)`` says if one is known to run."""
         self._name = name
         self._store = store
         self._process = process
@@ -140,6 +143,7 @@ class CrashBackoff:
             while (last := self.last) is not None:
                 count = len(self.earlier)
                 spacing_s = max(self._spacing_s(), min_s(count))
+                # The attempt began at the present time minus its age, which comes from the wall clock.
                 began_at.setdefault(last, clock() - max(0, self._wall_ms() - last.began_ms) / 1000)
                 left_s = began_at[last] + spacing_s - clock()
                 if left_s <= 0:
@@ -186,6 +190,8 @@ class CrashBackoff:
         lease = lease_of(term)
 
         def after_step(took_s: float) -> None:
+            # A *step* is the code between two suspensions of the work. A network failure can end the lease too, so
+            # blame the work only if the step has blocked for more than half of the lease's duration.
             if took_s > lease.ttl_s / 2 and not self._store.is_held(lease):
                 self._is_at_fault = True
 

@@ -25,7 +25,8 @@ MAX_EVENT_BYTES: Final = 8 * 1024 * 1024
 MAX_EVENTS: Final = 1000
 # A buffer with ``DROP_NEWEST`` limits only its bytes, and adds this overhead for each event.
 EVENT_OVERHEAD_BYTES: Final = 256
-# Bare PUB and SUB sockets queue 2,000 messages between them. A client can borrow room for as many events of 16 KiB.
+# One client can borrow this much from the ``BurstPool``. That holds about 2,000 events of 16 KiB, as many messages as
+# plain ZeroMQ queues between a PUB and a SUB socket.
 MAX_BORROWED_BYTES: Final = 32 * 1024 * 1024
 POOL_BYTES: Final = 8 * MAX_BORROWED_BYTES
 
@@ -165,7 +166,7 @@ class EventBuffer:
         else:
             outcome.add_done_callback(lambda _: self.end(entry))  # The requester may give up.
         if self.is_closed:
-            # Closing again fails the new message.
+            # The client is already gone. ``close`` ends all entries with that error, now including this one.
             self.close()
         self._wakeup.set()
         return outcome
@@ -204,7 +205,7 @@ class EventBuffer:
     async def take(self) -> BufferedMessage | int:
         """Wait for the next message, and return it. The caller must call ``end`` for each message.
 
-        If events were dropped at this point of the sequence, return their number instead.
+        If events were dropped at this point of the sequence, return how many instead.
         """
         while not (self._urgent or self._ordinary or self._missed):
             self._wakeup.clear()

@@ -5,7 +5,8 @@ A replay compares these checksums to decide whether a call repeats a recorded on
 
 - A reading of a clock does not count, and neither does a value whose name says that it belongs to one request.
 - In prose and in chat messages, dates and random ids do not count either.
-- Anywhere else, an id or a date is data. If it was random after all, the job is blocked, and gets no wrong result.
+- Anywhere else, an id or a date is data. If it was random after all, the call no longer matches its record. The job
+  is then *blocked*: its replay stops, instead of continuing with a wrong result.
 
 Histories store these checksums, so a change to the patterns below can block running jobs.
 """
@@ -47,18 +48,22 @@ MAX_SERIAL_DIGITS: Final = 6
 _MONTH: Final = r"(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)[a-z]*\.?"
 _WEEKDAY: Final = r"(?:Mon|Tues|Wednes|Thurs|Fri|Satur|Sun)day"
 _DAY: Final = r"\d\d?(?:st|nd|rd|th)?"
+# This matches "2025-03-14", "14.3.2025", "03/14/25", "14 March 2025" and "Fri, March 14th".
 _DATE: Final = (
     rf"(?:(?:{_WEEKDAY}|Mon|Tue|Wed|Thu|Fri|Sat|Sun),? )?"
     r"(?:\d{4}[-/._]\d\d[-/._]\d\d|\d\d?[-/._]\d\d?[-/._]\d{4}|\d\d/\d\d/\d\d"
     rf"|{_DAY}[-/ ]{_MONTH},?[-/ ]\d{{4}}|{_MONTH} +{_DAY}(?:,? \d{{4}})?)"
 )
+# This matches "2025-03-14T", "20250314_" and "March 14 at ".
 _DATE_BEFORE_TIME: Final = rf"(?:{_DATE}|20\d\d[01]\d[0-3]\d)(?:,? at |, | - |[-T_ :.])?"
+# This matches " PM", "+01:00" and " UTC 2025".
 _AFTER_TIME: Final = r"(?: ?[AaPp][Mm])?(?: ?[+-]\d\d:?\d\d|(?: [A-Z]{3,4})? 20\d\d(?![-/.]\d))?"
 _CLOCK_PATTERNS: Final = (
-    # The assertions exclude the parts of a MAC address.
+    # This matches a time with seconds, such as "14:30:05". The assertions exclude the parts of a MAC address.
     rf"(?:{_DATE_BEFORE_TIME})?(?<!:\w\w:)[0-2]?\d:[0-5]\d:[0-5]\d(?!:\w\w\b)(?:[.,:]\d+)?{_AFTER_TIME}(?:,? {_DATE})?",
-    # Without colons, only the date tells a time from a version or a serial number.
+    # Without colons, as in "20250314_143005", only the date tells a time from a version or a serial number.
     rf"{_DATE_BEFORE_TIME}[0-2]\d[-._h]?[0-5]\d[-._m]?[0-5]\d(?:[-._,]?\d{{3}}(?:\d{{3}})?|\.\d+)?{_AFTER_TIME}",
+    # This matches the ``repr`` of a datetime or a time with seconds.
     r"datetime\.(?:datetime\(\d+, \d+, \d+, |time\()\d+(?:, \d+){2,3}",
     # A Unix time between 2023 and 2049 is recognized if it is finer than seconds.
     r"(?:1[7-9]|2[0-4])\d{8}(?:(?:\d{3}){0,3}\.\d+|(?:\d{3}){1,3})",
@@ -70,6 +75,7 @@ _PROSE_PATTERNS: Final = (
     *_CLOCK_PATTERNS,
     _DATE,
     _WEEKDAY,
+    # These are a time without seconds, and the ``repr`` of any date or time.
     rf"\d\d?:\d\d{_AFTER_TIME}",
     r"datetime\.(?:datetime|date|time)\(\d+(?:, \d+)+",
     # Unix times in whole seconds are recognized only up to 2033, because ten digits that begin with 2 can be a phone
@@ -99,6 +105,7 @@ _VOLATILE_NAME: Final = re.compile(
 _REQUEST_ID_NAME: Final = re.compile(
     r"_*(?:(?:x|client|parent|tool)[-_]?)*(?:call|correlation|req|request|run|span|trace)[-_]?id", re.IGNORECASE
 )
+# This matches "id", "order_ids" and "orderId".
 _ID_NAME: Final = re.compile(r"(?:.*[-_])?(?:id|ID)s?|.*[a-z]I[dD]s?")
 _PROMPT_NAME: Final = re.compile(r"(?:.*_)?(?:prompt|instructions)")
 _MESSAGE_MODULES: Final = (
@@ -128,11 +135,16 @@ class _Place(Enum):
 def plain_checksum(
     key: int | str, value: object, name: str = "", *, as_prose: bool = False, ignores_temporary: bool = False
 ) -> int:
-    """Return the checksum of an argument. ``key`` is its position, or its ``name`` if it has no position."""
+    """Return the checksum of an argument. ``key`` is its position, or its ``name`` if it has no position.
+
+    ``key`` is hashed with the value, whereas the parameter's ``name`` only decides what is volatile. ``as_prose``
+    treats the whole value as a prompt. With ``ignores_temporary``, all names of temporary files count as equal.
+    """
     if _is_volatile(name, value, _Place.DATA):
         return WILDCARD
     place = _Place.PROMPT if as_prose else _place_under(name, _Place.DATA)
     try:
+        # ``canonical`` encodes equal values as equal bytes.
         form = canonical((key, _without_volatile(value, place)))
     except (Mismatch, RecursionError):
         return WILDCARD
@@ -142,7 +154,10 @@ def plain_checksum(
 
 
 def abridged(value: object) -> object:
-    """Return a small value unchanged, and an excerpt of a large one. The cost does not depend on the value's size."""
+    """Return a small value unchanged, and an excerpt of a large one. The cost does not depend on the value's size.
+
+    A step with a user-chosen id is not identified by its arguments, so it examines only this much of them.
+    """
     try:
         parts = list(islice(_walk(value), MAX_WHOLE_PARTS + 1))
     except RecursionError:
@@ -221,6 +236,7 @@ def _without_volatile(value: Any, place: _Place) -> Any:
     if type(value) is float and place is _Place.PROMPT and round(value, 6) != value:
         # So many decimals can come from a monotonic clock or a random generator.
         return ""
+    # A number may be a Unix time, which fits into 64 bits even in nanoseconds.
     if type(value) is float or (type(value) is int and value.bit_length() < 64):
         pattern = _compiled(_VOLATILE_IN_PROSE if is_prose else _CLOCK)
         return "" if place is not _Place.ID and pattern.fullmatch(str(value)) else value
@@ -233,7 +249,7 @@ def _without_volatile(value: Any, place: _Place) -> Any:
     if fields is not None:
         is_of_framework = any(cls.__module__.startswith(_MESSAGE_MODULES) for cls in type(value).__mro__)
         is_message = is_of_framework or _is_message(fields_of(value) or fields)
-        class_name, _, _ = type(value).__name__.partition("[")
+        class_name, _, _ = type(value).__name__.partition("[")  # A generic "Page[Order]" counts as "Page".
         return class_name, _stable_fields(fields, _Place.MESSAGE if is_message else place)
     return [_without_volatile(item, place) for item in value] if isinstance(value, list | tuple | deque) else value
 
@@ -249,14 +265,15 @@ def _stable_fields(fields: Mapping[Any, Any], place: _Place) -> list[bytes]:
 def _stable_text(text: str, place: _Place) -> str:
     if place is _Place.ID:
         return text[:MAX_TEXT_CHARS]
+    # Search more than is kept. Volatile parts vary in length, so the final cut must come after their removal.
     start = text[: 2 * MAX_TEXT_CHARS]
-    as_prose = _compiled(_VOLATILE_IN_PROSE).sub("", start)
-    if place is _Place.DATA and as_prose != start:
-        first_words = list(islice(_WORD.finditer(as_prose), MIN_PROSE_WORDS))
+    stripped = _compiled(_VOLATILE_IN_PROSE).sub("", start)
+    if place is _Place.DATA and stripped != start:
+        first_words = list(islice(_WORD.finditer(stripped), MIN_PROSE_WORDS))
         if len(first_words) < MIN_PROSE_WORDS:
             # The string is not prose, so its dates and ids count. Only the readings of a clock are removed.
             return _compiled(_CLOCK).sub("", start)[:MAX_TEXT_CHARS]
-    return as_prose[:MAX_TEXT_CHARS]
+    return stripped[:MAX_TEXT_CHARS]
 
 
 def _is_message(fields: Mapping[Any, Any]) -> bool:
@@ -274,7 +291,8 @@ def _fields_without_defaults(value: Any) -> dict[str, Any] | None:
 
     Leaving the defaults out lets a deploy add a field that has one.
     """
-    fields = value._asdict() if hasattr(type(value), "_field_defaults") else fields_of(value)
+    is_named_tuple = hasattr(type(value), "_field_defaults")
+    fields = value._asdict() if is_named_tuple else fields_of(value)
     if fields is None:
         return None
     for name, default in defaults_of(type(value)):

@@ -1,8 +1,14 @@
 """Builds JSON schemas from the ``Type`` objects into which ``zmesh.serialization`` resolves annotations.
 
 Each class and each named type is first described once, in ``$defs``. Many MCP clients and form generators do not follow
-a ``$ref``. So each definition is then *written out*, which means inlined in place of its references, unless it is
-recursive or that would make the schema large.
+a ``$ref``. So each definition is then *inlined* in place of its references, unless it is recursive or that would make
+the schema large.
+
+A ``Record`` is a class with fields. Three kinds of ``Type`` wrap an ``inner`` one: ``Named`` is an alias or a forward
+reference, ``Constrained`` adds bounds and descriptive ``notes``, and ``Delegated`` is validated by pydantic. A type's
+``core`` is what remains without all wrappers.
+
+pydantic and numpy are optional. They are taken from ``sys.modules``, since a program that uses their types has them.
 """
 
 from __future__ import annotations
@@ -45,9 +51,9 @@ from zmesh.serialization.mismatch import Mismatch
 from zmesh.serialization.references import PREFIX, Schema, copied, referenced_name, subschemas
 from zmesh.serialization.wire import NAMES_CLASSES, Decoded, write
 
-# Writing out the definitions may add at most this much to a schema.
+# Inlining the definitions may add at most this much to a schema.
 MAX_REPEATED_BYTES: Final = 32 * 1024
-# Nested definitions are written out down to this depth.
+# Nested definitions are inlined down to this depth.
 MAX_INLINED_LEVELS: Final = 16
 
 # The formats "date-time" and "time" demand a time zone, and validators would refuse a result without one.
@@ -71,7 +77,7 @@ _LEFT_OUT: Final = ("discriminator", "uniqueItems")
 
 
 def schema_of(kind: Type, *, is_result: bool = False) -> Schema:
-    """The JSON schema of a type as it is read, or with ``is_result`` as it is written."""
+    """The JSON schema of a type as it is decoded, or with ``is_result`` as it is encoded."""
     builder = _Builder(is_result=is_result)
     return builder.finished(builder.schema(kind))
 
@@ -87,7 +93,7 @@ def arguments_schema(reader: Reader, defaults: dict[str, Any], docstring: str) -
         if field.name in descriptions and not has_own_description:
             properties[field.name]["description"] = descriptions[field.name]
         if field.name in defaults:
-            # Show the default only if a caller could send it as JSON.
+            # Show the default only if a caller could send it as JSON: encode it, and check that it loads again.
             with suppress(Mismatch, RecursionError):
                 default = as_in_schema(field.type, defaults[field.name], dropped={})
                 decoded = Decoded(write(default, as_json=True), is_json=True)
@@ -95,7 +101,7 @@ def arguments_schema(reader: Reader, defaults: dict[str, Any], docstring: str) -
                 properties[field.name]["default"] = decoded.value
     required = [field.name for field in fields if field.is_required]
     root = {"type": "object", "properties": properties, "required": required, "additionalProperties": False}
-    schema = builder.finished(root, written_out=list(properties.values()))
+    schema = builder.finished(root, always_inlined=list(properties.values()))
     return _with_class_note(schema, reader.type.as_typed_dict())  # type: ignore[attr-defined]  # as above
 
 
@@ -124,7 +130,7 @@ class _Builder:
 
     ``schema`` returns only a reference for a class or a named type, and queues its definition, so recursive types need
     no special care. A type that pydantic describes gets a placeholder. ``finished`` builds the queued definitions,
-    fills the placeholders, and writes definitions out in place where it can.
+    fills the placeholders, and inlines definitions where it can.
     """
 
     def __init__(self, *, is_result: bool) -> None:
@@ -168,8 +174,8 @@ class _Builder:
 
     def _is_described_by_pydantic(self, kind: Delegated) -> bool:
         """Whether pydantic provides the schema. It decodes all delegated types, but encodes only some of them."""
-        is_written = kind.is_model or has_own_serializer(kind) or isinstance(kind.core, graph.Opaque)
-        return kind.adapter is not None and (is_written or not self._is_result)
+        is_encoded_by_pydantic = kind.is_model or has_own_serializer(kind) or isinstance(kind.core, graph.Opaque)
+        return kind.adapter is not None and (is_encoded_by_pydantic or not self._is_result)
 
     def _reference(self, kind: Record | Named | Scalar) -> Schema:
         key = kind.cls if isinstance(kind, Scalar) else kind
@@ -191,12 +197,16 @@ class _Builder:
     def _definition(self, kind: Record | Named | Scalar) -> Schema:
         if isinstance(kind, Named):
             return self.schema(kind.inner)
+        # The only scalars with a definition are enums.
         if isinstance(kind, Scalar):
             if issubclass(kind.cls, enum.Flag):
                 # Any combination of the members is valid, so they cannot be listed.
                 return _heading(kind.cls) | {"type": "integer"}
+            # If msgspec can decode the enum by itself, sort the choices, as msgspec's own schemas do.
             choices = sorted(kind.encoded_choices) if kind.is_for_msgspec else kind.encoded_choices
             return _heading(kind.cls) | _as_json({"enum": choices})
+
+        # A record is an object or an array of its fields. A tagged Struct has its tag as an additional first field.
         schema = _heading(kind.cls)
         fields = {kind.tag_field: {"enum": [kind.tag]}} if kind.tag_field else {}
         required = list(fields) + [field.key for field in kind.fields if field.is_required]
@@ -258,6 +268,7 @@ class _Builder:
             self._definitions[names[name]] = definition
 
         schemas = [copied(by_input[index, mode]) for index in range(len(kinds))]
+        # The "anyOf" only joins the schemas and their definitions, so that one walk visits them all.
         parts = list(subschemas({**shared, "anyOf": schemas}))
         for part in parts:
             for keyword in _LEFT_OUT:
@@ -276,10 +287,10 @@ class _Builder:
             if not all(isinstance(choice, str) for choice in keys.get("enum", [keys.get("const", "")])):
                 del schema["propertyNames"]
 
-    def finished(self, root: Schema, written_out: list[Schema] | None = None) -> Schema:
+    def finished(self, root: Schema, always_inlined: list[Schema] | None = None) -> Schema:
         """Complete ``root`` with its definitions, and inline those that are small enough.
 
-        Each schema in ``written_out``, by default the root, is inlined in any case if it is only a ``$ref``.
+        Each schema in ``always_inlined``, by default the root, is inlined in any case if it is only a ``$ref``.
         """
         while self._pending:
             name, kind = self._pending.pop(0)
@@ -293,12 +304,12 @@ class _Builder:
         for schema in (*(definitions[name] for name in inlined), *definitions.values(), root):
             for part in list(subschemas(schema)):
                 if referenced_name(part) in inlined:
-                    _write_out(part, definitions)
-        for part in written_out or [root]:
+                    _inline(part, definitions)
+        for part in always_inlined or [root]:
             # A definition may itself be only a reference to another one.
             for _ in range(MAX_INLINED_LEVELS):
                 if referenced_name(part) in definitions:
-                    _write_out(part, definitions)
+                    _inline(part, definitions)
 
         kept = _reachable_definitions(root, definitions)
         return root | {"$defs": kept} if kept else root
@@ -318,7 +329,7 @@ def _references(schema: Schema) -> list[str]:
     return [name for name in map(referenced_name, subschemas(schema)) if name is not None]
 
 
-def _write_out(reference: Schema, definitions: dict[str, Schema]) -> None:
+def _inline(reference: Schema, definitions: dict[str, Schema]) -> None:
     _replace(reference, definitions[reference.pop("$ref").removeprefix(PREFIX)])
 
 
@@ -334,7 +345,7 @@ def _pydantic_errors() -> tuple[type[Exception], ...]:
 
 
 def _inlined_names(root: Schema, definitions: dict[str, Schema]) -> dict[str, None]:
-    """The definitions to write out in place, each after those that it uses. None is recursive."""
+    """The definitions to inline, each after those that it uses. Recursive definitions are left out."""
     uses = {name: [other for other in _references(definitions[name]) if other in definitions] for name in definitions}
     counts = Counter(_references(root))
     for names in uses.values():
@@ -421,6 +432,7 @@ def _add_constraint(schema: Schema, constraint: Constraint, kind: Type) -> None:
     elif name == "pattern":
         schema["pattern"] = getattr(bound, "pattern", bound)
     elif name == "tz":
+        # The constraint requires a time zone or, with False, forbids one. The standard example may violate it.
         schema.pop("examples", None)
         if bound is not False:
             schema["format"] = "date-time" if cls is datetime.datetime else "time"

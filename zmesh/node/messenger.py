@@ -12,7 +12,8 @@ from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority
 from zmesh.errors import RequestTimeout
 from zmesh.messaging.validation import check_seconds
 
-# These imports are for type checkers only, because an attached client must not load the node's code.
+# These imports are for type checkers only, because a client that uses another process's node must not load a
+# node's code.
 if TYPE_CHECKING:
     from zmesh.messaging.links.receipts import Receipt
     from zmesh.node_interface import NodeReference
@@ -109,7 +110,7 @@ class Messenger(ABC):
 
 
 class LocalMessages:
-    """The ``MessageBackend`` of a node."""
+    """The ``MessageBackend`` of a node. It sends from ``reference.caller()``, the agent that makes function calls."""
 
     def __init__(self, reference: NodeReference) -> None:
         self._reference = reference

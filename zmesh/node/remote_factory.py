@@ -33,14 +33,20 @@ class RemoteFactory(ABC):
     #
     # The last two groups begin with callables whose first parameter accepts anything, because a type checker would
     # otherwise mistake that parameter for a ``Context``. Callables with a ``Context`` follow, and then all others. Each
-    # of these cases has a variant for streams, for coroutines and for plain results. The exact result types keep mypy
-    # from treating a signature that contains ``Any``, such as an array's, as ambiguous.
+    # of these cases has a variant for streams, for coroutines and for plain results.
+    #
+    # Some variants name ``AsyncIterator`` and ``Iterator`` separately. Without such an exact match, mypy finds the
+    # overloads ambiguous for a function whose signature contains ``Any``, as the type of an array does.
+
+    # These take a name or a description.
     @overload
     def remote(self, function: str, /, *, key: str | None = None, **options: Unpack[CallOptions]) -> NamedRemote: ...
     @overload
     def remote(
         self, function: FunctionInfo, /, *, key: str | None = None, **options: Unpack[CallOptions]
     ) -> Remote[..., Any]: ...
+
+    # These take a method of an actor.
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
@@ -101,6 +107,8 @@ class RemoteFactory(ABC):
     def remote(
         self, function: Callable[Concatenate[Any, P], R], /, *, key: str, **options: Unpack[CallOptions]
     ) -> Remote[P, R]: ...
+
+    # These take a function.
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,

@@ -44,10 +44,12 @@ def subschemas(schema: Schema) -> Iterator[Schema]:
             if isinstance(current.get(key), dict):
                 parts += current[key].values()
         pending += [part for part in parts if isinstance(part, dict)]
+        # Its parts are already collected, so the caller may change the schema in place.
         yield current
 
 
 def referenced_name(schema: Mapping[str, Any]) -> str | None:
+    """Return the NAME in ``{"$ref": "#/$defs/NAME"}``, or None if the schema has no such reference."""
     reference = schema.get("$ref")
     return reference.removeprefix(PREFIX) if isinstance(reference, str) and reference.startswith(PREFIX) else None
 

@@ -51,7 +51,7 @@ class ByteWindow:
 
     @asynccontextmanager
     async def reserve(self, size: int, remaining_s: Callable[[], float] | None = None) -> AsyncIterator[None]:
-        """Wait for room, and occupy it during the block. Raises ``TimeoutError`` if no time remains for waiting."""
+        """Wait for room, and occupy it during the block. Raises ``TimeoutError`` once ``remaining_s()`` runs out."""
         time_limit = sliding_timeout(remaining_s) if remaining_s else nullcontext()
         async with time_limit, self._turn:
             while self._used_bytes >= WINDOW_BYTES:
@@ -103,6 +103,7 @@ class WatchSender:
 
     def send(self, message: StrongMessage) -> None:
         if self._has_ended:
+            # The client was told that the watch has ended, but the store still reports changes. Cancel it there too.
             self._cancel()
         elif isinstance(message, KeyEvents) and value_bytes(message.events) > LARGE_BYTES:
             self._send_large(message)
@@ -114,13 +115,15 @@ class WatchSender:
         # Confirm a new watch at once with an empty message. Without a quick answer, the client would ask another member
         # of the Raft group for the same changes.
         if not self._is_confirmed:
-            self._reply(KeyEvents(message.watch, 0, []))
+            self._reply(KeyEvents(message.watch, revision=0, events=[]))
         room = WATCH_WINDOW_BYTES - self._channel.queued_bytes(self._node_id)
         revision = 0
         for index, event in enumerate(message.events):
             # The changes of one revision are never split.
             if room <= 0 and event.mod_revision != revision:
                 self._has_ended = True
+                # Send all changes up to the previous revision, and end the watch. ``oldest=0`` reports no discarded
+                # changes, so the client can resume from there.
                 self._reply(KeyEvents(message.watch, event.mod_revision - 1, message.events[:index]))
                 self._reply(WatchBroken(message.watch, oldest=0))
                 return

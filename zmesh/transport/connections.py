@@ -81,7 +81,8 @@ class PeerTransport:
     ) -> None:
         """Create a closed transport.
 
-        ``dealer(connected, disconnected)`` creates the ZeroMQ transport to fall back to.
+        ``dealer(connected, disconnected)`` creates the ZeroMQ transport to fall back to. ``least_wait_s`` is a lower
+        bound for the wait for a Unix socket, and ``timeout_scale`` stretches the timeouts of TLS on a slow network.
 
         While the transport is open, it registers itself in ``opened``, under the fingerprint of the peer's key.
         """
@@ -93,7 +94,7 @@ class PeerTransport:
         self._may_use_tls = uses_tls
         self._loop = loop
         self._keys = keys
-        self._dealer = dealer(self._dealer_connected, self._dealer_disconnected)
+        self._dealer: DealerTransport = dealer(self._dealer_connected, self._dealer_disconnected)
         self._connected = connected
         self._disconnected = disconnected
         self._address = PeerAddress("", b"")
@@ -116,6 +117,7 @@ class PeerTransport:
 
     @property
     def is_accepted(self) -> bool:
+        """Whether the peer's machine has accepted a connection, whose handshake may still be running."""
         return self._uses_direct or self._dealer.is_accepted
 
     @property
@@ -199,8 +201,10 @@ class PeerTransport:
         if self._timeout_scale <= 1 or not isinstance(self._direct, TlsConnection):
             self._open_dealer()
         elif self._direct.is_about_to_dial:
+            # The event loop has not even begun to connect, so decide later.
             self._timer = self._loop.call_later(TLS_FALLBACK_S, self._fall_back)
         elif not self._direct.is_accepted:
+            # The TCP connection is not established, so a firewall may be dropping its packets.
             self._open_dealer()
 
     def _try_again(self) -> None:
@@ -209,7 +213,7 @@ class PeerTransport:
             # exiting may have looked alive the first time.
             self._disconnected()
             if not self.is_open or self._direct is not None:
-                return
+                return  # The callback has closed or reopened this transport.
         if not self._try_direct():
             self._try_again_later()
 
@@ -396,6 +400,7 @@ class NodeTransports:
             tls = TlsListener(connections, self._keys, self._tls_socket, self._timeout_scale)
             listeners.append(tls)
             if self._relays is not None:
+                # The listener also gets the TLS connections that arrive through a relay.
                 self._relays.take_tls = tls.adopt
         return NodeInbound(router, *listeners, connections)
 
@@ -464,6 +469,7 @@ class ChosenSubscription:
         self._keys = keys
         self._address = address
         self._received = received
+        # A publisher's key in this table tells the failure detector that the publisher is alive.
         self._heard = plane_state.keys
         self._new_socket = new_socket
         self._fallback_s = max(UNIX_FALLBACK_S, least_wait_s)
@@ -490,7 +496,7 @@ class ChosenSubscription:
             self._socket.subscribe(topic)
 
     def unsubscribe(self, topic: bytes) -> None:
-        """End all subscriptions to the topic. There may be none yet: broadcasts are subscribed to after the groups."""
+        """End all subscriptions to the topic. Does nothing if the node has not subscribed to it yet."""
         if topic not in self._topics:
             return
         del self._topics[topic]

@@ -24,7 +24,7 @@ def escape_logs() -> None:
     for name in list(logging.root.manager.loggerDict):
         if name.partition(".")[0] == "zmesh":
             # ``addFilter`` ignores a filter that the logger already has.
-            logging.getLogger(name).addFilter(_escaped)
+            logging.getLogger(name).addFilter(_escape_record)
 
 
 def from_user_code(trace: TracebackType | None) -> TracebackType | None:
@@ -38,10 +38,11 @@ def from_user_code(trace: TracebackType | None) -> TracebackType | None:
     return trace
 
 
-def _escaped(record: logging.LogRecord) -> bool:
+def _escape_record(record: logging.LogRecord) -> bool:
     """A logging filter that changes the record in place, and never drops it."""
     message = record.getMessage()
     if not message.isprintable():
+        # ``clean`` replaces each unprintable character with its escape sequence.
         record.msg = clean(message)
         record.args = ()
     # Formatters use ``exc_text`` if it is set, instead of formatting the exception themselves.

@@ -1,4 +1,8 @@
-"""The blocking classes of shared state and locks. Most of their methods are generated from the async classes."""
+"""The blocking classes of shared state and locks. Most of their methods are generated from the async classes.
+
+Each class wraps its async counterpart. On a blocking client, that object's coroutines block instead of suspending, so
+``run_blocking`` completes them without an event loop. Generated code runs from its marker to the end of its class.
+"""
 
 from __future__ import annotations
 

@@ -28,6 +28,7 @@ def check_event(runtime: NodeRuntime, agent_id: int, event: DeferredEvent) -> No
         checked_payload(event.payload, ATTACHMENT_BYTES, "the limit for durable messages")
     runtime.access.check(Act.PUBLISH, event.topic, agent_id)
     if not event.is_sealed:
+        # The policy may require this topic's events to be *sealed*, which means end-to-end encrypted.
         runtime.access.check_publish_unsealed(event.topic)
 
 
@@ -39,4 +40,5 @@ async def publish_events(runtime: NodeRuntime, actor: AgentKey, events: Iterable
         except NetworkError as error:
             detail = f"{actor} has stored its state, but could not publish to {event.topic!r}: {error}"
             logger.error("%s", detail)
-            runtime.losses.record(LossCause.HANDLER_ERROR, "", 0, detail=detail)
+            # The event has no message id, which would consist of a prefix and a number.
+            runtime.losses.record(LossCause.HANDLER_ERROR, prefix="", first=0, detail=detail)

@@ -7,6 +7,9 @@ search(query: str)``, both ``{"text": "cats"}`` and ``{"data": {"query": "cats"}
 A *bare value* is one without a parameter's name, such as that text. It goes to the *implied parameter*, which is
 normally the only required one that has no value yet. A file goes to a parameter that takes bytes or a *file class*: a
 class with the fields ``media_type`` and ``raw`` or ``url``, and optionally ``filename``.
+
+Schemas are read with two helpers: ``linked`` resolves each ``$ref``, and ``alternatives`` lists the members of a union.
+A client's JSON stays encoded, as ``Raw``. ``fields_of`` and ``members_of`` split an object without decoding its values.
 """
 
 from __future__ import annotations
@@ -112,6 +115,7 @@ class ClientMessage(A2AParams, frozen=True):
     """A client's message. With a ``task_id``, it answers the question of that task."""
 
     message_id: Annotated[str, msgspec.Meta(min_length=1)]
+    # Protocol Buffers allow an enum's number in place of its name.
     role: Literal["ROLE_USER", "ROLE_AGENT", 1, 2]
     parts: Annotated[list[Part], msgspec.Meta(min_length=1, max_length=MAX_PARTS)]
     context_id: Name = ""
@@ -130,6 +134,7 @@ class SendMessageParams(A2AParams, frozen=True):
     configuration: SendConfiguration = SendConfiguration()
 
 
+# These fields hold structures of their own, into which ``_known_fields`` descends.
 _NESTED: Final[dict[str, type[A2AParams]]] = {"message": ClientMessage, "configuration": SendConfiguration}
 
 
@@ -144,6 +149,7 @@ class RpcRequest:
             self._params = fields.pop("params", EMPTY_OBJECT)
             self._fields: Json = {name: decoded(value) for name, value in fields.items()}
         except msgspec.DecodeError as error:
+            # Salvage the top-level fields, which may include the id.
             self._fields = outline(body)
             self._parse_error = str(error)
         found = self._fields.get("id")
@@ -190,6 +196,7 @@ def _known_fields(raw: Raw, kind: type[A2AParams]) -> object:
         if name == "data":
             found[name] = value
         elif name == "parts" and is_array(value):
+            # One part beyond the limit is enough to make the validation fail.
             found[name] = [_known_fields(part, Part) for part in items_of(value, MAX_PARTS + 1)]
         elif not is_null(value):
             found[name] = _known_fields(value, _NESTED[name]) if name in _NESTED else decoded(value)
@@ -408,9 +415,8 @@ _FileResult = dict[Literal["raw", "url", "filename", "media_type"], str | None]
 def returns_bytes(info: FunctionInfo) -> bool:
     """Whether a string in the JSON of a function's result stands for bytes."""
     schema = linked(info.result)
-    return any(choice.get("contentEncoding") == "base64" for choice in alternatives(schema)) and not accepts_string(
-        schema
-    )
+    may_be_bytes = any(choice.get("contentEncoding") == "base64" for choice in alternatives(schema))
+    return may_be_bytes and not accepts_string(schema)
 
 
 def may_return_file(info: FunctionInfo) -> bool:

@@ -2,6 +2,8 @@
 
 A handler supplies an async generator of events. This module adds keep-alive comments, and ends the generator when the
 client disconnects, loses a right, or the gateway stops.
+
+It also adds a last event: "end" after a complete stream, or "error" with the JSON description from ``problem_of``.
 """
 
 from __future__ import annotations
@@ -65,7 +67,10 @@ async def _wait_for_disconnect(request: Request) -> None:
 
 
 class EventResponse(StreamingResponse):
-    """Sends events while the caller is connected. ``end`` is called in any case, even if no event was asked for."""
+    """Sends events while the caller is connected.
+
+    The callback ``end`` releases their source. It runs in any case, even if the generator ``parts`` never starts.
+    """
 
     def __init__(
         self, parts: AsyncGenerator[bytes], end: Callable[[], Awaitable[None]], content_type: str = EVENTS
@@ -91,8 +96,10 @@ async def event_stream(
 ) -> Response:
     """Send events until they end, the caller disconnects, or it loses a right that the request has checked.
 
-    Errors of ``events`` within the first second are raised; later ones are sent as an event ``error``. A protocol
-    with events of its own passes ``encode``, which also gets ``end``, ``error``, and comments without a name.
+    Errors of ``events`` within the first second are raised; later ones are sent as an event ``error``.
+
+    ``encode`` replaces the standard encoding. It must also handle what this module adds: the events "end" and "error",
+    and comments, whose name is empty.
     """
     source = _Source(events)
     try:
@@ -133,6 +140,7 @@ async def json_lines_stream(request: Request, events: Events) -> Response:
     source = _Source(events)
     try:
         await while_connected(request, asyncio.wait({source.next_event}))
+        # As in ``event_stream``, ``result`` raises the generator's error, and an empty stream is no error.
         if not isinstance(source.next_event.exception(), StopAsyncIteration):
             source.next_event.result()
     except BaseException:
@@ -158,7 +166,7 @@ class _Source:
 
 
 async def _authorized_events(request: Request, source: _Source) -> Events:
-    """Yield the events while the caller may read them, and then ``end`` or ``error``, unless the gateway closes."""
+    """Yield the events while the caller may read them, and then "end" or "error", unless the gateway closes."""
     caller = caller_of(request)
     authorized = authorized_request_of(request)
     gateway = gateway_of(request)
@@ -235,6 +243,6 @@ def _line(data: object) -> bytes:
     """Encode data as one line of JSON. Unicode line separators are escaped, since some clients split lines there."""
     line = msgspec.json.encode(data)
     if not line.isascii():
-        for end in "\x85\u2028\u2029":
-            line = line.replace(end.encode(), b"\\u%04x" % ord(end))
+        for separator in "\x85\u2028\u2029":
+            line = line.replace(separator.encode(), b"\\u%04x" % ord(separator))
     return line + b"\n"

@@ -29,7 +29,8 @@ TOKEN_CHECK_S: Final = 10.0
 
 
 def _refuse(message: AgentMessage) -> None:
-    if message.to_agent is not None:  # Every agent gets broadcasts.
+    """The handler of sender agents: it refuses direct messages, and ignores broadcasts, which every agent gets."""
+    if message.to_agent is not None:
         raise UsageError("this agent only sends on behalf of gateway clients, and cannot receive messages")
 
 
@@ -50,13 +51,14 @@ class Gateway:
         self.load = LoadLimiter(limits)
         self.burst_pool = BurstPool()
         self.sampler = MeshSampler(network)
-        # Maps an agent's id to the number of WebSocket sessions that use the agent.
+        # Maps an agent's id to the number of WebSocket sessions that use the agent. A session increments the count
+        # itself, and calls ``release`` to decrement it.
         self.session_counts: Counter[int] = Counter()
         # This maps a token's name to its caller and sender agent.
         self._senders: dict[str, tuple[Caller, Agent]] = {}
         self._registering = asyncio.Lock()
         # These agents are closed when their callers' tokens end. Each has a callback that runs first.
-        self._callers: dict[Agent, tuple[Caller, Callable[[], None]]] = {}
+        self._watched_agents: dict[Agent, tuple[Caller, Callable[[], None]]] = {}
         self._check_timer: asyncio.TimerHandle | None = None
         self._closing_agents: set[asyncio.Task[None]] = set()
 
@@ -91,6 +93,7 @@ class Gateway:
             if name != SHARED_SENDER:
                 metadata["token"] = name
             agent = await self.network.register_agent(handler=_refuse, metadata=metadata)
+            # All clients of the token share the agent, so it must stay open when the token's secret is renewed.
             caller = caller.across_renewals()
             self._senders[name] = caller, agent
         if name != SHARED_SENDER:
@@ -99,7 +102,7 @@ class Gateway:
 
     def close_when_token_ends(self, caller: Caller, agent: Agent, on_close: Callable[[], None] = lambda: None) -> None:
         """Close an agent once its caller's token is no longer valid and no session uses the agent."""
-        self._callers[agent] = caller, on_close
+        self._watched_agents[agent] = caller, on_close
         if self._check_timer is None:
             self._check_later()
 
@@ -107,24 +110,25 @@ class Gateway:
         self._check_timer = asyncio.get_running_loop().call_later(TOKEN_CHECK_S, self._begin_check)
 
     def _begin_check(self) -> None:
-        """Schedule the next check first, so that a failure does not end the checks."""
+        """Start the periodic check of the tokens. If the node has left the mesh, forget all agents instead."""
         self._check_timer = None
         if not self.network.is_joined:
-            for _, on_close in self._callers.values():
+            for _, on_close in self._watched_agents.values():
                 on_close()
-            self._callers.clear()
+            self._watched_agents.clear()
             self._senders.clear()
-        if self._callers:
+        if self._watched_agents:
+            # Schedule the next check first, so that a failure does not end the checks.
             self._check_later()
             self.tasks.spawn(self._check(), "checking the tokens of agents")
 
     async def _check(self) -> None:
         """Close the agents whose tokens have ended and that no session uses, and forget those that are gone."""
-        for agent, (caller, _) in list(self._callers.items()):
+        for agent, (caller, _) in list(self._watched_agents.items()):
             has_sessions = agent.agent_id in self.session_counts
             if self.is_registered(agent) and (has_sessions or caller.is_valid()):
                 continue
-            closing = self.tasks.spawn(self._close(agent, *self._callers.pop(agent)))
+            closing = self.tasks.spawn(self._close(agent, *self._watched_agents.pop(agent)))
             self._closing_agents.add(closing)
             closing.add_done_callback(self._closing_agents.discard)
 
@@ -149,8 +153,8 @@ class Gateway:
         # Close the validator only if the cached property has created it.
         if "_tokens" in vars(self):
             self._tokens.close()
-        callers = self._callers
-        self._callers = {}
+        callers = self._watched_agents
+        self._watched_agents = {}
         closings = [self._close(agent, caller, on_close) for agent, (caller, on_close) in callers.items()]
         await asyncio.gather(*self._closing_agents, *closings)
         await self.tasks.close()

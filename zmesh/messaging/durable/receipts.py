@@ -19,18 +19,19 @@ from zmesh.errors import MessageFailed, NetworkError
 from zmesh.messaging.links.receipts import Receipt, message_failure
 from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
 
-SPARE: Final = 512  # This many unused entries (spans or agents) may accumulate before they are pruned.
+SPARE: Final = 512  # A table may collect this many unused entries before it is pruned.
 # If the program sends this many spans without calling ``Receipt.handled``, receivers may delay their reports of
 # outcomes, in order to batch them.
 UNAWAITED_SPANS: Final = 16
 HANDLED: Final = "handled"
-# With these outcomes, a node reports on the messages that it was asked to deliver for another (``forwarding/``).
-STORED: Final = "stored"
-DECLINED: Final = "declined"
-DELIVERED: Final = "delivered"
-RETURNED: Final = "returned"  # This outcome and the next two answer a ``ServerRequest``.
-KEPT: Final = "kept"
-PAUSED: Final = "paused"
+# With these outcomes, a *forwarding server* reports on messages that it delivers for another node (``forwarding/``).
+STORED: Final = "stored"  # The server has committed them to its outbox.
+DECLINED: Final = "declined"  # The server has not accepted them.
+DELIVERED: Final = "delivered"  # The receiver's node has stored them.
+# With these outcomes, the server answers a sender that wants its messages back.
+RETURNED: Final = "returned"  # The server has deleted its copies.
+KEPT: Final = "kept"  # The server refuses, for example because it is delivering them.
+PAUSED: Final = "paused"  # The server has paused its deliveries, so that the sender can recall the rest.
 # A receipt can wait for these stages.
 SENT, ACKED, ENDED = range(3)
 
@@ -71,13 +72,14 @@ class SpanProgress:
 
     def give_receipts(self, futures: list[asyncio.Future[Receipt]]) -> None:
         """Wake the senders of the messages."""
-        # The lengths may differ, because work items that were taken over share one future.
+        # There may be fewer futures than messages: those that this node took over from another sender share one.
         for number, future in zip(self.numbers, futures, strict=False):
             if not future.done():  # The future of a cancelled sender is done already.
                 future.set_result(Receipt(self, number))
 
     def is_sent(self, _number: int) -> bool:
         """Whether the message has left in a batch."""
+        # ``is_out`` asks the outbox whether it has sent a message that is not acknowledged yet.
         return self.is_acked or self._receipts.is_out(self.span.to_agent, self.span.priority, self.span.first)
 
     def sent(self, number: int) -> asyncio.Future[None]:
@@ -132,7 +134,7 @@ class SpanProgress:
                     future.set_result(None)
 
     def ended(self, first: int, last: int, cause: str, error: str) -> None:
-        """Record that messages were handled, or never will be."""
+        """Record that messages have ended. ``cause`` is ``HANDLED``, or else says why they will never be handled."""
         if cause == HANDLED:
             self._outcomes |= dict.fromkeys(range(first, last + 1), HANDLED)
             self.reached(ACKED)
@@ -168,6 +170,7 @@ def _resolve(future: asyncio.Future[None], outcome: NetworkError | str) -> None:
     if future.done():
         return
     if isinstance(outcome, NetworkError):
+        # Each waiter gets a copy of the error, so that their tracebacks stay apart.
         future.set_exception(type(outcome)(*outcome.args))
     else:
         future.set_result(None)
@@ -200,7 +203,7 @@ class DurableReceipts:
         """Begin without spans. ``is_out(agent, priority, number)`` says whether an unacknowledged message was sent."""
         self.loop = loop
         self.is_out = is_out
-        # These spans are not sent yet, and a receipt is waiting for that.
+        # These spans have yet to leave this node, and a caller of ``Receipt.sent`` waits for that.
         self.leaving: dict[SentSpan, SpanProgress] = {}
         # The ranges of each sequence are sorted by their numbers.
         self._tracked: dict[OutboxKey, list[TrackedRange]] = {}

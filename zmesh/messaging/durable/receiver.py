@@ -9,7 +9,11 @@ no further attempt: it was handled, expired, moved to another agent, or became a
 
 To *count* an attempt means to record it in the journal, so that a message which kills its process is not retried for
 ever. A sender keeps its own copy of a message if the message is *reassignable* to another agent, or if this machine is
-*ephemeral*, and may vanish with its disk. The sender is then told of each attempt, and of the message's end.
+*ephemeral*, and may vanish with its disk. The sender is then told of each attempt, and of the message's end. A
+reassignable message is also called a *work item*.
+
+An ephemeral sender has a permanent node *forward* its messages. They then name the real sender's node as their
+*origin*, and carry its signature as a *proof*. A *sealed* message is end-to-end encrypted.
 """
 
 from __future__ import annotations
@@ -69,8 +73,8 @@ FORGET_IDLE_S: Final = 10.0
 DAMAGED: Final = "the message is corrupt in the receiver's journal (checksum mismatch)"
 SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's node is currently unknown"
 
-# For each span of a batch, this has its sequence, and the number from which its messages are new. None in place of the
-# number means that earlier messages are missing.
+# Each span of a batch has a pair: (its sequence, the number of its first new message). The number is None if earlier
+# messages are missing.
 Checked = list[tuple[SequenceKey, int | None]]
 
 
@@ -82,6 +86,7 @@ def received_span(stored: StoredSpan, now: float, runtime: NodeRuntime) -> Recei
         stored.last,
         stored.row,
         expiry_of(stored, now, runtime),
+        # Attempts are counted per message, so only a span of one message has a count.
         stored.attempts.get(stored.first, 0) if stored.first == stored.last else 0,
         stored.is_reassignable,
         stored.is_poison_candidate,
@@ -121,8 +126,10 @@ class Deduplicator:
         checked: Checked = []
         fresh: list[StoredSpan] = []
         is_own = node_id == self._runtime.node_id
+        # ``after`` is the number of the message that precedes the span at its sender.
         for stored, after in spans_of(batch, node_id, self._runtime.wall_ms(), self._locator.may_send, is_own=is_own):
             sequence = SequenceKey(batch.journal_id, stored.to_agent, stored.priority)
+            # ``follows`` is the highest number that this inbox has accepted in the sequence so far.
             stored.follows = self._machine.accepted(sequence)
             may_conflict = self._conflicts or stored.first <= stored.follows
             has_conflict = may_conflict and self._detect_conflict(sequence, stored, after)
@@ -136,6 +143,8 @@ class Deduplicator:
                 continue
             is_duplicate = first_new > stored.last
             if is_duplicate and self._is_of_earlier_producer(sequence, stored, batch):
+                # Acknowledge only the duplicates. The usual ack names the sequence's last number, and could cover new
+                # messages to which the restarted sender has given old numbers.
                 self._acks.add_duplicates(sequence, min(stored.last, self._machine.last(sequence)))
             else:
                 checked.append((sequence, first_new))
@@ -158,7 +167,8 @@ class Deduplicator:
         last = stored.follows
         if stored.first > last:
             return False
-        if not self._table.history_of(*sequence).has_others(stored.producer_id, stored.first, min(stored.last, last)):
+        producers = self._table.history_of(*sequence)  # The history says which producer has used each number.
+        if not producers.has_others(stored.producer_id, stored.first, min(stored.last, last)):
             return False
         self._conflicts[sequence] = stored.first
         self._acks.add_conflict(sequence, stored.producer_id, stored.first, last)
@@ -219,10 +229,12 @@ class DurableInbox:
         self.spans = InboxSpans(self.table, self.machine)
         self.letter_expiries = LetterExpiries(runtime, self.table)
         self._progress = WorkProgress(self.machine, acks, is_ephemeral=is_ephemeral)
+        # On an ephemeral machine, the reporter has the senders keep copies of the dead letters.
         self.reporter = LetterReporter(runtime, locator, acks, self._progress) if is_ephemeral else None
         self._updates = InboxUpdates(runtime.loop, self.table, self._incidents, self._progress)
         self._deduplicator = Deduplicator(runtime, self.machine, self.table, locator, acks, self._progress)
         self._dispatcher = InboxDispatcher(runtime, mailboxes, self._on_handler_progress, silence_s)
+        # ``work`` keeps work items from being handled here after their sender has reassigned them.
         self.work = ReceivedWork(
             runtime, self.machine, self.spans, self._updates, self._dispatcher, locator, acks, self._progress
         )
@@ -260,13 +272,13 @@ class DurableInbox:
         self.work.track(stored)
         parts = parts_by_attempts(received_span(stored, now, self._runtime), stored.attempts)
         unended = [part for part in parts if part.attempts != ENDED]
-        # Each message that has ended is a part by itself, so this difference counts messages.
+        # Count the messages that have ended before an earlier one of the row. Each of them is a part by itself.
         stored.ended_behind = len(parts) - len(unended)
         self.held_bytes += stored.payload_bytes + MESSAGE_BYTES * (len(stored.senders) - stored.ended_behind)
         return unended
 
     def leave(self) -> None:
-        """Give no more messages to handlers."""
+        """Give no more messages to handlers, and tell the senders that the interrupted attempts do not count."""
         self._is_leaving = True
         self._updates.is_leaving = True
         self.work.is_leaving = True
@@ -275,7 +287,7 @@ class DurableInbox:
             self._progress.report_attempts(stored, number, number, attempt - 1)
 
     def flush(self) -> None:
-        """Write everything, because the node is leaving. Attempts that the shutdown interrupted are not counted."""
+        """Write everything, because the node is leaving. Each interrupted attempt is subtracted from its count."""
         for stored, number, attempt in self._interrupted():
             self._updates.record_attempt(stored, number, attempt - 1)
         self._updates.flush()
@@ -307,6 +319,7 @@ class DurableInbox:
         def done(_: None, error: Exception | None) -> None:
             del self._storing[done]
             release()
+            # A batch without new messages writes nothing, and so says nothing about the journal's health.
             if fresh:
                 self.store_error = "" if error is None else str(error)
             if error is None:
@@ -347,6 +360,7 @@ class DurableInbox:
         # Acknowledge before delivering, because the sender is waiting and handlers may be slow.
         self._apply(self.machine.answers(checked))
         if fresh and not self._storing:
+            # No other batch is being committed, so send the collected acks now.
             self._acks.send_open()
         self._apply(deliveries)
 
@@ -386,7 +400,7 @@ class DurableInbox:
             self.work.answer_reclaim(now, ack.journal_id, position)
 
     def bookmarks(self) -> Iterator[Bookmark]:
-        """Yield a bookmark for each sequence whose sender may have kept messages."""
+        """Yield a *bookmark*, this node's progress, for each sequence whose sender may have kept copies."""
         for sequence in list(map(SequenceKey._make, self.table.last_numbers)):
             sender = self._acks.senders.get(sequence.journal_id, "")
             if not self._locator.is_known(sender) or self._locator.keeps_copies(sender, self._runtime.node_id):
@@ -522,6 +536,7 @@ class DurableInbox:
     def _dispatch(self, dispatched: DispatchedSpan) -> None:
         """Give messages to their agent. A sealed span has a single sender, and stays encrypted in the journal."""
         stored = dispatched.stored
+        # Senders mark a sealed message by adding ``SEALED`` to its type.
         if stored.message_type >= SEALED:
             node_id = stored.sender_node or self._runtime.node_id
             try:
@@ -543,6 +558,7 @@ class DurableInbox:
         span = dispatched.span
         if dispatched.next > dispatched.reported:
             dispatched.reported = dispatched.next
+            # A handler that still runs, or has failed, has begun the next message. Otherwise the rest is requeued.
             has_begun_next = not dispatched.is_over or dispatched.error is not None
             self._apply(self.machine.handled(now, span, dispatched.next - 1, has_begun_next=has_begun_next))
         if dispatched.error is not None:
@@ -594,6 +610,7 @@ class DurableInbox:
         certificate = certificate_of(stored)
         if certificate:
             return self._runtime.access.revocation_of(certificate)
+        # ``has_proof`` is also true for an invalid proof, whereas ``ticket_of`` returns "" for one.
         is_unproven = has_proof(stored) and not ticket_of(stored) and self._runtime.access.enforced is not None
         return f"{stored.sender_node} forwarded the message without its sender's valid signature" if is_unproven else ""
 
@@ -615,7 +632,7 @@ class DurableInbox:
                 if self._has_moved(self.spans.by_row[span.row]):
                     self.record_outcome(self.spans.ids_of(span), span.sequence.to_agent)
             elif effect.cause is RemovalCause.MOVED:
-                self.record_outcome(self.spans.ids_of(span), handled_by=0)
+                self.record_outcome(self.spans.ids_of(span), handled_by=0)  # No agent has handled them yet.
             elif effect.cause is RemovalCause.REFUSED or span.row in self._refused_on_arrival:
                 self._refuse(span)
                 continue
@@ -686,6 +703,7 @@ class DurableInbox:
 
     def _report_outcome(self, span: ReceivedSpan, outcome: str, error: str) -> None:
         stored = self.spans.by_row[span.row]
+        # The report may be batched with later ones if the sender is unlikely to await it, or more messages follow.
         may_wait = (stored.may_defer_outcome or span.last < self.machine.last(span.sequence)) and not self._is_leaving
         self._acks.add_outcome(span, outcome, error, stored.producer_id, may_wait=may_wait)
 
@@ -730,7 +748,7 @@ class DurableInbox:
         return await wait_for_callback(self.table.dead_letters)
 
     async def replay(self, letters: list[int]) -> int:
-        """Give dead letters to handlers again, with no attempt counted. Returns how many there were."""
+        """Deliver the dead letters with these numbers again, with no attempt counted. Returns how many there were."""
         await self._updates.wait_until_submitted()
         found: list[StoredSpan] = await wait_for_callback(lambda done: self.table.replay(letters, done))
         now = self._runtime.clock()
@@ -740,7 +758,7 @@ class DurableInbox:
         return len(found)
 
     async def letters(self, letters: list[int]) -> list[StoredSpan]:
-        """These dead letters with their payloads, except those that are gone."""
+        """The dead letters with these numbers, including their payloads, except those that are gone."""
         await self._updates.wait_until_submitted()
         return await wait_for_callback(lambda done: self.table.letters(letters, done))
 
@@ -760,8 +778,8 @@ class DurableInbox:
         """Whether the messages were replayed, or renumbered so that their ids no longer match their numbers."""
         if stored.message_id in self.outcomes:
             return True
-        own = f":{stored.to_agent:x}:{stored.priority}:{stored.first:x}"
-        return not stored.message_id.endswith(own)
+        unmoved_suffix = f":{stored.to_agent:x}:{stored.priority}:{stored.first:x}"
+        return not stored.message_id.endswith(unmoved_suffix)
 
     def record_outcome(self, ids: Iterable[str], handled_by: int) -> None:
         """Remember which agent has handled messages; 0 if another agent has them now."""

@@ -73,6 +73,7 @@ class RetentionRules(Generic[T]):
     def __init__(self) -> None:
         # The keys are group names and patterns.
         self._declared: dict[str, _RetentionRule[T]] = {}
+        # The index stores each key of ``_declared`` under itself, and so finds the keys that match a group.
         self._index: WildcardIndex[str] = WildcardIndex()
         self._order = count()
 
@@ -87,7 +88,7 @@ class RetentionRules(Generic[T]):
         return max(rules, key=attrgetter("number")).value if rules else None
 
     def declare(self, group: str, value: T | None) -> None:
-        """Set the rule for a group name or pattern. Remove any earlier rules that can no longer apply."""
+        """Set the rule for ``group``, a name or a pattern. Remove any earlier rules that can no longer apply."""
         # A rule that turns retention off is stored only if an earlier rule would otherwise turn it on.
         if is_pattern(group):
             covered = [name for name in self._declared if covers(group, name)]
@@ -109,7 +110,10 @@ class RetentionRules(Generic[T]):
 
 
 def report_retained_topics(incidents: IncidentLog, source: str, topics: int, limit: int) -> None:
-    """Begin or end the incident about the number of topics whose retained values exist only in this node's memory."""
+    """Keep an incident open while the count ``topics`` is near its ``limit``.
+
+    It counts the topics whose retained values exist only in this node's memory.
+    """
     if topics < NEARLY_FULL * limit:
         incidents.end(IncidentKind.RETAINED_LIMIT, source=source)
         return

@@ -13,7 +13,8 @@ Senders wait until the link has *room*: both credit from the receiver, and space
 a message id and a timestamp that the user chose, and a *correlation* is the number of the request that is answered.
 
 The outbox's ``budget`` is the room that is left in its current frame. A waiting sender has a *ticket*, its position in
-the queue for room. ``mailbox`` is always the id of the receiving agent, or None for an answer.
+the queue for room. ``mailbox`` is the id of the receiving agent, or None for an answer. A sender that holds the chunk
+lock also waits for room with None, because the lock already keeps its message in order.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ BURST_FRAME_BYTES: Final = 640 * 1024
 # A bundle for a peer on this machine may grow to this size instead. Larger frames are faster through shared memory, but
 # bring no gain over an encrypted connection.
 LOCAL_BUNDLE_BYTES: Final = 1024 * 1024
-# No bundle exceeds this size: one that is just below ``BURST_FRAME_BYTES`` can still take one more payload.
+# The two sizes above only trigger sending, so a bundle's last payload can overshoot them. No bundle exceeds this size.
 MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES
 
 # These enum members are looked up once, because the hot path uses them.
@@ -137,6 +138,7 @@ class LargePayloadSender:
         """Send a payload, waiting for room before each chunk. Returns the number of the payload's last record."""
         if len(payload) > self._congestion.whole_bytes:
             return await self.send_chunks(route, payload, correlation, label, route.priority)
+        # Record numbers start at 1, so 0 means that the payload was not bundled.
         number = self.add_to_bundle(route, payload, correlation) if label is None else 0
         if number:
             return number
@@ -173,6 +175,7 @@ class LargePayloadSender:
         if is_bundling and label is None and len(payload) <= BUNDLED_BYTES:
             continues_bundle = self._next_bundled == self._outbox.next_record and self.bundle
             if not continues_bundle:
+                # Begin a new bundle with this payload, and set the size at which its frame is sent.
                 if self._outbox.record_groups:
                     # The receiver assigns bundled payloads to a frame's first records, so start a new frame.
                     self._outbox.flush()
@@ -183,6 +186,8 @@ class LargePayloadSender:
             number = self.add_to_bundle(route, payload, correlation)
             if number:
                 return number
+
+        # The payload is not bundled, so it gets a frame of its own, as a single chunk.
         number = self.send_chunk(route, memoryview(payload), 0, len(payload), correlation, label)
         self._burst_until = self._clock() + BURST_GAP_S
         return number
@@ -290,8 +295,8 @@ class LargePayloadSender:
     def fits_one_piece(self, size: int, priority: int) -> bool:
         """Whether a payload can be sent without splitting it into chunks.
 
-        Only one payload can be sent in chunks at a time. While that happens, urgent payloads are sent whole up to a
-        larger size, so that they need not wait.
+        Only one payload can be sent in chunks at a time. While that happens, urgent payloads are sent whole up to
+        ``LAST_CHUNK_BYTES``, the largest size of any chunk, so that they need not wait.
         """
         is_urgent = priority >= HIGH and self.chunk_lock.is_taken
         return size <= (LAST_CHUNK_BYTES if is_urgent else self._congestion.whole_bytes)
@@ -300,7 +305,8 @@ class LargePayloadSender:
         """Return the end of the chunk that starts at ``offset``, in a payload of ``total`` bytes."""
         size = self._congestion.chunk_bytes
         # A sender is allowed to overdraw its credit by one chunk. If this chunk will use up the credit anyway, make the
-        # chunk as large as the congestion window allows.
+        # chunk as large as the congestion window allows. ``room_bytes`` is the remaining credit, and
+        # ``path_room_bytes`` is the free part of the window.
         if 0 < self._sending.room_bytes <= size:
             size = max(size, min(self._sending.path_room_bytes, ATTACHMENT_BYTES))
         return total if total - offset <= max(size, self._congestion.whole_bytes) else offset + size
@@ -337,6 +343,7 @@ class LargePayloadSender:
             message_id, timestamp = label
             record_group.ids = [message_id]
             record_group.timestamps = [timestamp]
+        # Add the optional fields: tracing headers, the encoding, and the flag that marks the work of a job.
         if route.trace is not None:
             record_group = traced(record_group, route.trace)
         record_group = with_encoding(record_group, route.encoding)
@@ -361,7 +368,7 @@ class LargePayloadSender:
 
     def _expiry_of(self, route: Route) -> float | None:
         # Replies have no TTL. They reuse the field ``ttl_ms`` to report the load of the replying agent.
-        is_answer = REPLY <= route.kind <= FAILURE
+        is_answer = REPLY <= route.kind <= FAILURE  # No other kind lies between these two.
         return self._clock() + route.ttl_ms / 1000 if route.ttl_ms and not is_answer else None
 
     def _update_remaining_ttl(self, route: Route, expires_at: float | None) -> None:

@@ -6,6 +6,9 @@ answers when other nodes ask. ``EndedSessions`` remembers the last numbers of se
 The receiving node stores nothing about a message unless the sender asks for its *outcome*: handled, or the cause of its
 loss. The outcome is found by elimination. A message that has arrived has been handled, unless it is in a mailbox, in a
 running handler, or in the log of lost messages.
+
+A message is identified by its record number in a session. The sender knows that session as an ``Outbox``, and the
+receiver as an ``Origin``. Questions and answers about outcomes are *control* messages of the link.
 """
 
 from __future__ import annotations
@@ -32,7 +35,10 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 
 T = TypeVar("T")
+# This outcome means that the receiver's log of lost messages no longer reaches back to the message.
 FORGOTTEN: Final = "forgotten"
+# No record has this number. Asking for its outcome tests whether a peer supports ranges, and is answered at once.
+_PROBE_NUMBER: Final = 0
 # A session remembers this many refused messages, and forgets the oldest.
 MAX_REFUSED: Final = 10_000
 # The last record numbers of this many ended sessions are remembered.
@@ -69,6 +75,7 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
 
     _sender: DeliveryProgress
     _number: int
+    # If set, this replaces the id that ``message_id`` derives from the number.
     _given_id: str = ""
     # ``handled`` stores its result here.
     _outcome: str = ""
@@ -214,8 +221,7 @@ class DeliveryStatus:
         """Request the outcomes of these messages, with one request per range. The ``listeners`` get the answers."""
         if outbox not in self._supports_ranges:
             self._supports_ranges[outbox] = False
-            # Probe whether the peer supports ranges. No record has the number 0, so the answer comes at once.
-            outbox.send_control(AskOutcome(0, 1))
+            outbox.send_control(AskOutcome(_PROBE_NUMBER, count=1))
         if not self._supports_ranges[outbox]:
             for number in numbers:
                 outbox.request_outcome(number)
@@ -261,7 +267,8 @@ class DeliveryStatus:
         for number in self.waiting.get(outbox, ()):
             outbox.request_outcome(number)
         # The probe for the support of ranges may be among them, so let ``ask`` repeat it.
-        if not self._supports_ranges.get(outbox, True):
+        is_probe_unanswered = not self._supports_ranges.get(outbox, True)
+        if is_probe_unanswered:
             del self._supports_ranges[outbox]
         for listener in self.listeners:
             if numbers := list(listener.unanswered(outbox)):
@@ -298,7 +305,7 @@ class DeliveryStatus:
         losses = self._runtime.losses
         if not numbers.start:
             # The number 0 is the peer's probe for the support of ranges (see ``ask``).
-            _report_handled(outbox, [0])
+            _report_handled(outbox, [_PROBE_NUMBER])
         elif self._access_check.is_empty and losses.log.is_clear_from(origin.id_prefix, numbers.start):
             # None of the messages is lost or awaits authorization. So each one has been handled, unless it is still
             # queued or in a running handler.
@@ -317,7 +324,7 @@ class DeliveryStatus:
         """Report a failure at once. Handled messages are collected, and reported together in the next tick."""
         if outcome != HANDLED:
             if outbox.closed is None:
-                outbox.send_control(OutcomeReport(number, outcome, detail, 1))
+                outbox.send_control(OutcomeReport(number, outcome, detail, count=1))
         elif (unreported := self._unreported.get(outbox)) is not None:
             unreported.append(number)
         else:

@@ -17,7 +17,7 @@ from zmesh.registry.events import RegistrySnapshot, RegistryUpdate
 
 
 class _Arguments(msgspec.Struct):
-    """The ``Request.arguments`` of all operations in this area. Each operation uses only some of the fields."""
+    """The ``Request.arguments`` of all operations in this module. Each operation uses only some of the fields."""
 
     encoding: Encoding = Encoding.BYTES
     ttl_ms: int = 0
@@ -26,8 +26,8 @@ class _Arguments(msgspec.Struct):
     capability: str | None = None
     node_id: str | None = None
     agent_id: int | None = None
-    number: int | None = None
-    timeout_s: Any = None
+    number: int | None = None  # The client waits for this many nodes.
+    timeout_s: Any = None  # It is passed on to the registry unchecked.
 
 
 class AgentOperations:
@@ -35,6 +35,9 @@ class AgentOperations:
 
     A client's messages are sent by the same agent that makes its function calls, so the access policy treats messages
     and calls alike.
+
+    ``Operations`` calls ``perform`` for a single result, and ``items`` for a stream. It passes the same arguments to
+    all classes like this one, so some are unused here.
     """
 
     def __init__(self, _network: object, reference: NodeReference) -> None:
@@ -74,12 +77,12 @@ class AgentOperations:
             return await self._messages.broadcast(request.payload, options.timeout_s, encoding=arguments.encoding)
         if options.to is None:
             raise UsageError(f"{request.op} needs an agent id or a capability")
-        message = options.to, request.payload, options.timeout_s
+        positional = options.to, request.payload, options.timeout_s
         priority = MessagePriority.NORMAL if options.priority is None else options.priority
         common: dict[str, Any] = {"priority": priority, "encoding": arguments.encoding}
         if request.op is Op.SEND:
-            return await self._messages.send(*message, **common, ttl_ms=arguments.ttl_ms, durable=arguments.durable)
-        reply = await self._messages.request(*message, **common, idempotent=bool(options.idempotent))
+            return await self._messages.send(*positional, **common, ttl_ms=arguments.ttl_ms, durable=arguments.durable)
+        reply = await self._messages.request(*positional, **common, idempotent=bool(options.idempotent))
         # The client decodes these fields as a ``ForwardedReply``.
         fields = {name: getattr(reply, name) for name in AgentMessage.__struct_fields__}
         return fields | {"node_id": reply.sender_node}

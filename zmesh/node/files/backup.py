@@ -38,7 +38,7 @@ from zmesh.security.keystore import RESTORED_ON, Keystore
 from zmesh.security.node_identities import StateFiles, default_node_name
 from zmesh.state.backup import purge_raft_copy
 
-# A system without Unix sockets has regular files in their place.
+# A node's Unix sockets have these names. A system without such sockets has regular files in their place.
 SOCKET_FILES: Final = () if HAS_UNIX_SOCKETS else ("clients", "door", "files")
 # Files that match these patterns are left out. All others are stored, so a new kind of file needs no change here.
 TRANSIENT: Final = (
@@ -89,6 +89,7 @@ def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> Ma
     directory = home / mesh
     # This call raises an error if there is no mesh.
     keystore.mesh_id()
+    # Get the key that encrypts the mesh's files, if any. ``find_key`` takes a path within the mesh's directory.
     key = find_key(directory / AUDIT)
     _check_target(target, directory)
     try:
@@ -106,8 +107,8 @@ def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> Ma
             remedy = f"check {error.filename or target}"
         raise JournalError(f"the backup failed ({error.strerror}): {remedy}") from error
     running = [node.node_id for node in keystore.running()]
-    where = str(key_file(directory)) if key is not None else ""
-    return MadeBackup(keystore.names(), running, count, status.st_size, where, access.is_private)
+    key_path = str(key_file(directory)) if key is not None else ""
+    return MadeBackup(keystore.names(), running, count, status.st_size, key_path, access.is_private)
 
 
 def _check_target(target: Path, directory: Path) -> None:
@@ -189,10 +190,11 @@ def _write(keystore: Keystore, directory: Path, draft: Path, key: StorageKey | N
             _add(writer, directory, path, source)
             count += 1
         replicas = {files.strong for files in keystore.state_files().values()}
-        work = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=draft.parent)))
-        for path, copy in _copy_journals(keystore, directory, work, stack, timeout_s).items():
+        work_directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=draft.parent)))
+        for path, copy in _copy_journals(keystore, directory, work_directory, stack, timeout_s).items():
             _checkpoint_and_check(copy, path)
             if path in replicas:
+                # Deleted values linger in the Raft log and in free pages. Keep them out of the backup.
                 purge_raft_copy(copy)
             with copy.open("rb") as source:
                 _add(writer, directory, path, source)
@@ -220,11 +222,11 @@ def _other_files(keystore: Keystore, directory: Path) -> Iterator[tuple[Path, Bi
     lock.
     """
     audit = keystore.audit()
-    logged = {}
+    audit_segments = {}
     if audit.directory.is_dir():
         with audit.locked():
-            logged = {path: path.read_bytes() for path in audit.segments()}
-    yield from ((path, io.BytesIO(data)) for path, data in logged.items())
+            audit_segments = {path: path.read_bytes() for path in audit.segments()}
+    yield from ((path, io.BytesIO(data)) for path, data in audit_segments.items())
     for path in _stored_files(directory):
         is_audit_segment = path.parent == audit.directory and path.suffix == ".jsonl"
         if not path.match(JOURNALS) and not is_audit_segment:
@@ -258,6 +260,7 @@ def _copy_journals(
 
     # Each node completes its copies and pauses its commits. Only when all have paused are they released.
     for client in clients.values():
+        # The second argument of ``ask`` is the type of the answer.
         client.ask(FinishCopies(), None)
     released: list[bool] = [client.ask(ReleaseCopies(), bool) for client in clients.values()]
     if not all(released):
@@ -279,13 +282,13 @@ def _copy_journals(
     return copies
 
 
-def _begin_copy(path: Path, clients: dict[Path, FileClient], work: Path) -> str:
+def _begin_copy(path: Path, clients: dict[Path, FileClient], work_directory: Path) -> str:
     """Ask the node that has a journal open to copy it. Returns the copy's name, or "" if no node has it open."""
     # Any node of the machine may be running a replica of the Raft store.
     is_replica = path == StateFiles.of(path.parent).strong
     for folder, client in clients.items():
         if folder == path.parent or is_replica:
-            request = BeginCopy(os.path.relpath(path, folder), os.fsencode(work.absolute()))
+            request = BeginCopy(os.path.relpath(path, folder), os.fsencode(work_directory.absolute()))
             name: str = client.ask(request, str, waits_forever=True)
             if name:
                 return name
@@ -319,7 +322,7 @@ def _with_wal(path: Path, copy: Path) -> list[tuple[Path, Path]]:
 def _stamp(path: Path) -> object:
     """Return a value that changes when a journal or its write-ahead log is written or replaced."""
     found = []
-    for file, _ in _with_wal(path, path):
+    for file, _ in _with_wal(path, path):  # Only the originals are needed here.
         with suppress(FileNotFoundError):
             status = file.stat()
             found.append((status.st_ino, status.st_size, status.st_mtime_ns))
@@ -345,7 +348,8 @@ def _checkpoint_and_check(copy: Path, path: Path) -> None:
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         damage = "" if fault == b"ok" else fault.decode(errors="replace")
     except (sqlite3.Error, UnicodeDecodeError) as error:
-        if not is_of_contents(error):
+        is_corruption = is_of_contents(error)
+        if not is_corruption:
             raise JournalError(
                 f"the backup failed ({error}): check that there is enough free space for {copy}"
             ) from error
@@ -360,7 +364,7 @@ def _checkpoint_and_check(copy: Path, path: Path) -> None:
 def _verify(draft: Path, target: Path, key: StorageKey | None) -> None:
     """Read the whole backup back from the disk, so that the reader checks it."""
     with draft.open("rb") as file:
-        read_from_disk(file.fileno())
+        read_from_disk(file.fileno())  # This makes the following reads bypass the system's cache.
         for _, pieces in BackupReader(file, target).files(key):
             for _ in pieces:
                 pass

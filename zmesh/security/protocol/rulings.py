@@ -131,7 +131,7 @@ class RulingBook:
         self._root_count = 0  # rulings by the root CA key
         self._delegated_count = 0  # rulings by delegated CAs
         # The digest is a sum of the rulings' hashes, so their order does not matter. It starts at 1, because 0 stands
-        # for a node without rulings.
+        # for a node whose version does not support rulings.
         self.digest = 1
 
     def __len__(self) -> int:
@@ -151,8 +151,8 @@ class RulingBook:
     def objection(self, chain: CertifiedKeys) -> tuple[str, Ruling] | None:
         """The reason to refuse this chain: the name of the node in it that a ruling excludes, and the ruling.
 
-        Names below a revoked one are revoked too. So is a node that was certified by a node that has lost the
-        authority, unless the root CA key has certified it since.
+        One revoked node anywhere in the chain is enough. A node is also refused if it was certified by a CA that has
+        lost its delegation, unless the root CA key has certified it since.
         """
         if not self._about:
             return None
@@ -166,7 +166,7 @@ class RulingBook:
         return None
 
     def ruling_on(self, names: KeyNames) -> Ruling | None:
-        """The ruling in force for these keys: a revocation, if there is one under either name."""
+        """The ruling in force for these keys: a revocation, if there is one for their hash or their fingerprint."""
         is_ca = self._has_root_ruling(names.holder, Standing.AUTHORITY)
         by_holder = self.in_force(names.holder, root_only=is_ca)
         by_fingerprint = self.in_force(names.fingerprint, root_only=is_ca)
@@ -183,12 +183,14 @@ class RulingBook:
             for signed in self._about.get(subject, {}).values()
             if signed.signer is None or (not root_only and self.is_authority(signed.signer))
         ]
+        # Ties are broken by the certificate's bytes, so that all nodes choose the same certificate.
         return max(counted, key=lambda ruling: (ruling.rank(), ruling.certificate), default=None)
 
     def in_force_for(self, subject: bytes, holder: bytes) -> Ruling | None:
         """Like ``in_force``, for an amendment that affects the keys ``holder``.
 
-        If those keys belong to a delegated CA, only the root CA's rulings count.
+        An *amendment* is a ruling that decides something else, such as a machine's roles, and has a subject of its own.
+        If the affected keys belong to a delegated CA, only the root CA's rulings count.
         """
         return self.in_force(subject, root_only=self._has_root_ruling(holder, Standing.AUTHORITY))
 
@@ -248,10 +250,10 @@ class RulingBook:
         count = self._delegated_count if is_delegated else self._root_count
         if count <= MAX_RULINGS:
             return True
-        alike = [signed for signed in self if (signed.signer is not None) is is_delegated]
-        first = min(alike, key=lambda signed: (signed.ruling.until_ms, signed.data))
-        self._drop(first)
-        return first is not added
+        of_same_kind = [signed for signed in self if (signed.signer is not None) is is_delegated]
+        first_to_expire = min(of_same_kind, key=lambda signed: (signed.ruling.until_ms, signed.data))
+        self._drop(first_to_expire)
+        return first_to_expire is not added
 
     def _put(self, signed: SignedRuling) -> None:
         self._about.setdefault(signed.ruling.subject, {})[_signer(signed)] = signed

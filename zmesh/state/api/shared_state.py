@@ -1,4 +1,8 @@
-"""``mesh.state``: the shared state of a mesh, with a consistency level for each key (docs/reference/state.md)."""
+"""``mesh.state``: the shared state of a mesh, with a consistency level for each key (docs/reference/state.md).
+
+These classes validate arguments and encode values. A ``StateBackend`` does the rest, on a node or for a client. The
+type variables ``T`` and ``B`` both stand for the type of a value, but ``B`` defaults to bytes.
+"""
 
 from __future__ import annotations
 
@@ -194,7 +198,7 @@ class SharedState:
             consistency: The level of all reads and writes.
             timeout_s: How long each read or write waits for other nodes.
         """
-        _check_access(key, consistency, timeout_s)
+        _check_arguments(key, consistency, timeout_s)
         return SharedKey(self._backend, key, self._codec_for(key, kind), consistency, timeout_s)
 
     @overload
@@ -274,6 +278,8 @@ class SharedState:
         seen = _checked_seen(check_state_key(key), seen)
         given = DistributedState(state_id=key, agent_id=agent_id, data=data, consistency_level=consistency)
         if seen and agent_id:
+            # The clock of a value that was read remembers each agent's last write based on it. If an agent reads once
+            # and writes twice, its second write thus replaces its first, instead of counting as concurrent.
             given.vector_clock = seen[-1].vector_clock
         return await _write(self._backend, given, seen, ttl_s, timeout_s, readers)
 
@@ -287,12 +293,12 @@ class SharedState:
             MinorityPartition: Too few nodes answered within ``timeout_s``.
             Refused: The value is encrypted for other nodes.
         """
-        _check_access(key, consistency, timeout_s)
+        _check_arguments(key, consistency, timeout_s)
         return await self._backend.get(key, consistency, timeout_s)
 
     async def delete(self, key: str, *, consistency: ConsistencyLevel = EVENTUAL, timeout_s: float = TIMEOUT_S) -> None:
         """Delete a key, except for concurrent writes. Raises ``MinorityPartition`` if too few nodes answer in time."""
-        _check_access(key, consistency, timeout_s)
+        _check_arguments(key, consistency, timeout_s)
         await self._backend.delete(key, consistency, timeout_s)
 
     async def sync(self, state: DistributedState) -> DistributedState:
@@ -309,6 +315,7 @@ class SharedState:
                 f"the replicas and the version of {state.state_id!r} are assigned by the mesh: omit them, and read "
                 "them from the returned state"
             )
+        # A state with a vector clock comes from a read, so writing it back is like ``put(..., seen=state)``.
         seen = [state] if state.vector_clock and state.consistency_level is not ConsistencyLevel.STRONG else None
         return await _write(self._backend, state, _checked_seen(state.state_id, seen))
 
@@ -335,6 +342,7 @@ class SharedState:
             Refused: The mesh's policy lets the node read none of these keys.
         """
         check_timeout(timeout_s)
+        # The backend withholds the keys that the policy forbids, and yields them if a later policy allows them.
         return self._backend.watch(checked_prefix(prefix), WatchTimeout(prefix, timeout_s, starts_with_value=False))
 
     async def flushed(self) -> None:
@@ -356,7 +364,7 @@ async def _write(
     readers: Sequence[str] | None = None,
 ) -> DistributedState:
     """Validate ``given``, and write it. Its ``agent_id`` and ``vector_clock`` identify the writer."""
-    _check_access(given.state_id, given.consistency_level, timeout_s)
+    _check_arguments(given.state_id, given.consistency_level, timeout_s)
     data = given.data
     if not isinstance(data, bytes):
         raise UsageError(
@@ -368,7 +376,7 @@ async def _write(
     return await backend.put(given, seen, ttl_s, timeout_s, readers)
 
 
-def _check_access(key: str, consistency: ConsistencyLevel, timeout_s: float) -> None:
+def _check_arguments(key: str, consistency: ConsistencyLevel, timeout_s: float) -> None:
     check_state_key(key)
     if not isinstance(consistency, ConsistencyLevel):
         raise UsageError(f"consistency must be a zmesh.ConsistencyLevel, not {consistency!r}")

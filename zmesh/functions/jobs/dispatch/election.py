@@ -3,6 +3,9 @@
 The *dispatcher* is the worker that watches a function's job queue, and offers the jobs to the other workers. To
 *campaign* is to try to become the dispatcher, with a conditional write to the store. To *probe* is to send the
 dispatcher a request, only to see whether it replies.
+
+A worker reaches the dispatcher through its ``DispatchClient``. ``connect(name)`` selects the dispatcher, or none with
+"". ``ask`` sends a *demand*: a request for jobs, which is answered at once even if there are none.
 """
 
 from __future__ import annotations
@@ -29,7 +32,8 @@ from zmesh.state.strong.store import ChangesGone
 # but only up to the maximum, because a needless failover costs no more than a read of the queue.
 REPLY_S: Final = 1.5
 MAX_REPLY_S: Final = 3.0
-# The wait for a reply is split into this many tries, so that a stall of the waiting worker costs only one try.
+# The wait for a reply is split into this many *tries*, each with its own demand and timeout. If the waiting worker
+# stalls itself, only one try times out.
 REPLY_TRIES: Final = 6
 # A dispatcher that stalls half of the time is also replaced, once it has missed this many tries.
 SLOW_TRIES: Final = 12
@@ -82,12 +86,14 @@ class DispatcherElection:
         self._changed = asyncio.Event()
 
     def update(self, entry: KeyValue) -> None:
+        """Apply a change of ``key``. An entry with the version 0 means that the key was deleted."""
         if entry.mod_revision > self._key_revision:
             self._key_revision = entry.mod_revision
             self._elected = entry.value.decode(errors="replace") if entry.version else ""
             self._changed.set()
 
     def note_registration(self) -> None:
+        """Wake the election, because this worker has appeared in ``workers``, and can now campaign."""
         self._changed.set()
 
     async def run(self) -> NoReturn:
@@ -139,6 +145,7 @@ class DispatcherElection:
         return min(len(newer) + 1, MAX_RANK)
 
     async def _campaign(self) -> None:
+        # The key needs the lease of this worker's registration, so wait until that exists.
         if self._name not in self._workers:
             await self._changed.wait()
             return
@@ -169,6 +176,7 @@ class DispatcherElection:
             has_missed_all = missed_at[-REPLY_TRIES] > client.replied_at
             if has_missed_all:
                 return
+            # The last ``SLOW_TRIES`` misses fall within the time that twice as many tries would take.
             has_missed_half = clock() - missed_at[0] <= 2 * SLOW_TRIES * try_s
             if has_missed_half:
                 return
@@ -219,6 +227,7 @@ class DispatcherElection:
     async def _wait_for_change(self, revision: int) -> None:
         async with aclosing(self._strong.watch_promptly(self._queue_prefix, revision + 1)) as batches:
             for entry in await anext(batches):
+                # A dispatcher that never reaches this revision is cut off from the store.
                 self._client.known_revision = entry.mod_revision
 
     async def _store_revision(self) -> int:

@@ -34,6 +34,7 @@ class RequestStep(Step):
     """
 
     def __init__(self, send: Callable[[bytes], Any], request: Any, step_id: str) -> None:
+        # ``request`` has the interface of ``httpx.Request``. Its digest stands in for it as the step's only argument.
         digest = hashlib.sha256(request.url.raw_path + request.content).digest()
         super().__init__(send, (digest,), {}, step_id)
 
@@ -48,13 +49,14 @@ class RequestStep(Step):
             "body": fields,
             "prompt": prompt,
         }
-        # All parts except the last, the prompt, must match the recorded request.
+        # ``binding`` says how many of the leading ``checksums`` must match the recorded ones: all but the prompt's.
         self.binding = len(self._parts) - 1
         # The name of a temporary file differs in each attempt, so ``Step`` needs to know whether the request has one.
         query_and_fields = repr((self._parts["query"], fields)).encode()
         self._has_temporary_path = bool(TEMPORARY_NAME.search(query_and_fields))
 
     def checksums(self, _is_in_use: Callable[[object], bool], *, ignores_temporary: bool = False) -> dict[str, int]:
+        """Return each part's checksum, under the name by which a replay reports a difference, such as "the path"."""
         checksum = partial(plain_checksum, ignores_temporary=ignores_temporary)
         return {f"the {name}": checksum(name, part) for name, part in self._parts.items()}
 
@@ -64,9 +66,9 @@ def _split_body(request: Any) -> tuple[Any, dict[str, Any]]:
 
     In a request to a language model, the whole body may differ.
     """
-    whole = {"prompt": request.content[:MAX_COMPARED_BYTES].decode("latin-1")}
+    body_as_prompt = {"prompt": request.content[:MAX_COMPARED_BYTES].decode("latin-1")}
     if len(request.content) > MAX_COMPARED_BYTES:
-        return None, whole
+        return None, body_as_prompt
 
     fields: Any = None
     if request.headers.get("content-type", "").startswith("application/x-www-form-urlencoded"):
@@ -74,7 +76,7 @@ def _split_body(request: Any) -> tuple[Any, dict[str, Any]]:
     with suppress(ValueError, RecursionError):
         fields = msgspec.json.decode(request.content, type=dict | list)
     if fields is None:
-        return None, whole
+        return None, body_as_prompt
     if not isinstance(fields, dict):
         return fields, {}
 
@@ -82,7 +84,8 @@ def _split_body(request: Any) -> tuple[Any, dict[str, Any]]:
         # Ignore the JSON-RPC id, because it comes from a counter that differs between processes.
         fields.pop("id", None)
     prompt = {name: fields.pop(name) for name in PROMPT_FIELDS.intersection(fields)}
+    # A body with nothing beside its prompt, or only a system prompt and tools, also counts as a call of a model.
     is_for_model = any(map(MODEL_FIELD.fullmatch, fields)) or fields.keys() <= {"system", "tools"}
     if prompt and is_for_model:
-        return None, whole
+        return None, body_as_prompt
     return fields, prompt

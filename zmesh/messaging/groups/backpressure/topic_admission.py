@@ -19,7 +19,7 @@ from zmesh.messaging.groups.publisher import Publisher
 from zmesh.messaging.runtime import NodeRuntime
 
 # A batch has at most this many new topics. A subscriber can set up that many well within 0.2 s, after which the
-# publisher would send reminders.
+# publisher would send *reminders*, which tell a silent subscriber a topic's latest position.
 BATCH_TOPICS: Final = 256
 # Creating a topic and sending its first frame takes about 0.3 ms, so other tasks get a turn after this many topics.
 TOPICS_PER_ITERATION: Final = 32
@@ -41,7 +41,11 @@ class TopicAdmission:
     """
 
     def __init__(self, runtime: NodeRuntime, publisher: Publisher, max_topics: int, spare_topics: int = 0) -> None:
-        """``max_topics`` is the documented limit, which these publications may exceed by ``spare_topics``."""
+        """Admit up to ``max_topics + spare_topics`` topics. Errors name only ``max_topics``, the documented limit.
+
+        A node has one instance for topics with retained messages, which cannot be evicted, and one for all others. Only
+        the second has ``spare_topics``, so that retained topics cannot take all the room.
+        """
         # This is awaited when the limit is reached, to make topics idle that could not be evicted otherwise.
         self.release_topics: Callable[[], Awaitable[None]] | None = None
         self._runtime = runtime
@@ -74,6 +78,7 @@ class TopicAdmission:
         if self._runtime.clock() >= self._batch_ends_at:
             self._begin_batch()
         must_yield = len(self._batch) >= self._yield_at_size
+        # A *crowded* publisher has so many topics that it should evict the idle ones, even below the limit.
         must_evict = self._free_slots <= 0 or self._publisher.is_crowded
         if self._queued or must_yield or must_evict:
             admitted: asyncio.Future[None] = self._runtime.loop.create_future()
@@ -102,7 +107,7 @@ class TopicAdmission:
                     await self._finish_batch()
                 # Only the groups that are waiting now fail if no room is found. Later ones get an attempt of their own,
                 # with the full timeout.
-                groups = len(self._waiting)
+                group_count = len(self._waiting)
                 await self._make_room()
                 if self._free_slots > 0:
                     self._yield_at_size = min(BATCH_TOPICS, len(self._batch) + TOPICS_PER_ITERATION)
@@ -112,15 +117,15 @@ class TopicAdmission:
                         f"a node can publish to at most {self._max_topics} groups that have subscribers or retained "
                         "messages: reuse group names, or use names with fewer tokens"
                     )
-                    self._wake(groups, UsageError(reason))
+                    self._wake(group_count, UsageError(reason))
                 # Let the admitted publications create their topics.
                 await asyncio.sleep(0)
         finally:
             self._task = None
 
-    def _wake(self, groups: int, error: NetworkError | None = None) -> None:
+    def _wake(self, group_count: int, error: NetworkError | None = None) -> None:
         """Resume the publications of the groups that have waited longest, or raise ``error`` in them."""
-        for group in list(islice(self._waiting, groups)):
+        for group in list(islice(self._waiting, group_count)):
             for admitted in self._waiting.pop(group):
                 if admitted.cancelled():
                     continue
