@@ -5,6 +5,9 @@ in regular expressions. It does not work in C code that ignores signals, nor whi
 
 If the user has set ``hang_timeout_s``, the timeout is enforced strictly. With the default setting, code may block for
 longer while its call or job has time left. Code that never releases the GIL does not get this extra time.
+
+With ``--workers``, a *supervisor* process starts worker processes, and replaces those that hang. They use the subclass
+``WorkerWatchdog``.
 """
 
 from __future__ import annotations
@@ -43,7 +46,8 @@ MAX_BLOCK_S: Final = 60.0
 # After the hang timeout, the watchdog can grant blocking code extra time, in steps of this length. The watchdog needs
 # the GIL to grant each step, so code that holds the GIL for longer than this is interrupted.
 MAX_GIL_S: Final = 8.0
-# No job can run before this module is loaded. It loads all that the watchdog needs of jobs.
+# The watchdog looks for jobs only if this module is loaded, because none can run otherwise. The modules that the
+# functions below import are then loaded too.
 JOBS_MODULE: Final = "zmesh.functions.jobs.execution"
 
 # ``_spared_until`` is a monotonic time, or one of these two values.
@@ -67,7 +71,7 @@ class HangWatchdog:
     time. The signal handler ``_interrupt`` finally raises ``WorkerHung``.
     """
 
-    # This limits how long a call or job without a deadline may block the event loop. A subclass sets a finite limit.
+    # This limits how long a call or job without a deadline may block the event loop. ``WorkerWatchdog`` lowers it.
     _fallback_limit_s = inf
     # A worker needs no kernel timer, because its supervisor sends the signal.
     _uses_kernel_timer = True
@@ -76,6 +80,7 @@ class HangWatchdog:
         """If ``is_strict`` is false, code may block beyond ``hang_timeout_s`` while its call or job has time left."""
         runtime = node_of(network).plane.runtime
         # Tell the node how long a job may block the loop, so that it takes leases that last longer.
+        # ``REPLACEMENT_S`` is the time that a supervisor needs to requeue a hung worker's jobs and to kill it.
         runtime.max_block_s = 0.0 if is_strict else MAX_BLOCK_S + REPLACEMENT_S
         self._is_strict = is_strict
         self._registry = network.registry
@@ -108,6 +113,7 @@ class HangWatchdog:
         self._tick(time.monotonic())
         self._timers.add(self._tick, self._timers.idle_interval_s / 2)
         try:
+            # A program that the user starts with ``os.exec*`` would inherit the kernel timer, and be killed by it.
             with stopping_timer_before_exec() if self._uses_kernel_timer else contextlib.nullcontext():
                 yield
         finally:
@@ -154,23 +160,23 @@ class HangWatchdog:
 
     def _deadline_of_running_code(self, innermost: FrameType | None, now: float) -> float | None:
         """Search the stack outwards for a job or a request, and return its deadline. Returns None in a debugger."""
-        block_deadline = self._ticked_at + self._fallback_limit_s
+        fallback_deadline = self._ticked_at + self._fallback_limit_s
         for frame, _ in walk_stack(innermost):
             if frame.f_code.co_filename.endswith(DEBUGGER_FILES):
                 return None
             if JOBS_MODULE in sys.modules:
                 # The validation of a job's arguments always has a limit, so that one bad job cannot stop its queue.
                 if _validates_job_arguments(frame):
-                    block_deadline = self._ticked_at + MAX_BLOCK_S
-                job_deadline = self._job_deadline(frame, block_deadline)
+                    fallback_deadline = self._ticked_at + MAX_BLOCK_S
+                job_deadline = self._job_deadline(frame, fallback_deadline)
                 if job_deadline is not None:
                     return job_deadline
             remaining_s = _request_time_left_s(frame)
             if remaining_s is not None:
                 return now + remaining_s
-        return block_deadline
+        return fallback_deadline
 
-    def _job_deadline(self, frame: FrameType, block_deadline: float) -> float | None:
+    def _job_deadline(self, frame: FrameType, fallback_deadline: float) -> float | None:
         """Return until when the job of this frame may block the loop, or None if the frame is not a job's."""
         from zmesh.functions.jobs.diagnostics.labels import read_label
 
@@ -181,7 +187,7 @@ class HangWatchdog:
         has_other_worker = len(self._registry.agents(label.function, NodeStatus.ACTIVE)) > 1
         if has_other_worker:
             return min(label.deadline, self._ticked_at + MAX_BLOCK_S)
-        return min(label.deadline, block_deadline)
+        return min(label.deadline, fallback_deadline)
 
     def _enforce(self, blocked_s: float) -> None:
         """Send the signal unless the code has extra time. Repeat it after each further ``_limit_s`` of blocking."""
@@ -193,7 +199,7 @@ class HangWatchdog:
 
     def _is_due(self) -> bool:
         """Whether the signal that has just arrived should interrupt the running code."""
-        # ``_enforce`` raises ``_signal_after_s`` whenever it sends the signal.
+        # ``_enforce`` increases ``_signal_after_s`` whenever it sends the signal.
         was_sent_by_enforce = self._signal_after_s > self._limit_s
         # The kernel timer counts the CPU time of all threads, but only that of the loop's thread shows a hang.
         is_late = was_sent_by_enforce or time.thread_time() - self._cpu_time_s >= self._limit_s

@@ -1,4 +1,9 @@
-"""The state machines of a Clone server, alone or as one of a failover pair."""
+"""The state machines of a Clone server, alone or as one of a failover pair.
+
+Clone is the ZeroMQ Guide's replicated key-value map. A client asks for a snapshot with ``ICANHAZ``, and receives keys
+until ``KTHXBAI``. It then follows the server's *updates*, and sends its own *changes* to the server. ``HUGZ`` is a
+heartbeat. An update with an empty value deletes its key.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +63,7 @@ class CloneServerMachine(PatternMachine[Any]):
     def __init__(self, *, heartbeat_s: float = HEARTBEAT_S, max_keys: int = MAX_KEYS) -> None:
         check_times(heartbeat_s=heartbeat_s)
         check_counts(max_keys=max_keys)
+        # ``refused`` counts malformed messages, and ``dropped`` the changes that would have exceeded ``max_keys``.
         self.refused = 0
         self.dropped = 0
         self._heartbeat_s = heartbeat_s
@@ -123,15 +129,15 @@ class CloneServerMachine(PatternMachine[Any]):
         return min(self._heartbeat_at, self._expiries[0][0] if self._expiries else math.inf)
 
     def _start_snapshot(self, now: float, frames: Frames) -> list[Effect[Any]]:
-        """Answer a request of the form ``[client, ICANHAZ, subtree]``, to which a standby adds ``WITH_PROPERTIES``."""
+        """Answer a request of the form ``[client, ICANHAZ, subtree]``. A passive server adds ``WITH_PROPERTIES``."""
         if len(frames) not in (3, 4) or frames[1] != ICANHAZ:
             self.refused += 1
             return []
         client = frames[0]
         subtree = frames[2]
-        is_standby = frames[3:] == [WITH_PROPERTIES]
+        is_from_passive_server = frames[3:] == [WITH_PROPERTIES]
         values = [(key, value) for key, value in self.values.items() if key.startswith(subtree)]
-        properties = {key: self._properties(now, key) for key in self._expires_at} if is_standby else {}
+        properties = {key: self._properties(now, key) for key in self._expires_at} if is_from_passive_server else {}
         number = self._number
 
         def messages() -> Iterator[SendMessage]:
@@ -259,7 +265,8 @@ class _PendingChanges:
 class ClonePairMachine(PatternMachine[Any]):
     """One server of a failover pair. The Binary Star machine ``star`` decides which of the two is active.
 
-    The active one runs ``server``. The passive one runs ``client``, to keep a replica of its peer's map.
+    The active one runs ``server``. The passive one runs ``client``, to keep a replica of its peer's map. The peer
+    is that client's only server, so its sockets are ``snapshot_socket(0)`` and ``update_socket(0)``.
     """
 
     def __init__(self, server: CloneServerMachine, star: BinaryStarMachine, client: CloneClientMachine) -> None:
@@ -295,6 +302,8 @@ class ClonePairMachine(PatternMachine[Any]):
         # A passive server without a replica must not take over, or its empty map would erase the clients' replicas.
         may_take_over = self.star.state is not BinaryStarState.PASSIVE or self.client.is_complete
         is_from_client = socket == SNAPSHOTS and WITH_PROPERTIES not in frames[3:]
+        # The other server's silence alone could be a broken link. So Binary Star takes over only when a client also
+        # asks this server for an answer.
         if is_from_client and may_take_over:
             effects += self._switch_role(now, self.star.take_over_if_silent(now))
         if not self.is_active:

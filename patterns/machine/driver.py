@@ -60,7 +60,8 @@ class Driver(ABC, Generic[Item]):
     The machine does no I/O. The driver passes it messages, timeouts and the user's calls, and performs the *effects*
     that it returns: sending a message, reopening a socket, or handing an item or an error to the user. The driver also
     *samples* its sockets periodically, which checks their connections for faults and for large messages in transit. The
-    subclasses decide how to wait: by blocking, or on an event loop.
+    subclasses decide how to wait: by blocking, or on an event loop. Threads share a blocking driver through a lock,
+    which its method ``turn`` returns.
 
     ``owner`` is the public class name for error messages. A given ``context`` is never terminated by the driver.
 
@@ -89,9 +90,10 @@ class Driver(ABC, Generic[Item]):
         self._unlogged_oversized = 0
         # This holds the time and the error text of the last message that was dropped as too large. That message may
         # have been a reply, so the next timeout error mentions it.
-        self._last_too_long: tuple[float, str] | None = None
+        self._last_oversized: tuple[float, str] | None = None
         self._log_oversized_at = -math.inf
         self._log_overflow_at = -math.inf
+        # A *ticket* is the id of a call that waits for its own result.
         self._last_ticket = 0
         self._is_inherited = False  # True after a fork, until the child opens its own sockets.
         self._abandoned_tickets: list[int] = []  # These calls were in progress at the fork.
@@ -169,6 +171,7 @@ class Driver(ABC, Generic[Item]):
         """Pass all waiting messages to the machine without blocking, for at most about ``MAX_RECEIVE_ALL_S``."""
         until = self._now() + MAX_RECEIVE_ALL_S
         for name in list(self._sockets):
+            # ``_read_all`` stops after ``MESSAGES_PER_BATCH`` messages, so repeat it.
             while self._read_all(name) and self._now() < until:
                 pass
 
@@ -375,11 +378,13 @@ class Driver(ABC, Generic[Item]):
             return None
         except MessageTooLarge as error:
             source.note_message(is_valid=True)
-            self._report_too_long(source.name, error)
+            self._report_oversized(source.name, error)
             return ()
         except BacklogOverflow as overflow:
             self._report_overflow(source.name, overflow)
             return ()
+        # The socket judges the health of its connections by whether valid messages arrive. Telling it of every message
+        # would be slow, so it asks for one after each sample or connection event.
         if source.wants_next_message:
             # The message was valid unless the machine counts it as refused.
             refused = self._machine.refused
@@ -423,9 +428,9 @@ class Driver(ABC, Generic[Item]):
         faults = dict.fromkeys(fault for pattern_socket in self._sockets.values() for fault in pattern_socket.faults())
         if faults:
             error.args = (f"{error}. Last connection error: {'; '.join(faults)}",)
-        if self._last_too_long is not None:
-            dropped_at, reason = self._last_too_long
-            self._last_too_long = None
+        if self._last_oversized is not None:
+            dropped_at, reason = self._last_oversized
+            self._last_oversized = None
             if self._now() < dropped_at + RECENT_S:
                 error.args = (f"{error}. A recent message, perhaps the answer, was dropped: {reason}",)
 
@@ -443,10 +448,10 @@ class Driver(ABC, Generic[Item]):
             )
         self.perform(self._machine.overflowed(now, name))
 
-    def _report_too_long(self, name: str, error: MessageTooLarge) -> None:
+    def _report_oversized(self, name: str, error: MessageTooLarge) -> None:
         self._unlogged_oversized += 1
         now = self._now()
-        self._last_too_long = (now, str(error))
+        self._last_oversized = (now, str(error))
         if now < self._log_oversized_at:
             return
         dropped = "a message was" if self._unlogged_oversized == 1 else f"{self._unlogged_oversized} messages were"

@@ -170,7 +170,7 @@ def _existing_keystore(settings: ClientSettings) -> Keystore:
     Raises ``KeystoreError`` if this machine has no such mesh, because an empty log would suggest that nothing happened.
     """
     keystore = _keystore(settings)
-    keystore.mesh_id()
+    keystore.mesh_id()  # This call raises the error.
     return keystore
 
 
@@ -227,20 +227,20 @@ def _machine_of(node_id: str) -> str:
     return machine
 
 
-def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iterator[Report]:
-    """Report the result of a verification. ``unheard`` lists the machines that did not answer."""
+def _verdict_reports(verdict: AuditVerdict, silent_machines: Sequence[str] = ()) -> Iterator[Report]:
+    """Report the result of a verification. ``silent_machines`` lists the machines that did not answer."""
     problem = verdict.problem
-    fields = {**msgspec.to_builtins(verdict), "unheard": list(unheard)}
+    fields = {**msgspec.to_builtins(verdict), "unheard": list(silent_machines)}
     if problem is not None:
         yield Report("audit", [], fields)
         where = f" ({problem.file})" if problem.file else ""
         raise AuditLogDamaged(
             f"{problem.text}{where}. Everything before entry {problem.number} is intact. {DAMAGE_ADVICE}"
         )
-    yield Report("audit", _intact_log_lines(verdict, unheard), fields)
+    yield Report("audit", _intact_log_lines(verdict, silent_machines), fields)
 
 
-def _intact_log_lines(verdict: AuditVerdict, unheard: Sequence[str]) -> list[str]:
+def _intact_log_lines(verdict: AuditVerdict, silent_machines: Sequence[str]) -> list[str]:
     """Say which entries are intact, who has confirmed them, and what the verification could have missed."""
     lines = [f"entries {verdict.first} to {verdict.last} are intact" if verdict.last else "the log is empty"]
     if verdict.signers:
@@ -255,9 +255,10 @@ def _intact_log_lines(verdict: AuditVerdict, unheard: Sequence[str]) -> list[str
             f"no other node was queried, so entries removed from the end of the log after entry {verdict.signed} "
             "would not be detected"
         )
-    elif unheard:
+    elif silent_machines:
         lines.append(
-            f"no answer from {zmesh.security.some_of(list(unheard))}, which may have countersigned later entries"
+            f"no answer from {zmesh.security.some_of(list(silent_machines))}, which may have countersigned "
+            "later entries"
         )
     return lines
 
@@ -269,6 +270,7 @@ def accept_on_disk(settings: ClientSettings, reason: str, machine: str | None) -
     if not (is_this_machine and _is_standalone(keystore)):
         return None
     keystore.accept_audit(reason, now_ms())
+    # A ``Reach`` lists the nodes that have confirmed a change, and those that have not. Here none was asked.
     return _acceptance_reports(machine, zmesh.security.Reach())
 
 
@@ -328,7 +330,7 @@ def parse_query(
 def search_on_disk(
     settings: ClientSettings, words: Sequence[str], since: int | None, until: int | None, refused: bool, every: bool
 ) -> Iterator[Report] | None:
-    """Search this machine's log. The logs of other machines require the mesh."""
+    """Search this machine's log. Returns None if ``every`` (the option ``--all``) is set, which requires the mesh."""
     if every:
         return None
     found = parse_query(words, since, until, refused).find(_existing_keystore(settings).audit().entries())
@@ -452,7 +454,7 @@ def entry_report(entry: AuditEntry, machine: str = "") -> Report:
 _WARNING = 4
 _NOTICE = 5
 _AUDIT_FACILITY = 13
-# The id of structured data has the form NAME@ENTERPRISE_NUMBER.
+# The id of structured data has the form NAME@ENTERPRISE_NUMBER. The number is that of the examples in RFC 5424.
 _DATA_ID: Final = "audit@32473"
 _ESCAPED: Final = re.compile(r'(["\\\]])')
 

@@ -22,6 +22,8 @@ Schema = dict[str, Any]
 
 # At most this many unknown fields are reported, because looking for a similar name is slow.
 MAX_COMPARED_FIELDS: Final = 20
+# For the same reason, only the start of a long name is compared.
+MAX_COMPARED_CHARS: Final = 200
 # How similar two names must be for one to count as a misspelling of the other.
 MISSPELT_RATIO: Final = 0.8
 # This key names a value's class in a union, and is no field.
@@ -44,9 +46,9 @@ def _decode_float(text: str) -> float:
         raise ValueError("number out of range")
     if repr(number) == text:
         return number
-    typed = _Number(number)
-    typed.text = text
-    return typed
+    verbatim = _Number(number)
+    verbatim.text = text
+    return verbatim
 
 
 def _encode_number(value: object) -> msgspec.Raw:
@@ -81,7 +83,8 @@ class _UnknownField(NamedTuple):
 def unknown_fields(schema: Schema, value: object) -> Iterator[tuple[str, str | None]]:
     """Yield the path of each field of ``value`` that the schema lacks, and the name that was probably meant, or None.
 
-    An example is ``("pages[0].titel", "title")``. The schema's ``$ref`` entries must have been resolved by ``linked``.
+    An example is ``("pages[0].titel", "title")``. The schema's ``$ref`` entries must have been resolved by
+    ``frontend.schemas.linked``.
     """
     reported: set[str] = set()
     for field in _find_unknown_fields(schema, value):
@@ -163,7 +166,7 @@ def _field_schemas(objects: list[Schema], key: str) -> list[Schema]:
 def _intended_name(key: str, known: list[str], given: dict[str, Any]) -> str | None:
     """Return the absent field of which ``key`` is probably a misspelling, or None."""
     absent = {name.casefold(): name for name in known if name not in given}
-    close = difflib.get_close_matches(key[:200].casefold(), absent, n=1, cutoff=MISSPELT_RATIO)
+    close = difflib.get_close_matches(key[:MAX_COMPARED_CHARS].casefold(), absent, n=1, cutoff=MISSPELT_RATIO)
     if not close:
         return None
     meant = absent[close[0]]

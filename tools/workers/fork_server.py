@@ -42,22 +42,27 @@ def main(descriptor: int) -> int:
     # the programs that a worker starts.
     for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGCHLD):
         signal.signal(signum, _ignore)
-    # The constructor removes the seed from the environment.
+    # The constructor removes Python's hash seed from the environment, so that other programs do not inherit it.
     HashSeed()
     adopt_orphans()
     _preload()
+    # Give set literals the same order in all workers, whether their module is compiled or loaded from the cache.
     stabilize_set_literals()
     with socket.socket(fileno=descriptor) as supervisor:
         channel = _serve(supervisor)
     if channel is None:
         return 0
+
+    # The rest runs only in a newly forked worker.
     from zmesh.tools.workers import worker
 
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     sys.argv[:] = ["zmesh-node"]
+    # The *guard* is a process that ends this worker's subprocesses after the worker has exited.
     start_guard()
     code = worker.main(channel)
+    # At exit, Python would wait without a limit for the user's ``multiprocessing`` children.
     limit_wait_for_pools(code)
     return code
 
@@ -98,7 +103,7 @@ def _serve(supervisor: socket.socket) -> socket.socket | None:
                     _report_exits(channels)
                 if supervisor.fileno() not in readable:
                     continue
-                _, descriptors, _, _ = socket.recv_fds(supervisor, 1, 1)
+                _, descriptors, _, _ = socket.recv_fds(supervisor, bufsize=1, maxfds=1)
                 if not descriptors:
                     _end_orphans(channels)
                     return None
@@ -126,6 +131,7 @@ def _report_exits(channels: dict[int, socket.socket]) -> None:
         if pid not in channels:
             continue
         with channels.pop(pid) as channel, contextlib.suppress(OSError):
+            # Each message is one line. The newline ends any line that the worker left unfinished when it died.
             channel.sendall(b"\n" + encode(Exited(os.waitstatus_to_exitcode(status))))
 
 

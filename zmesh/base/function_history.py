@@ -28,7 +28,8 @@ MAX_SERIES: Final = 1000
 QUEUE_SAMPLE_S: Final = 1.0
 # The histogram's buckets cover 10 us to two days. A bucket's midpoint is within 10 % of every duration in it.
 BUCKET_RATIO: Final = 2**0.25
-BUCKET_BOUNDS_S: Final = tuple(1e-5 * BUCKET_RATIO**index for index in range(137))
+_BUCKET_COUNT: Final = 137
+BUCKET_BOUNDS_S: Final = tuple(1e-5 * BUCKET_RATIO**index for index in range(_BUCKET_COUNT))
 
 WorkKind = Literal["calls", "jobs"]
 SeriesKey = tuple[str, WorkKind]  # (function name, kind of work)
@@ -74,8 +75,10 @@ class MinuteRecord(Struct, array_like=True):
     kind: WorkKind
     # The timestamp is in minutes since the Unix epoch, according to the node's own clock.
     minute: _Count
+    # The histogram maps an index into ``BUCKET_BOUNDS_S`` to the number of calls or attempts that took that long.
     durations: dict[_Bucket, _Count]
     errors: _Count = 0
+    # These are the queue's greatest and latest lengths in this minute.
     queue_peak: _Count = 0
     queue_last: _Count = 0
     # A changed record gets the node's next revision number, so that readers can ask for only the newer records.
@@ -148,6 +151,7 @@ class SeriesRecorder:
     def sample_queue(self) -> None:
         """Record how many calls are waiting, if any. This keeps the statistics current even when no call finishes."""
         _, kind = self._key
+        # A job queue needs no samples, because ``HistoryTotals.history`` carries its last length forward.
         if kind == "calls" and self._queue_length():
             self._refresh()
 
@@ -234,7 +238,7 @@ class HistoryTotals:
         self._series: dict[SeriesKey, dict[int, _MinuteTotal]] = {}  # The inner keys are minutes.
 
     def add(self, minute: int, record: MinuteRecord, previous: MinuteRecord | None) -> None:
-        """Add ``record`` to the totals for ``minute``.
+        """Add ``record`` to the totals for ``minute``, which is ``record.minute`` corrected for its node's clock skew.
 
         ``previous`` is the node's preceding record for this function. If both records cover the same minute, only their
         difference is added.

@@ -29,7 +29,8 @@ async def retry_until_available(
 ) -> T:
     """Await ``request(*args)`` until it no longer raises ``retry_on``, and return its result.
 
-    ``except_on`` has subclasses that a retry cannot fix, such as ``LeaseGone`` for a write under a lease.
+    Errors in ``except_on`` are raised at once. Use it for subclasses of ``retry_on`` that a retry cannot fix, such as
+    ``LeaseGone`` for a write under a lease.
     """
     pause_s = 0.0
     while True:

@@ -119,6 +119,7 @@ class ClientRights:
         The node checks other actions itself, but checks a subscription only at the start. This method lets the gateway
         end a running subscription when a new policy forbids it.
         """
+        # With None as the roles, ``allows_roles`` and ``check_roles`` check the node's own rights.
         return act not in (SUBSCRIBE, WATCH) or self.network.allows_roles(None, zmesh.security.Act(act), target)
 
     def decide(self, act: str, target: str | int) -> None:
@@ -206,7 +207,7 @@ class Caller(ClientRights):
 
     def __init__(self, network: AgentNetwork, frontend: Frontend, tokens: TokenValidator, token: Token) -> None:
         super().__init__(network, frontend)
-        self._tokens = tokens
+        self._validator = tokens
         self._token = token
         # This caches the result of the last token check.
         self._is_valid = True
@@ -240,7 +241,7 @@ class Caller(ClientRights):
 
     def copy(self) -> Caller:
         """Return a caller with the same token, for work that outlasts the request."""
-        return Caller(self.network, self.frontend, self._tokens, self._token)
+        return Caller(self.network, self.frontend, self._validator, self._token)
 
     def across_renewals(self) -> Caller:
         """Return a caller that stays valid while any secret of this token does, for an agent that its clients share.
@@ -262,7 +263,8 @@ class Caller(ClientRights):
     def _set_token(self, token: Token | None) -> None:
         """Switch to ``token``, or become invalid for None. The listeners are notified of any change."""
         is_valid = token is not None
-        if is_valid == self._is_valid and token in (None, self._token):
+        is_unchanged = is_valid == self._is_valid and token in (None, self._token)
+        if is_unchanged:
             return
         self._is_valid = is_valid
         if token is not None:
@@ -305,22 +307,23 @@ class Caller(ClientRights):
             return True
         # The limits have the form of a policy whose rules apply to everybody, so any actor will do.
         everybody = limits.actor("", ())
-        acts = zmesh.security.Act
         if isinstance(target, str):
-            return limits.find(everybody, acts(act), target) is not None
+            return limits.find(everybody, zmesh.security.Act(act), target) is not None
         # The target is an agent's id. The token needs the right to send to everyone, or to ask one of that agent's
         # capabilities.
-        if limits.find(everybody, acts.SEND, "everyone") is not None:
+        if limits.find(everybody, zmesh.security.Act.SEND, "everyone") is not None:
             return True
         agent = self.network.registry.agent(target)
         capabilities = agent.capabilities if agent is not None else ()
-        return any(limits.find(everybody, acts.ASK, capability) is not None for capability in capabilities)
+        return any(
+            limits.find(everybody, zmesh.security.Act.ASK, capability) is not None for capability in capabilities
+        )
 
     # -- the token's validity ------------------------------------------------------------------------------------------
 
     def is_valid(self) -> bool:
         try:
-            known = self._tokens.known()
+            known = self._validator.known()
         except KeystoreError:
             known = {}
         token = self._token
@@ -357,11 +360,11 @@ class Caller(ClientRights):
 
     def _subscribe(self) -> Listener:
         stop = super()._subscribe()
-        self._tokens.watch(self)
+        self._validator.watch(self)
 
         def stop_both() -> None:
             stop()
-            del self._tokens.watched[self]
+            del self._validator.watched[self]
 
         return stop_both
 
@@ -544,6 +547,7 @@ class TokenValidator:
 
     def key_owner(self, public_key: bytes, address: str) -> Caller:
         """Authenticate a Z85-encoded CURVE public key. Raises ``Unauthenticated``, ``KeystoreError``."""
+        # A CURVE token is listed under its public key, which takes the place of the digest.
         return self._authenticate(public_key, Frontend.ZEROMQ, address)
 
     def _authenticate(self, digest: bytes, frontend: Frontend, address: str) -> Caller:

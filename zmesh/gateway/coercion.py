@@ -4,7 +4,7 @@ With a boolean schema, "Yes!" becomes True. With an enumeration, "large." become
 be converted stays a string, and the function that receives it reports the error. Only malformed JSON raises
 ``InvalidArguments`` here.
 
-The schemas are JSON schemas. Callers must first resolve their ``$ref`` references with the function ``linked``.
+The schemas are JSON schemas. Callers must first resolve their ``$ref`` references with ``frontend.schemas.linked``.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ def accepts_string(schema: object) -> bool:
 
 
 def accepts_only_strings(schema: object) -> bool:
+    """Whether every alternative of a schema is a string or null, as for ``str | None``."""
     return all(choice.get("type") in ("string", "null") for choice in alternatives(schema))
 
 
@@ -40,10 +41,10 @@ def coerce_text(text: str, schema: object) -> Raw:
         return raw_of(text)
     word = text.strip().rstrip(".!").casefold()
     choices = alternatives(schema)
-    names = [name for choice in choices for name in _values_of(choice) if isinstance(name, str)]
-    if text in names:
+    enum_names = [name for choice in choices for name in _values_of(choice) if isinstance(name, str)]
+    if text in enum_names:
         return raw_of(text)
-    for name in names:
+    for name in enum_names:
         if name.casefold() in (word, text.casefold()):
             return raw_of(name)
     if word in _BOOLEANS and any(choice.get("type") == "boolean" for choice in choices):

@@ -44,6 +44,7 @@ _CERTAIN_NAME: Final = re.compile(
 _AMBIGUOUS_NAME: Final = re.compile(
     rb"(?i)(key|token|auth(entication)?|credentials?|session([-_]?id)?|app[-_]?id|(\b|_)(sig|signature|sid|pass)|^code)$"
 )
+# These names end like those above, but their values are ordinary data.
 _ORDINARY_NAME: Final = re.compile(
     rb"(?i)(idempotency|page|next|continuation|sync|sort|partition|row|primary|object|cache|public)[-_]?(key|token)$"
 )
@@ -58,10 +59,11 @@ _BODY_FIELDS: Final = (
 # An error message may show a value as its ``repr``, so a word ends at any character that ``repr`` would escape.
 _WORD: Final = re.compile(rb"[^\x00-\x20\x7f-\xff\\']+")
 # This matches the name of a credential in JSON, XML, a form, a URL or a header.
-_FIELD: Final = re.compile(
+_CREDENTIAL_FIELD: Final = re.compile(
     rb"(token|secret|password|credentials?|authorization|jwt|session([-_]?id)?|(api|access|private)[-_]?key)"
     rb"\\?[\"']? ?[:=>]|[?&#](key|code|sig|[\w-]*signature)="
 )
+# This matches the paths of URLs that typically grant a credential, such as /login and /oauth/token.
 _LOGIN_PATH: Final = re.compile(
     r"log-?[io]n|sign[-_]?in|session|token(?!s|ize)|auth(?!or)|authoriz|/(api[-_]?)?keys/?$"
 )
@@ -71,7 +73,7 @@ Headers = Sequence[tuple[bytes, bytes]]
 
 
 class Credentials:
-    """The credentials that some work has sent in its HTTP requests, or has been granted in their responses.
+    """The credentials that were sent or granted in the HTTP requests of one task, such as an attempt of a job.
 
     An HTTP client quotes a header that it refuses, a status error has the request's URL, and a server may repeat a key
     that it rejects. Such texts can only be cleaned by someone who knows what was sent. The rules may take ordinary data
@@ -87,7 +89,7 @@ class Credentials:
         # ``_of_heads`` has the credentials from the headers and URLs of requests. ``_of_bodies`` has those from request
         # bodies and from responses. The two are separate, so that a body with many keys does not displace the
         # credential in a header or URL. The tuples are replaced and never changed, because a thread that logs may be
-        # reading them.
+        # reading them. Each item is a *word*: a string that is masked wherever it occurs.
         self._of_heads: tuple[bytes, ...] = ()
         self._of_bodies: tuple[bytes, ...] = ()
 
@@ -118,9 +120,9 @@ class Credentials:
             # RFC 6749, section 5.1, requires this directive in every response that has a token.
             re.search(rb"(?im)^cache-control:.*no-store", head)
             or _LOGIN_PATH.search(request.url.path.lower())
-            or _FIELD.search(request.content[:MAX_LOGIN_BYTES].lower())
-            or _FIELD.search(response.lower())
-            # The response has a value that would be masked, or repeats a known credential.
+            or _CREDENTIAL_FIELD.search(request.content[:MAX_LOGIN_BYTES].lower())
+            or _CREDENTIAL_FIELD.search(response.lower())
+            # The response has a value that would be masked. ``_most_recent`` serves only to drop unmaskable ones.
             or _most_recent(chain(_find_in_headers(headers), _find_in_body(body)), ())
             or any(word in response for word in self._of_heads + self._of_bodies)
         )
@@ -135,7 +137,10 @@ class Credentials:
         return text
 
     def seal(self, array: bytes) -> bytes:
-        """Mask a packed array, and append its encrypted original as a binary item, which earlier versions ignore."""
+        """Mask a MessagePack array, such as the exception that a job records for a failed step.
+
+        A replay needs the original, so it is encrypted and appended as a binary item, which earlier versions ignore.
+        """
         masked = self.mask(array)
         if masked == array or self._sealer is None:
             return masked
@@ -267,6 +272,7 @@ def _find_in_body(body: bytes | bytearray) -> Iterator[bytes]:
     is_form = re.fullmatch(rb"[\w.%-]+=\S*\s*", text) is not None
     queries = [text]
     if not is_form:
+        # Some JSON encoders write the "&" of a URL as a Unicode escape.
         queries = re.findall(rb"\?[\w.%-]+=[^\s\"<]*", text.replace(b"\\u0026", b"&"))
     for parameters in queries:
         yield from _find_in_parameters(parameters)

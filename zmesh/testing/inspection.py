@@ -53,7 +53,7 @@ class QueueSnapshot(Struct, frozen=True, kw_only=True):
 
 @exported_from("zmesh.testing")
 class GroupsSnapshot(Struct, frozen=True, kw_only=True):
-    """The peers from which this node gets broadcasts, and the messages that are published to its groups."""
+    """The peers from which this node gets broadcasts and published messages."""
 
     subscribed_to: Mapping[str, str]
     """Peers whose publish socket this node listens to, each with its endpoint: "" while that is not known."""
@@ -76,7 +76,7 @@ class StateSnapshot(Struct, frozen=True, kw_only=True):
     """Whether anybody on this node watches a key, or all keys with a prefix."""
 
     open_quorums: int
-    """QUORUM reads and writes that wait for other nodes, and what is kept for them."""
+    """The number of unfinished QUORUM reads and writes, plus their open requests for acknowledgements."""
 
 
 @exported_from("zmesh.testing")

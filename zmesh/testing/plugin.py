@@ -175,7 +175,8 @@ def _in_simulated_time(item: Any, test: Callable[..., Any]) -> Callable[..., Non
     """Wrap an async test in a plain function that runs it in simulated time. A method stays a bound method."""
 
     @functools.wraps(test)
-    def run(*instance: object, **arguments: Any) -> None:
+    def run(*_self: object, **arguments: Any) -> None:
+        # ``direct`` is like ``asyncio.run``, in simulated time. ``test`` is already bound, so it needs no ``self``.
         direct(item.funcargs["simulation"].world, test(**arguments))
 
     instance = getattr(test, "__self__", None)

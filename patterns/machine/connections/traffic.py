@@ -52,6 +52,7 @@ class TrafficMeter:
     def read(self) -> TcpCounters | None:
         """Return the kernel's counters, or None if the connection has ended or the system has no counters."""
         try:
+            # Wrap ZeroMQ's descriptor without copying it. ``detach`` below keeps the wrapper from closing it.
             borrowed = socket.SocketType(fileno=self._descriptor)
         except (OSError, ValueError):
             return None
@@ -67,7 +68,7 @@ class TrafficMeter:
 
     def duplicate(self) -> socket.socket:
         """Return a socket for the connection, which the caller must close. Raises ``OSError`` if it has ended."""
-        self.read()
+        self.read()  # The first read records ``_peer_address``.
         connection = duplicate_socket(self._descriptor)
         with suppress(OSError):
             if connection.getpeername() == self._peer_address:
@@ -81,6 +82,7 @@ class PeerMeters:
 
     def __init__(self) -> None:
         # This maps routing ids to file descriptors, for the peers that have sent a message since the last sample.
+        # The socket's receive function adds the entries.
         self.seen: dict[bytes, int] = {}
         # This maps each file descriptor to its peer's routing id and its meter.
         self._meters: dict[int, tuple[bytes, TrafficMeter]] = {}

@@ -40,7 +40,7 @@ KEY_VARIABLE: Final = "ZMESH_STORAGE_KEY_FILE"
 VERSION: Final = 1
 KEY_BYTES: Final = 32
 # The mark is searched this many directories above a file, such as HOME/MESH/nodes/NAME/state.sqlite.
-LEVELS: Final = 4
+MARK_SEARCH_LEVELS: Final = 4
 PLAIN_HEADER: Final = b"SQLite format 3\0"
 # The first line of an audit log has at most this size.
 MAX_HEADER_BYTES: Final = 1024
@@ -70,20 +70,21 @@ class StorageKey(Struct, frozen=True):
 
 def find_key(path: Path) -> StorageKey | None:
     """The key of a file below a mesh's directory; None if it must not be encrypted. Raises ``JournalError``."""
-    for directory in (path.parent, *path.absolute().parents[:LEVELS]):
+    # The file's own directory is tried first as the caller wrote it, and then the absolute paths from there upwards.
+    for directory in (path.parent, *path.absolute().parents[:MARK_SEARCH_LEVELS]):
         try:
-            marked = (directory / MARK).read_bytes()
+            mark_json = (directory / MARK).read_bytes()
         except (FileNotFoundError, NotADirectoryError):
             continue
         except OSError as error:
             raise JournalError(f"cannot read {directory / MARK}: {error.strerror}") from None
-        return _checked_key(directory, marked)
+        return _checked_key(directory, mark_json)
     return None
 
 
-def _checked_key(directory: Path, marked: bytes) -> StorageKey:
+def _checked_key(directory: Path, mark_json: bytes) -> StorageKey:
     try:
-        mark = json.loads(marked)
+        mark = json.loads(mark_json)
         version = int(mark["version"])
         key_id = str(mark["key_id"])
     except (ValueError, KeyError, TypeError):
@@ -115,8 +116,8 @@ def check_mark(directory: Path) -> None:
 def encrypted_line(directory: Path) -> bytes:
     """Return the first line of the mesh's latest audit log if it is encrypted, or else empty bytes.
 
-    The line shows that the mesh's files are encrypted. A journal would show that too, but opening one could release
-    this process's lock on it.
+    The line shows that the mesh's files are encrypted. A journal would show that too, but SQLite may have it open
+    in this process, and on POSIX, closing any descriptor of a file releases all of the process's locks on it.
     """
     logs = sorted(directory.glob("audit/*.jsonl"))
     if not logs:
@@ -239,15 +240,15 @@ def _connection_class() -> type:
 
         return call
 
-    def derive(name: str, base: type, methods: Iterable[str], overrides: dict[str, object]) -> type:
+    def subclass(name: str, base: type, methods: Iterable[str], overrides: dict[str, object]) -> type:
         wrapped = {method: translated(getattr(base, method)) for method in methods}
         return type(name, (base,), wrapped | overrides)
 
     cursor_methods = ("execute", "executemany", "executescript", "fetchone", "fetchmany", "fetchall", "__next__")
-    cursor = derive("EncryptedCursor", driver.Cursor, cursor_methods, {})
+    cursor = subclass("EncryptedCursor", driver.Cursor, cursor_methods, {})
     open_cursor = driver.Connection.cursor
     connection_methods = ("execute", "executemany", "executescript", "commit", "rollback", "backup", "close")
-    return derive(
+    return subclass(
         "EncryptedConnection",
         driver.Connection,
         connection_methods,

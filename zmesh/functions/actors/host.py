@@ -99,6 +99,8 @@ class ActorHost:
     mean that the state is unchanged.
     """
 
+    # ``start`` sets these three. The router finds a key's owner, the runner runs the turns of this node's keys, and the
+    # agent exchanges forwarded calls with other hosts.
     _router: KeyRouter
     _runner: KeyedRunner
     agent: Agent
@@ -118,9 +120,11 @@ class ActorHost:
         self._runtime = node.plane.runtime
         self._codec = StateCodec(cls)
         self._methods: dict[str, _Method] = {}
-        for function, marks in options.methods:
-            server = MethodServer(MethodType(function, cls), marks, self._runtime, network, middleware)
-            self._methods[server.name] = _Method(server, marks.read_only)
+        for function, method_options in options.methods:
+            # Binding the function to the class hides ``self`` from its signature. Each call supplies the instance.
+            server = MethodServer(MethodType(function, cls), method_options, self._runtime, network, middleware)
+            self._methods[server.name] = _Method(server, method_options.read_only)
+        # Each method has an agent of its own, which receives the callers' requests.
         self.agents: dict[FunctionServer, Agent] = {}
         # These agents pass topic events to the actor's methods, and are closed with the host.
         self.subscribers: list[Agent] = []
@@ -139,7 +143,10 @@ class ActorHost:
             for name, method in self._methods.items():
                 metadata = method.server.metadata | {ACTOR_KEY: "read" if method.is_read_only else "write"}
                 handler: Any = partial(self._receive, method)
-                agent = node.agent_manager.register(None, [name], handler, metadata, None, 1)
+                agent = node.agent_manager.register(
+                    agent_id=None, capabilities=[name], handler=handler, metadata=metadata, health=None, weight=1
+                )
+                # All keys share this mailbox. Remove its concurrency limit, so that a slow key cannot block the others.
                 node.plane.mailboxes[agent.agent_id].make_multiplexed()
                 self.agents[method.server] = agent
         except NetworkError:
@@ -257,7 +264,7 @@ class ActorHost:
 
         Only hosts may forward calls, because this node trusts the caller's name in the message.
         """
-        if not self.agents:
+        if not self.agents:  # ``start`` has not registered the methods yet.
             raise _NotOwner
         if message.message_type is BROADCAST:
             return b""
@@ -375,6 +382,7 @@ class ActorHost:
         except LockLost:
             return self._not_applied(call, MinorityPartition("its node lost the key while the method was running"))
         except (Refused, RuntimeError) as error:
+            # Nothing was stored. ``save`` raises ``RuntimeError`` if the state has changed in the store meanwhile.
             return error
         except NetworkError as error:
             return self._maybe_applied(call, error)
@@ -418,5 +426,6 @@ class ActorHost:
 def _for_caller(kind: type[NetworkError], text: str) -> ExpectedError:
     """A reply that the caller raises as an error of this class, and not as ``HandlerFailed``."""
     if kind is StoreFull:
+        # Callers before version 0.7 know only this name. Later ones recognize ``StoreFull`` by the details.
         return ExpectedError("zmesh.MinorityPartition", text, STORE_FULL_DETAILS)
     return ExpectedError(f"zmesh.{kind.__name__}", text)

@@ -28,7 +28,9 @@ REPEAT_TIMEOUT_S: Final = 5.0
 BUSY_TIMEOUT_S: Final = 30.0
 # A repetition counts as a reaction to silence only if the subscription was quiet for at least this long.
 MIN_SILENCE_S: Final = 0.5
+# A window that is confirmed in time grows by this factor.
 WINDOW_GROWTH: Final = 4
+# An event that waits for a full window checks it at this interval.
 WINDOW_POLL_S: Final = 0.05
 
 
@@ -91,6 +93,8 @@ class ZeromqSubscription:
     def __init__(self, caller: Caller, arguments: SubscribeArguments, numbers: Iterator[int], pool: BurstPool) -> None:
         self._caller = caller
         self._arguments = arguments
+        # The feed has the subscription's agent and buffer. It takes the ids of events from ``numbers``, and borrows
+        # memory from ``pool``, which all clients share, when its buffer is full.
         self._feed = ClientFeed(caller, Overflow.DROP_NEWEST, numbers, pool)
         self.buffer = self._feed.buffer
         self._window = ConfirmationWindow(self._has_other_members)
@@ -119,6 +123,7 @@ class ZeromqSubscription:
                     event |= {"id": entry.number, "message_id": message.message_id}
                 await send_part(write(event, as_json))
                 if not arguments.ack:
+                    # The event counts as handled now. The feed remembers a durable one until the client confirms it.
                     self._feed.end_unconfirmed(entry)
 
     def set_away(self, *, is_away: bool) -> None:
@@ -140,6 +145,7 @@ class ZeromqSubscription:
         self._window.confirm()
 
     def _handle(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
+        """Buffer an event. If its outcome is tracked, return an awaitable that completes once it counts as handled."""
         if not is_event(message, self._arguments.topic):
             return None
         uses_window = self._arguments.queue is not None and not self._arguments.ack

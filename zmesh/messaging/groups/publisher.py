@@ -4,6 +4,10 @@ A *topic* numbers and sends the messages of one group, or the broadcasts if the 
 kind, the group, and a NUL. The kinds ``PATTERN`` (a wildcard) and ``CONFLATED`` (``newest=True``) name only
 subscriptions, which have no ``PublishedTopic``. A subscriber acknowledges messages by sending its POSITION, the next
 number that it expects. A *lagging* subscriber is one that the publisher has stopped waiting for.
+
+A topic's ``machine`` is the state machine that tracks its subscribers' positions. Senders wait while subscribers are
+too far behind, so the topic's ``update_room`` must wake them whenever a subscriber advances or is removed. A value
+called ``topic`` that has the type ``bytes``, such as ``control.topic``, is a topic's name.
 """
 
 from __future__ import annotations
@@ -114,12 +118,16 @@ class Publisher:
         self._away = away
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
+        # Messages that are too large for the PUB socket go to each subscriber over its own link.
         self._large = LargeMessages(runtime, links, unicast, away)
+        # In a large mesh, other nodes forward the broadcasts along spanning trees.
         self._trees = trees
         self._publish_socket = runtime.transports.new_publish_socket(self)
+        # Subscribers with ``newest=True`` fetch from buffers, in which a new message replaces an older one.
         self.conflating_publisher = conflating_publisher = ConflatingPublisher(
             runtime, links, unicast, self._publish_socket
         )
+        # Observers, such as ``zmesh listen``, get messages too, but are never waited for.
         self.observers = ObserverFeeds(runtime, links, unicast, away)
         self._topics: dict[bytes, PublishedTopic] = {}
         # These are the topics that local agents have published to, by group name. The key None stands for broadcasts.
@@ -142,10 +150,13 @@ class Publisher:
         # This maps each peer to the groups that it has subscribed to, for checking against a new policy. A group stays
         # listed after the peer unsubscribes, because the PUB socket may still be sending the group's messages.
         self._granted: dict[str, dict[str, None]] = {}
+        # The announcement tells all members that this node publishes, and tracks which of them have yet to subscribe.
         self.announcement = PublisherAnnouncement(record.set_publishing, self._hears_broadcasts)
+        # The history keeps recent frames, so that a subscription that arrives late can catch up.
         self.history = FrameHistory(runtime, record.set_publications)
         self._policy = runtime.access.enforced
         self._lag_check_at = 0.0
+        # Slow subscribers can ask this node to limit how much it publishes.
         self._throttles = Throttles(runtime, unicast, self, away)
         positions = PositionRequests(runtime, links)
         self._parts = TopicParts(
@@ -166,6 +177,7 @@ class Publisher:
             self._behind,
             away,
         )
+        # A node whose membership record lists a matching subscription is *invited* to connect to this publisher.
         self.invitations = Invitations(self._parts, self)
         unicast.register(BusyNotice, self._receive_busy_notice)
         unicast.register(Withdrawal, self._receive_withdrawal)
@@ -205,6 +217,7 @@ class Publisher:
         nodes = [node_id for node_id in busy if node_id not in self._away]
         nodes += {node_id: None for topic in self._behind for node_id in topic.machine.awaited()}
         links = [self._links.get(node_id) for node_id in nodes]
+        # A subscriber is unreachable if its connection was lost, or has not come up within ``SUBSCRIBE_TIMEOUT_S``.
         opened_before = self._runtime.clock() - SUBSCRIBE_TIMEOUT_S
         return any(link is None or not link.connection.has_failed_to_connect(opened_before) for link in links)
 
@@ -271,11 +284,16 @@ class Publisher:
                 size += len(message.payload) + len(message.key) + RECORD_BYTES
             is_page_complete = size >= PAGE_BYTES or topic is topics[-1]
             if page and is_page_complete and not mailbox.closed:
-                mailbox.deliver(Batch(iter(page), len(page), NoCredit(), None, size // len(page), None))
+                mailbox.deliver(
+                    Batch(
+                        iter(page), len(page), NoCredit(), reply_to=None, credit_bytes=size // len(page), deadline=None
+                    )
+                )
                 page = []
                 size = 0
 
     def _offer_retained(self, node_id: str, control: RetainedRequest, _body: bytes | None) -> None:
+        """Give a ``newest=True`` subscriber the last ``control.last`` retained messages of each matching topic."""
         if (node_id, control.topic) not in self.conflating_publisher.buffers or not control.last:
             return
         pattern = group_of(control.topic) or ""
@@ -317,10 +335,13 @@ class Publisher:
             return False
         if group is not None:
             self._record_granted(node_id, group)
+            # A node before version 0.7 cannot ask to catch up. If it joined before it could know of this publisher,
+            # ``late`` has the time of its joining, and its subscription starts from that time.
             self.invitations.rewind_older(node_id, topic, self.announcement.late.get(node_id))
 
         if topic[0] not in (PATTERN, CONFLATED):
             return self._subscribe_topic(node_id, topic, group)
+        # A pattern that exceeds a limit is still accepted on the socket, but is not confirmed.
         was_added = self._subscribe_pattern(node_id, topic)
         if was_added:
             self._confirm_pattern(node_id, topic)
@@ -328,8 +349,8 @@ class Publisher:
 
     def _subscribe_topic(self, node_id: str, name: bytes, group: str | None) -> bool:
         """Add and confirm a subscription to one group, or to broadcasts. Returns False if there are too many topics."""
-        has_room = name in self._topics or self._make_room()
-        if not has_room:
+        is_within_limit = name in self._topics or self._evict_if_at_limit()
+        if not is_within_limit:
             self._refuse_at_limit(node_id, f"{MAX_TOPICS_FOR_PEERS:,} topics")
             return False
         topic = self.topic(group)
@@ -351,7 +372,7 @@ class Publisher:
         if len(self._granted) > MAX_GRANTED_NODES:
             self.disconnect(next(iter(self._granted)))
 
-    def _granted_too_much(self) -> list[str]:
+    def _peers_with_forbidden_groups(self) -> list[str]:
         """Return the peers that have subscribed to a group that the policy now forbids.
 
         This reads the policy directly, because ``access.may`` records each refusal. A peer that has since unsubscribed
@@ -391,7 +412,7 @@ class Publisher:
         for node_id, group in self._end_forbidden():
             changed[node_id] = None
             self._forbidden.setdefault(node_id, {})[group] = None
-        for node_id in changed | dict.fromkeys(self._granted_too_much()):
+        for node_id in changed | dict.fromkeys(self._peers_with_forbidden_groups()):
             self.disconnect(node_id)
         if changed or self._runtime.access.enforced is not self._policy:
             # A node must not catch up on messages that an earlier policy kept from it.
@@ -448,7 +469,7 @@ class Publisher:
             return report_with(MessageState.DELIVERED, "published, and received by all subscribed nodes")
         return report_with(MessageState.SENT, "published, but not yet acknowledged by every subscribed node")
 
-    def _make_room(self) -> bool:
+    def _evict_if_at_limit(self) -> bool:
         """Evict idle topics if the limit is reached. Returns whether a peer's subscription may create a topic now."""
         if len(self._topics) - self._retaining >= MAX_TOPICS_FOR_PEERS:
             self.forget_idle()
@@ -498,6 +519,7 @@ class Publisher:
         topics = [*map(topic_of, self._patterns.of(node_id)), *self.conflating_publisher.topics_of(node_id)]
         self.forget_peer(node_id)
         for topic in topics:
+            # TAIL says how far the publisher has come, and a subscriber answers it with its POSITION.
             control = TopicControl(TopicControlKind.TAIL, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
             self._links.link_to_node(node_id).add_topic_control(control)
 
@@ -563,9 +585,9 @@ class Publisher:
         runtime = self._runtime
         topics = self._topics
         now = runtime.clock()
-        is_allowed = runtime.access.policy is None and self._may_subscribe(node_id, ALL_GROUPS)
+        may_skip_authorization = runtime.access.policy is None and self._may_subscribe(node_id, ALL_GROUPS)
         for control in controls:
-            topic = topics.get(control.topic) if is_allowed and control.kind is POSITION else None
+            topic = topics.get(control.topic) if may_skip_authorization and control.kind is POSITION else None
             if topic is not None and control.incarnation == runtime.incarnation:
                 topic.receive_position(now, node_id, control.position)
             else:
@@ -576,6 +598,7 @@ class Publisher:
         if control.incarnation != self._runtime.incarnation:
             return
         topic = self._topics.get(control.topic)
+        # The slice removes the kind and the NUL from the topic's name.
         group = control.topic[1:-1].decode(errors="replace") if topic is None else topic.origin.group
         if not self._may_subscribe(node_id, group) and control.kind is not TopicControlKind.UNSUBSCRIBED:
             return
@@ -621,7 +644,10 @@ class Publisher:
             self._patterns.discard(node_id, pattern)
 
     def tick(self, now: float) -> float:
-        """Ask subscribers for overdue acknowledgements, and stop waiting for subscribers that lag for too long."""
+        """Ask subscribers for overdue acknowledgements, and stop waiting for subscribers that lag for too long.
+
+        Returns the time at which to call this method again.
+        """
         for node_id, name in self._large.progressing():
             if name in self._topics:
                 self._topics[name].machine.keep_waiting(now, node_id)
@@ -656,8 +682,8 @@ class Publisher:
 
     def _check_subscription_limits(self) -> None:
         """End the incident about refused subscriptions once there is room for both kinds again."""
-        has_room_for_topic = self._make_room()
-        if has_room_for_topic and len(self.conflating_publisher.buffers) < MAX_SUBSCRIPTIONS:
+        may_add_topic = self._evict_if_at_limit()
+        if may_add_topic and len(self.conflating_publisher.buffers) < MAX_SUBSCRIPTIONS:
             self._runtime.incidents.end(IncidentKind.TOO_MANY_GROUPS, source="subscriptions")
 
     def _check_retained(self) -> None:
@@ -666,6 +692,7 @@ class Publisher:
         Typed topics do not count, because they are dropped from memory once their values are stored.
         """
         topics = self.published.values() if len(self.published) >= NEARLY_FULL * MAX_GROUPS else ()
+        # Only typed topics have an ``on_retained`` callback.
         retaining = sum(1 for topic in topics if topic.retained and topic.on_retained is None)
         report_retained_topics(self._runtime.incidents, "groups", retaining, MAX_GROUPS)
 

@@ -1,6 +1,13 @@
 """Carries out the decisions of ``PathSearch``, and reports the members to which this node has no path.
 
 This runs on the control thread. See docs/design/21-relays.md.
+
+``PathSearch`` is a state machine that starts when a member seems unreachable. In each round, it checks the member's
+direct addresses, tries its relays, and sends it a report through a third node, until one path works.
+
+Two fields of a member's ``NodeRecord`` matter here. ``via`` lists the relays through which the member can be reached.
+``relay_part`` is ``OFFERS`` if the member relays for others, and ``UNKNOWN`` if its version is too old to use relays at
+all.
 """
 
 from __future__ import annotations
@@ -80,7 +87,7 @@ class PathRepair:
         # They are tracked only while a member is unreachable.
         self._known_relays: set[tuple[str, int]] | None = None
 
-    # -- ``Connectivity`` ----------------------------------------------------------------------------------------------
+    # -- what ``PathSearch`` asks about members: its protocol ``Connectivity`` -----------------------------------------
 
     def member(self, node_id: str) -> Contact | None:
         alive = self._membership.view.members.get(node_id)
@@ -178,11 +185,14 @@ class PathRepair:
             match effect:
                 case CheckPath(contact, timeout_s):
                     done = partial(self._checked, contact)
+                    # While the control thread is running late, ``defers`` skips most checks. ``join`` starts a check of
+                    # the member's addresses, or shares one that is already running.
                     has_started = not self._lateness.defers("check") and self._checks.join(contact, timeout_s, done)
                     if not has_started:
                         # The empty string reports no failure, because the path was not tested.
                         self.perform(self._search.checked(self._clock(), contact.node_id, ""))
                 case Redial(contact):
+                    # ``find`` asks for any route, whereas ``find_again`` looks for another than the present one.
                     self._membership.find_again(contact.node_id)
                 case SendReport():
                     self._send_report(effect)
@@ -190,6 +200,7 @@ class PathRepair:
                     self._offer_path(contact)
 
     def _checked(self, contact: Contact, result: DialResult) -> None:
+        """Pass the result of checking a member's direct addresses to ``PathSearch``."""
         node_id = contact.node_id
         route = self._links.route_of(node_id)
         if result.address is not None:
@@ -197,16 +208,17 @@ class PathRepair:
             if route is None or route.host != host:
                 # The member answered at an address that no current route uses, so search for a new route.
                 self._membership.find_again(node_id)
+        # A busy member, or a lack of file descriptors on this node, says nothing about the path.
         is_uncertain = result.may_be_busy or (result.address is None and is_near_file_limit())
         failure = "" if is_uncertain else result.failure
         self.perform(self._search.checked(self._clock(), node_id, failure))
 
-    def _relays(self, target: str, first: Contact | None = None) -> tuple[Contact, ...]:
-        """Return relays for a path to ``target``, the best first. The relay ``first`` is preferred if it is usable."""
+    def _relays(self, target: str, preferred: Contact | None = None) -> tuple[Contact, ...]:
+        """Return relays for a path to ``target``, the best first. ``preferred`` leads the list if it is usable."""
         ranked = self.intermediaries(target)
         offering = {record.node_id for record in self._membership.records() if record.relay_part == RelayPart.OFFERS}
         usable: dict[str, Contact] = {}
-        for contact in itertools.chain([first] if first else [], ranked):
+        for contact in itertools.chain([preferred] if preferred else [], ranked):
             is_relayed = contact.node_id in self._links.relayed
             if contact.node_id in offering and not (is_relayed or self._search.is_failing(contact.node_id)):
                 usable[contact.node_id] = contact
@@ -215,11 +227,18 @@ class PathRepair:
     def _send_report(self, effect: SendReport) -> None:
         own = self._membership.record
         relays = self._relays(effect.target, effect.intermediary)
+        # The report has the answer that the target would get if it asked this node to dial it back: the failure, and
+        # the relays that this node can reach.
         answer = DialBack(effect.failure[:MAX_DETAIL], relays, own.relay_part == RelayPart.OFFERS)
         report = PathReport(contact_of(own), effect.target, answer, effect.is_lasting)
         self._nat_traversal.send_report(effect.intermediary, report)
 
     def _offer_path(self, contact: Contact) -> None:
+        """Get a relay for this node, on the assumption that a silent member cannot dial it either.
+
+        Earlier versions ignore a ``PathReport``. Through the relay, such a member can reach this node, and learn of the
+        failure by asking to be dialled back.
+        """
         record = self._membership.record_of(contact.node_id)
         can_use_relays = record is not None and record.relay_part != RelayPart.UNKNOWN
         is_heard = self._membership.heard_ms.get(contact.node_id, 0) > now_ms() - HEARD_MS
@@ -297,20 +316,20 @@ class PathRepair:
 
     def _explain(self, contact: Contact, failure: str) -> str:
         node_id = contact.node_id
-        first = contact.introduction_port
+        first_port = contact.introduction_port
         if relays := relays_of(contact):
             cause = f"nor through its relay {relays[0].relay}: open all ten ports of the relay's machine"
         else:
             cause = "and there is no relay that both can reach: start such a node without --no-relay"
         return (
             f"{node_id} is a member of the mesh, but this node cannot connect to it ({failure}), {cause}, or make "
-            f"ports {first} to {first + PORTS_PER_NODE - 1} of {node_id} reachable"
+            f"ports {first_port} to {first_port + PORTS_PER_NODE - 1} of {node_id} reachable"
         )
 
     def _explain_complaint(self, node_id: str, failure: str) -> str:
-        first = self._membership.record.introduction_port
+        first_port = self._membership.record.introduction_port
         return (
             f"{node_id} reports that it cannot connect to this node ({failure}), not even through a relay: start a "
-            f"node that both can reach without --no-relay, or make ports {first} to {first + PORTS_PER_NODE - 1} of "
-            "this machine reachable"
+            f"node that both can reach without --no-relay, or make ports {first_port} to "
+            f"{first_port + PORTS_PER_NODE - 1} of this machine reachable"
         )

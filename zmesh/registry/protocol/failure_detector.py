@@ -1,6 +1,8 @@
 """Detects neighbours that are silent or lose heartbeats, and decides when to propose their removal from the mesh.
 
-A *neighbour* is a member whose health this node observes (see ``view.py``). A failing neighbour passes three stages:
+The *view* is the current set of members (see ``view.py``), and the *view leaders* are the members that decide on its
+changes. A *neighbour* is a member whose health this node observes. ``Neighbour`` holds the facts about one of them, and
+``FailureDetector`` acts on those facts. A failing neighbour passes three stages:
 
 1. Its heartbeat is late, so this node *polls* it: it sends a heartbeat that asks for an answer.
 2. It stays silent, and becomes a *suspect*. This node *probes* it by opening a TCP connection to its port. If the
@@ -20,8 +22,9 @@ In a *wide* (large) mesh, a node has about eight neighbours, which take turns at
 heartbeat announces a *pause*, the number of heartbeats that will skip its receiver. Silence counts only from the end of
 the pause, and a poll ends the pause early.
 
-A neighbour's ``Watch`` says whether it exchanges heartbeats with this node (``FAST``, ``SLOW``) or not. That depends on
-its ``NodeKind``: a *client* serves nothing, a *server* is an ordinary node, and ``EARLIER`` is a node of an earlier
+A neighbour's ``Watch`` says how it is observed: by heartbeats (``FAST``, or ``SLOW`` within a machine), only by an open
+connection (``CONNECTED``), or not at all (``NONE``). It is ``UNDECIDED`` until its record arrives. The choice depends
+on its ``NodeKind``: a *client* serves nothing, a *server* is an ordinary node, and ``EARLIER`` is a node of an earlier
 version, which expects heartbeats from all its neighbours.
 """
 
@@ -52,10 +55,11 @@ MIN_LOSS_SAMPLE: Final = 10
 # ``Neighbour.has_gaps`` looks for losses among this many of the latest heartbeats. With two or more losses, the
 # detector waits twice as long before it accuses the neighbour.
 GAP_WINDOW: Final = 8
-# A neighbour that loses at least this fraction of its heartbeats is reported to the membership leaders as lossy.
+# A neighbour that loses at least this fraction of its heartbeats is reported to the view leaders as lossy.
 LOSSY_SHARE: Final = 0.5
-# This placeholder sequence number means that no heartbeat has arrived yet. An unscheduled heartbeat (a poll) has the
-# number -1. If this placeholder were -2, a poll would look like the next heartbeat in sequence.
+# Regular heartbeats have sequence numbers. A poll is outside that sequence, and always has this number.
+POLL_NUMBER: Final = -1
+# This placeholder means that no heartbeat has arrived yet. If it were -2, a poll would look like the next in sequence.
 NO_HEARTBEAT_YET: Final = -3
 # A new neighbour gets this many heartbeats without pauses, because it may not have the view yet, and would miss them.
 FIRST_BEATS: Final = 3
@@ -66,6 +70,7 @@ ANSWER_SHARE: Final = 0.5
 # After a burst of joins, nodes wait before they connect (``DialOrder``), and have many signatures to verify.
 GRACE_PER_JOIN_S: Final = 0.1
 FOREVER: Final = float("inf")
+# The settings have ``near`` timings for a small mesh, and ``wide`` timings for a large one.
 DEFAULT_TIMINGS: Final = MembershipSettings().near
 WATCHES_WITH_HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
 
@@ -113,12 +118,13 @@ class Neighbour:
 
     def __init__(self, alive: Alive, now: float, timings: HeartbeatTimings = DEFAULT_TIMINGS) -> None:
         # -- who the neighbour is, and how it is observed
+        # ``alive`` is the neighbour's entry in the view, with its name, contact and incarnation.
         self.alive = alive
         self.kind: NodeKind | None = None  # This is None until the neighbour's record has arrived.
         self.watch = Watch.UNDECIDED
         self.timings = timings
-        # The neighbour is monitored as long as ``heard_at`` is earlier than this time, so only a message can end the
-        # monitoring. ``FOREVER`` means always monitored, and ``-FOREVER`` means not monitored.
+        # The monitoring ends with the neighbour's first message at or after this time, so a neighbour that stays silent
+        # stays monitored. ``FOREVER`` means always monitored, and ``-FOREVER`` means not monitored.
         self.monitored_until = FOREVER
         # The link counts as recently used until this time. More data on a recently used link starts the monitoring.
         self.used_until = -FOREVER
@@ -222,14 +228,19 @@ class Neighbour:
 
     @property
     def next_poll_at(self) -> float:
-        """The time of the next poll, if the neighbour is monitored. The first poll waits only for a pause."""
+        """The time of the next poll, if the neighbour is monitored.
+
+        Normally a poll follows ``poll_after_s`` of silence. A neighbour that has never answered is polled without that
+        wait, unless it was given a pause.
+        """
         awaits_first_answer = self.watch is not Watch.UNDECIDED and not self.has_answered
         if awaits_first_answer and self.paused_until < self.heard_at:
             return self.poll_at
         return max(self.poll_at, self.silent_since + self.poll_after_s)
 
     def reset_loss_count(self) -> None:
-        # All three hold heartbeat sequence numbers. ``number`` is the latest that has arrived, or that a pause skips.
+        # All three hold heartbeat sequence numbers. Counting began at ``first``. ``number`` is the latest that has
+        # arrived, or that a pause skips. ``lost`` lists the recent ones that are missing.
         self.first = self.number = NO_HEARTBEAT_YET
         self.lost: tuple[int, ...] = ()
 
@@ -288,7 +299,7 @@ MIN_FOR_MAJORITY: Final = 4
 
 
 class FailureDetector:
-    """Watches all neighbours, and *accuses* those that fail: it proposes their removal to the membership leaders.
+    """Watches all neighbours, and *accuses* those that fail: it proposes their removal to the view leaders.
 
     A neighbour that is silent for ``suspect_after_s`` becomes a *suspect*. This node polls the suspect, and probes its
     port. The probe decides when the suspect is accused:
@@ -313,6 +324,7 @@ class FailureDetector:
         self._proposals = proposals
         self._neighbours: dict[str, Neighbour] = {}
         self.timings = self._current_timings()
+        # These slower timings apply to neighbours on this machine.
         self.local_timings = local_timings(state.settings, state.view)
         # ``contacts`` lists the neighbours that get every heartbeat. ``all_contacts`` also lists those that get fewer.
         self.contacts: tuple[Contact, ...] = ()
@@ -420,6 +432,7 @@ class FailureDetector:
     def _share_neighbour_sets(self, kinds: dict[str, NodeKind | None]) -> None:
         """Update the sets in ``MembershipState`` by which the other parts of the protocol decide whom to send to."""
         state = self.state
+        # ``beside`` names the neighbours that exchange heartbeats with this node, except those of earlier versions.
         state.beside = tuple(
             neighbour.alive.node_id
             for neighbour in self
@@ -499,7 +512,7 @@ class FailureDetector:
     def _vouch_for(self, neighbour: Neighbour) -> None:
         """Report that the neighbour is alive.
 
-        This answers the membership leaders that have asked about the neighbour. It also withdraws this node's
+        This answers the view leaders that have asked about the neighbour. It also withdraws this node's
         accusation that the neighbour is silent.
         """
         if neighbour.asked_by:
@@ -587,7 +600,7 @@ class FailureDetector:
             self.monitor_until_heard(neighbour)
 
     def investigate(self, neighbour: Neighbour, leader: str) -> None:
-        """Check whether a neighbour is alive, on behalf of a membership leader that has asked about it."""
+        """Check whether a neighbour is alive, on behalf of a view leader that has asked about it."""
         if neighbour.has_paused:
             # Another observer has missed a heartbeat, so the neighbour may have been silent throughout its pause.
             neighbour.paused_until = -FOREVER
@@ -667,7 +680,7 @@ class FailureDetector:
         neighbour.paused_until = min(neighbour.paused_until, state.now - neighbour.poll_after_s)
         if neighbour.poll_at < FOREVER:
             neighbour.poll_at = state.now + neighbour.timings.interval_s
-        poll = Heartbeat(state.own.incarnation, number=-1, digest=state.view.digest, wants_answer=True)
+        poll = Heartbeat(state.own.incarnation, number=POLL_NUMBER, digest=state.view.digest, wants_answer=True)
         state.send_to(neighbour.alive.contact, poll)
 
     def _check_others(self, overdue: Neighbour) -> None:
@@ -714,9 +727,9 @@ class FailureDetector:
     def handle_timeout(self) -> None:
         """Check the monitored neighbours, and accuse those that have been silent for too long."""
         silent = self._count_silent()
-        factor = self._timeout_factor(silent)
+        timeout_factor = self._timeout_factor(silent)
         for neighbour in self._monitored():
-            self._escalate(neighbour, factor)
+            self._escalate(neighbour, timeout_factor)
         self.due = self._next_due(silent)
 
     def after_heartbeat(self) -> None:
@@ -746,7 +759,7 @@ class FailureDetector:
 
     def _next_due(self, silent: int) -> float:
         """Return when the next poll, probe, suspicion or accusation is due. ``silent`` is from ``_count_silent``."""
-        factor = self._timeout_factor(silent)
+        timeout_factor = self._timeout_factor(silent)
         due = FOREVER
         for neighbour in self._monitored():
             if not neighbour.has_left:
@@ -754,7 +767,7 @@ class FailureDetector:
             if neighbour.is_accused:
                 continue
             suspect_at = neighbour.silent_since + neighbour.timings.suspect_after_s
-            at = self._accuse_at(neighbour, factor) if neighbour.is_suspect else suspect_at
+            at = self._accuse_at(neighbour, timeout_factor) if neighbour.is_suspect else suspect_at
             due = min(due, at, neighbour.probe_at)
         return due
 
@@ -790,28 +803,28 @@ class FailureDetector:
 
     def _timeout_factor(self, silent: int) -> float:
         """Return the multiplier for timeouts. The multiplier is higher when this node itself seems faulty."""
-        factor = 1.0 + TIMEOUT_SHARE_PER_POINT * self.local_health
+        timeout_factor = 1.0 + TIMEOUT_SHARE_PER_POINT * self.local_health
         if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * silent > len(self._neighbours):
-            factor *= 2.0
-        return factor
+            timeout_factor *= 2.0
+        return timeout_factor
 
-    def _accuse_at(self, neighbour: Neighbour, factor: float) -> float:
+    def _accuse_at(self, neighbour: Neighbour, timeout_factor: float) -> float:
         """Return when to accuse a silent neighbour, which depends on the outcome of probing its port."""
         if neighbour.probe is ProbeOutcome.REFUSED:
             return self.state.now
         if neighbour.probe is ProbeOutcome.OPEN and not neighbour.may_be_replaced:
             frozen_after_s = max(self.state.settings.frozen_after_s, neighbour.timings.accuse_after_s)
-            frozen_at = neighbour.silent_since + frozen_after_s * factor
+            frozen_at = neighbour.silent_since + frozen_after_s * timeout_factor
             return max(frozen_at, self._busy_until(neighbour), neighbour.answer_by)
         if neighbour.has_gaps:
             # Wait twice as long, because the neighbour is probably alive and its heartbeats are lost in transit.
             # Persistent losses are handled by ``check_losses``.
-            factor *= 2.0
-        return max(neighbour.silent_since + neighbour.timings.accuse_after_s * factor, neighbour.answer_by)
+            timeout_factor *= 2.0
+        return max(neighbour.silent_since + neighbour.timings.accuse_after_s * timeout_factor, neighbour.answer_by)
 
     # -- suspecting and accusing ---------------------------------------------------------------------------------------
 
-    def _escalate(self, neighbour: Neighbour, factor: float) -> None:
+    def _escalate(self, neighbour: Neighbour, timeout_factor: float) -> None:
         """Take the steps that are due for one neighbour: poll it, suspect it, or accuse it."""
         now = self.state.now
         is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
@@ -833,7 +846,7 @@ class FailureDetector:
 
         was_probed = neighbour.is_suspect or neighbour.is_disconnected
         may_accuse = was_probed and not neighbour.is_accused
-        if may_accuse and self._accuse_at(neighbour, factor) <= now:
+        if may_accuse and self._accuse_at(neighbour, timeout_factor) <= now:
             reason = AccusationReason.ENDED if neighbour.probe is ProbeOutcome.REFUSED else AccusationReason.SILENT
             self._accuse(neighbour, reason)
 
@@ -879,6 +892,7 @@ class FailureDetector:
         neighbour.is_accused = True
         if reason is not AccusationReason.LOSSY:
             self._report_suspected(neighbour)
+        # A member is *excused* if it cannot dial this node, which explains its silence.
         if not self.state.is_excused(neighbour.alive.node_id):
             self._proposals.accuse(neighbour.alive, reason)
 

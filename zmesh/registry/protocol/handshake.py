@@ -3,6 +3,9 @@
 The dialler sends its certificate and contact to the other node's introduction port. That node answers with its own, or
 with a rejection. Afterwards each accepts connections with the other's key. The rules are in
 docs/spec/02-control-plane.md, section 3.
+
+A *dial* is one attempt to connect to one address, and a field or parameter ``dial`` is that attempt's number. A *seed*
+is an address at which any node of the mesh may answer, such as one that the user gave.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ RulingList = Annotated[tuple[RulingData, ...], Meta(max_length=MAX_RULINGS)]
 
 # An explanation for users has at most this many characters.
 MAX_DETAIL: Final = 1024
+# A ``DialBack`` suggests at most this many relays.
 MAX_HINTS: Final = 4
 
 
@@ -146,6 +150,7 @@ class Renew(Struct, array_like=True, frozen=True, tag=21):
     """Ask for a new certificate for the same keys, while the old one is valid. It is answered like ``Enrol``."""
 
     certificate: CertificateChain
+    # This holds the digest of the rulings that the dialler knows.
     rulings: Unsigned = 0
 
 
@@ -230,6 +235,7 @@ SLOW_DIAL_TIMEOUTS = 5
 # At most this many dials are open at once. The others wait, so that a flood of addresses cannot exhaust the sockets.
 MAX_DIALS = 64
 MAX_SEEDS = 256
+# Callers recognize these two reasons for a failed dial by their text.
 NO_ANSWER = "no answer"
 OWN_ADDRESS = "this node has the same address"
 # These refusals can end without any action by this node.
@@ -256,8 +262,9 @@ class _DialTarget(Struct):
     retry_at: float | None = None
     failures: int = 0
     reason: str = NO_ANSWER
+    # This node has answered at the target. The name is cleared when that node is lost.
     answered_by: str = ""
-    # An answer at one of the ``alternatives`` counts too.
+    # Once any node has answered here or at one of the ``alternatives``, silence is no longer reported.
     has_answered: bool = False
     # These seeds come from the same host name or announcement.
     alternatives: tuple[tuple[str, int], ...] = ()
@@ -350,13 +357,13 @@ class Dialler:
         but their silence is no longer reported.
         """
         self._begin(now)
-        is_seed = any(target.answered_by == node_id for target in self._targets.values())
+        has_answered_as_seed = any(target.answered_by == node_id for target in self._targets.values())
         for address in addresses:
             target = self._targets.get(address)
             if target is None or not target.is_persistent or target.answered_by:
                 continue
             target.has_answered = True
-            if is_seed:
+            if has_answered_as_seed:
                 target.retry_at = None
                 self._finish(target, node_id)
         return self._end()
@@ -409,7 +416,7 @@ class Dialler:
             target.reason = reason
 
     def lost(self, now: float, node_id: str) -> list[DialEffect]:
-        """Process the loss of a node: dial the persistent seed at which it answered again."""
+        """Process the loss of a node: schedule a new dial of each persistent seed at which it had answered."""
         self._begin(now)
         for target in self._targets.values():
             if target.answered_by == node_id:

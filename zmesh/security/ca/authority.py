@@ -6,6 +6,14 @@ records the names and invitations on disk, in the *ledger*, so that neither can 
 
 A machine is identified by a hash of its public keys, which the code calls ``holder``. The *gate key* is the CURVE key
 of every node's introduction port. An invitation's *label* is the short, public form of its id.
+
+The machine that created the mesh has the root CA key. It can make another machine a CA with a *delegation*, a
+certificate with the role ``authority``. The public names ``share`` and ``give_share`` refer to a delegation. Each CA
+has its own ledger. It also writes its changes to the *inventory* (``inventory_file.py``), a list of machines and
+invitations that has no secrets, and that machines exchange.
+
+The first part of this module has the join string and the messages of enrolment. The second has the ledger, and the
+third the ``Authority``.
 """
 
 from __future__ import annotations
@@ -108,7 +116,8 @@ SECRET_BYTES = 32
 CHECKSUM_BYTES = 4
 MAX_ANSWER_BYTES = 8192
 _PROOF_CONTEXT = "zmesh enrol 1"
-_ANOTHER = "get a new one with `zmesh invite` on the machine that created the mesh"
+# The errors of a joining machine end with this advice.
+_GET_INVITATION = "get a new one with `zmesh invite` on the machine that created the mesh"
 
 
 @exported_from("zmesh.security")
@@ -277,9 +286,11 @@ def open_answer(invitation: Invitation, keys: NodeKeys, answer: EnrolAnswer, now
         gate_secret = z85_encode(body.gate_secret)
         gate_public = curve_public_of(gate_secret)
     except ValueError:
-        raise InvitationError(f"cannot read the CA's reply to the join request: {_ANOTHER}") from None
+        raise InvitationError(f"cannot read the CA's reply to the join request: {_GET_INVITATION}") from None
     if gate_public != invitation.gate_public:
-        raise InvitationError(f"the reply came from a different mesh than the one in the join string: {_ANOTHER}")
+        raise InvitationError(
+            f"the reply came from a different mesh than the one in the join string: {_GET_INVITATION}"
+        )
     try:
         leaf, verified, _ = prove(body.certificate, invitation.mesh_id, invitation.authority_public)
         if now_ms is not None:
@@ -288,7 +299,7 @@ def open_answer(invitation: Invitation, keys: NodeKeys, answer: EnrolAnswer, now
     except CertificateRefused as refusal:
         raise InvitationError(f"the CA replied with an invalid certificate: {refusal}") from None
     if verified.signing_public != keys.signing_public:
-        raise InvitationError(f"the CA replied with a certificate for a different signing key: {_ANOTHER}")
+        raise InvitationError(f"the CA replied with a certificate for a different signing key: {_GET_INVITATION}")
     return Enrolment(
         name=verified.name,
         mesh=invitation.mesh,
@@ -301,12 +312,12 @@ def open_answer(invitation: Invitation, keys: NodeKeys, answer: EnrolAnswer, now
 
 def _unseal(answer: EnrolAnswer, keys: NodeKeys) -> _AnswerBody:
     if len(answer.sealed) > MAX_ANSWER_BYTES:
-        raise InvitationError(f"the CA's reply is larger than {MAX_ANSWER_BYTES} bytes: {_ANOTHER}")
+        raise InvitationError(f"the CA's reply is larger than {MAX_ANSWER_BYTES} bytes: {_GET_INVITATION}")
     try:
         opened = SealedBox(PrivateKey(z85_decode(keys.curve_secret))).decrypt(answer.sealed)
         return msgspec.msgpack.decode(opened, type=_AnswerBody)
     except (CryptoError, msgspec.DecodeError, UnicodeDecodeError):
-        raise InvitationError(f"cannot read the CA's reply to the join request: {_ANOTHER}") from None
+        raise InvitationError(f"cannot read the CA's reply to the join request: {_GET_INVITATION}") from None
 
 
 def _decode_join_body(encoded: str) -> _JoinBody:
@@ -322,7 +333,11 @@ def _decode_join_body(encoded: str) -> _JoinBody:
 
 
 def _invitation(body: _JoinBody) -> Invitation:
-    if len(body.addresses) > MAX_ADDRESSES or len(body.authority_public) != 32 or len(body.gate_public) != 32:
+    if (
+        len(body.addresses) > MAX_ADDRESSES
+        or len(body.authority_public) != KEY_BYTES
+        or len(body.gate_public) != KEY_BYTES
+    ):
         raise ValueError("sizes")
     # The mesh's name may become the name of a directory.
     if not NAME_PATTERN.fullmatch(body.mesh) or "/" in body.mesh:
@@ -345,7 +360,7 @@ def _checksum(body: bytes) -> bytes:
     return hashlib.blake2b(body).digest()[:CHECKSUM_BYTES]
 
 
-# -- the authority -----------------------------------------------------------------------------------------------------
+# -- the ledger --------------------------------------------------------------------------------------------------------
 
 DAY_MS = 86_400_000
 
@@ -375,6 +390,8 @@ class IssuedInvitation(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unk
     used_by: bytes = b""
     # Each admitted machine gets these roles. They include ``EPHEMERAL_MARK`` if the machines are ephemeral.
     roles: tuple[str, ...] = ()
+    # An invitation for three machines starts with 2. The first machine only sets ``used_by``, and each later one
+    # subtracts 1.
     further: int = 0
 
     def entry(self, invitation_id: bytes) -> InvitationEntry:
@@ -411,15 +428,24 @@ class AuthorityRecords(StoredRecord, dict=True):
 
     def entries(self) -> InventoryRecords:
         """The names and the invitations, as entries of the inventory."""
-        labels_by_user: dict[bytes, tuple[str, ...]] = {}
+        labels_by_holder: dict[bytes, tuple[str, ...]] = {}
         for invitation_id, invitation in self.invitations.items():
-            labels_by_user[invitation.used_by] = (*labels_by_user.get(invitation.used_by, ()), label_of(invitation_id))
+            labels_by_holder[invitation.used_by] = (
+                *labels_by_holder.get(invitation.used_by, ()),
+                label_of(invitation_id),
+            )
         machines = [
-            MachineEntry(name, issued.holder, 0, issued.not_after_ms, invitations=labels_by_user.get(issued.holder, ()))
+            MachineEntry(
+                name,
+                issued.holder,
+                not_after_ms=issued.not_after_ms,
+                invitations=labels_by_holder.get(issued.holder, ()),
+            )
             for name, issued in self.certified().items()
         ]
         return InventoryRecords(
-            tuple(machines), tuple(invitation.entry(name) for name, invitation in self.invitations.items())
+            tuple(machines),
+            tuple(invitation.entry(invitation_id) for invitation_id, invitation in self.invitations.items()),
         )
 
     def may_have(self, name: str, holder: bytes) -> bool:
@@ -441,9 +467,14 @@ class AuthorityRecords(StoredRecord, dict=True):
     def forget_invitations(self, now_ms: int) -> None:
         """Drop invitations that expired long ago, so that the file stays small.
 
-        Names do not expire. Otherwise a clock that is years ahead for an hour would free them all.
+        Names are kept even if their certificates have expired. If the clock were set years ahead by mistake, all
+        certificates would seem expired, and every name would be freed.
         """
-        self.invitations = {k: v for k, v in self.invitations.items() if v.expires_ms + REMEMBER_MS > now_ms}
+        self.invitations = {
+            invitation_id: invitation
+            for invitation_id, invitation in self.invitations.items()
+            if invitation.expires_ms + REMEMBER_MS > now_ms
+        }
 
 
 class AuthorityStore:
@@ -458,6 +489,7 @@ class AuthorityStore:
         self._lock_path = directory / "ledger.lock"
         self._lock_timeout_s = lock_timeout_s
         self.inventory = InventoryFile(directory.parent)
+        # This file remembers the names of forgotten ephemeral machines, whose certificates may still be valid.
         self.former_names = FormerNames(directory)
 
     def read(self) -> AuthorityRecords:
@@ -473,16 +505,17 @@ class AuthorityStore:
         lock = FileLock(self._lock_path)
         lock.acquire(self._lock_timeout_s)
         try:
-            content = self.read()
-            content.forget_invitations(now_ms)
-            before = _LedgerSnapshot.of(content)
-            # Take the entries now, because the transaction may overwrite a freed name or an invitation's last user.
-            entries = content.entries()
-            yield content
-            save(self._path, content)
-            if content.changes:
-                self._add_to_inventory(combined((entries, *content.changes), now_ms), now_ms)
-            note_at_once(self._path.parent.parent, before.changes(content, now_ms))
+            records = self.read()
+            records.forget_invitations(now_ms)
+            before = _LedgerSnapshot.of(records)
+            # Take the entries now, because the transaction may overwrite a freed name or an invitation's ``used_by``.
+            entries = records.entries()
+            yield records
+            save(self._path, records)
+            if records.changes:
+                self._add_to_inventory(combined((entries, *records.changes), now_ms), now_ms)
+            # Append the changes to the audit log in the mesh's directory.
+            note_at_once(self._path.parent.parent, before.audit_entries(records, now_ms))
         finally:
             lock.release()
 
@@ -490,7 +523,7 @@ class AuthorityStore:
         try:
             self.inventory.add(changes, now_ms)
         except KeystoreError as error:
-            # It is safe to continue, because ``revoke`` withdraws every invitation whose users are unknown.
+            # It is safe to continue, because ``revoke`` withdraws every invitation whose machines are unknown.
             logger.error("could not record a certificate or an invitation in the machine inventory: %s", error)
 
     def forget(self, machines: Collection[MachineEntry], now_ms: int) -> None:
@@ -514,15 +547,15 @@ class _LedgerSnapshot(Struct, frozen=True):
     """A snapshot of the authority's records before a transaction, used to find its changes for the audit log."""
 
     names: frozenset[str]
-    # This maps each invitation's id to the key hash of its last user.
+    # This maps each invitation's id to the key hash of the machine that redeemed it last.
     used_by: dict[bytes, bytes]
 
     @classmethod
     def of(cls, records: AuthorityRecords) -> _LedgerSnapshot:
-        used_by = {name: invitation.used_by for name, invitation in records.invitations.items()}
+        used_by = {invitation_id: invitation.used_by for invitation_id, invitation in records.invitations.items()}
         return cls(frozenset(records.certified()), used_by)
 
-    def changes(self, records: AuthorityRecords, now_ms: int) -> Iterator[AuditEntry]:
+    def audit_entries(self, records: AuthorityRecords, now_ms: int) -> Iterator[AuditEntry]:
         """Yield the audit entries for all changes since this snapshot."""
         # This maps the key hash of each newly admitted machine to the invitation that it used.
         admitted_by = {}
@@ -565,6 +598,8 @@ def _audit_entry(
     )
 
 
+# -- the authority -----------------------------------------------------------------------------------------------------
+
 NODE_LIFE_MS = 365 * DAY_MS
 # A delegation's lifetime determines how long the mesh works without the root CA key.
 DELEGATION_LIFE_MS = 5 * NODE_LIFE_MS
@@ -580,7 +615,8 @@ MAX_EPHEMERAL_MACHINES = 1_000_000
 MAX_NAMES_TRIED = 1000
 GROUP_ID_BYTES = 16
 MAX_NAME_LENGTH = 63
-_AGAIN = "create a new one with `zmesh invite`"
+# The CA's refusals end with this advice.
+_CREATE_INVITATION = "create a new one with `zmesh invite`"
 
 
 class NameTaken(KeystoreError):
@@ -645,7 +681,7 @@ class Authority(HoldsSecrets):
         with self._store.transaction(now_ms) as records:
             if not records.may_have(name, holder_of(curve_public, signing_public)):
                 raise NameTaken(f"the name {name!r} belongs to another machine of the mesh: choose another with --name")
-            return self._sign(records, name, curve_public, signing_public, now_ms, is_first=True)
+            return self._sign(records, name, curve_public, signing_public, now_ms, is_joining=True)
 
     def web_authority(self) -> WebAuthority:
         """The authority that certifies gateways for browsers. Raises ``KeystoreError`` without the root CA key."""
@@ -666,9 +702,8 @@ class Authority(HoldsSecrets):
     ) -> bytes:
         """Issue a new chain for a member that has proved that it has the keys of this valid certificate.
 
-        ``is_revoked(holder)`` returns whether keys were revoked, because other keys may have their name. ``roles``
-        replace those of the certificate. Raises ``NameTaken`` if the name belongs to other keys, since two holders of
-        the authority have certified it.
+        ``roles`` replace those of the certificate. If two CAs have certified the same name, it may belong to other keys
+        here. This method then raises ``NameTaken``, unless ``is_revoked(holder)`` is true for those keys.
         """
         name = verified.name
         holder = holder_of(verified.curve_public, verified.signing_public)
@@ -707,9 +742,8 @@ class Authority(HoldsSecrets):
             for machine in self.inventory_records().machines
             if machine.name == name and machine.holder != holder
         )
-        return any(is_ephemeral(machine.certificate) for machine in listed) or self._store.former_names.may_contain(
-            name
-        )
+        is_in_inventory = any(is_ephemeral(machine.certificate) for machine in listed)
+        return is_in_inventory or self._store.former_names.may_contain(name)
 
     def end_invitation(self, label: str, now_ms: int) -> None:
         """Let an invitation of this machine expire now, so that its nodes of earlier versions refuse it too."""
@@ -818,19 +852,19 @@ class Authority(HoldsSecrets):
         refused with ``NameTaken`` instead, unless it is ephemeral, and the invitation stays unused.
         """
         holder = _check_request(request)
-        names = names or NameRules()
+        name_rules = names or NameRules()
         with self._store.transaction(now_ms) as records:
             invitation = self._redeem(records, request, holder, is_withdrawn, now_ms)
 
-            reserved = names.named_by_policy() if EPHEMERAL_MARK in invitation.roles else frozenset()
-            name = _find_free_name(records, request.name, holder, is_taken, names, reserved)
+            reserved = name_rules.named_by_policy() if EPHEMERAL_MARK in invitation.roles else frozenset()
+            name = _find_free_name(records, request.name, holder, is_taken, name_rules, reserved)
             if name != request.name and needs_name and EPHEMERAL_MARK not in invitation.roles:
                 raise NameTaken(
                     f"another machine in the mesh is named {request.name!r}: choose another name with --name, or omit "
                     f"that option. If that machine is gone, run `zmesh forget {request.name}` on a CA machine. The "
                     "join string is still valid"
                 )
-            names.assign(name, holder, now_ms)
+            name_rules.assign(name, holder, now_ms)
 
             certificate = self._sign(
                 records,
@@ -839,10 +873,10 @@ class Authority(HoldsSecrets):
                 request.signing_public,
                 now_ms,
                 roles=invitation.roles,
-                is_first=True,
+                is_joining=True,
             )
-            user = MachineEntry(name, holder, invitations=(label_of(request.invitation_id),))
-            records.changes.append(InventoryRecords((user,), (invitation.entry(request.invitation_id),)))
+            machine = MachineEntry(name, holder, invitations=(label_of(request.invitation_id),))
+            records.changes.append(InventoryRecords((machine,), (invitation.entry(request.invitation_id),)))
             return seal_answer(certificate, self._mesh.gate_secret, request.curve_public)
 
     def _redeem(
@@ -856,11 +890,11 @@ class Authority(HoldsSecrets):
         """Check the request's invitation, and count one use of it in ``records``. Raises ``InvitationError``."""
         invitation = records.invitations.get(request.invitation_id)
         if invitation is None:
-            raise InvitationError(f"the invitation is unknown to this CA, or expired long ago: {_AGAIN}")
+            raise InvitationError(f"the invitation is unknown to this CA, or expired long ago: {_CREATE_INVITATION}")
         check_proof(request, invitation)
         label = label_of(request.invitation_id)
         if is_withdrawn(label):
-            raise InvitationError(f"the invitation was withdrawn: {_AGAIN}")
+            raise InvitationError(f"the invitation was withdrawn: {_CREATE_INVITATION}")
         if not self._has_redeemed(records, label, request.name, holder):
             check_unused(invitation, holder)
             if invitation.used_by not in (b"", holder):
@@ -872,8 +906,8 @@ class Authority(HoldsSecrets):
     def _has_redeemed(self, records: AuthorityRecords, label: str, wanted: str, holder: bytes) -> bool:
         """Whether these keys got the wanted name, or a numbered form of it, with this invitation, and still have it.
 
-        The ledger records only an invitation's last user, so the inventory is consulted. If the inventory cannot be
-        read, an earlier user that asks again is counted as a new use.
+        The ledger records only an invitation's last machine, so the inventory is consulted. If the inventory cannot be
+        read, an earlier machine that asks again is counted as a new use.
         """
         held = {name for name, issued in records.certificates.items() if issued.holder == holder}
         if not held or held.isdisjoint(numbered(wanted)):
@@ -905,7 +939,7 @@ class Authority(HoldsSecrets):
         life_ms: int = NODE_LIFE_MS,
         roles: tuple[str, ...] = (),
         *,
-        is_first: bool = False,
+        is_joining: bool = False,
     ) -> bytes:
         """Sign and record a certificate, and return its chain. It never outlasts this CA's own delegation."""
         issuer_chain = decode_chain(self.share.certificate) if self.share is not None else []
@@ -917,7 +951,7 @@ class Authority(HoldsSecrets):
             not_after_ms = min(not_after_ms, delegation.not_after_ms)
         keys = key_names(curve_public, signing_public)
         # A machine that only renews its certificate here was admitted earlier, perhaps by another CA.
-        is_admission = is_first and records.certificates.get(name, FREED).holder != keys.holder
+        is_admission = is_joining and records.certificates.get(name, FREED).holder != keys.holder
         admitted_ms = now_ms if is_admission else 0
         certificate = Certificate(
             mesh_id=self.mesh_id,
@@ -997,17 +1031,19 @@ def check_proof(request: EnrolRequest, invitation: IssuedInvitation) -> None:
         invitation.secret, request.invitation_id, request.name, request.curve_public, request.signing_public
     )
     if not hmac.compare_digest(expected, request.proof):
-        raise InvitationError(f"the machine could not prove that it holds the invitation: {_AGAIN}")
+        raise InvitationError(f"the machine could not prove that it holds the invitation: {_CREATE_INVITATION}")
 
 
 def check_unused(invitation: IssuedInvitation, holder: bytes) -> None:
     if invitation.used_by not in (b"", holder) and not invitation.further:
-        raise InvitationError(f"the invitation was already used by another machine: {_AGAIN}")
+        raise InvitationError(f"the invitation was already used by another machine: {_CREATE_INVITATION}")
 
 
 def check_unexpired(invitation: IssuedInvitation, now_ms: int) -> None:
     if now_ms > invitation.expires_ms:
-        raise InvitationError(f"the invitation expired {show_span(now_ms - invitation.expires_ms)} ago: {_AGAIN}")
+        raise InvitationError(
+            f"the invitation expired {show_span(now_ms - invitation.expires_ms)} ago: {_CREATE_INVITATION}"
+        )
 
 
 def _find_free_name(
@@ -1015,16 +1051,17 @@ def _find_free_name(
     wanted: str,
     holder: bytes,
     is_taken: Callable[[str, bytes], bool],
-    names: NameRules,
+    name_rules: NameRules,
     reserved: frozenset[str],
 ) -> str:
     """Return ``wanted``, or its first numbered variant that ``holder`` may have. Raises ``InvitationError``."""
     for name in numbered(wanted):
         if name in reserved:
             continue
+        # An operator has freed this name, so its former machine's certificate must not block it through ``is_taken``.
         if records.certificates.get(name) == FREED:
             return name
-        is_free = records.may_have(name, holder) or names.is_vacant(name, records.certificates[name].holder)
+        is_free = records.may_have(name, holder) or name_rules.is_vacant(name, records.certificates[name].holder)
         if is_free and not is_taken(name, holder):
             return name
     raise InvitationError(f"the name {wanted!r} and all its numbered variants are taken: choose another with --name")

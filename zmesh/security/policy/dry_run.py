@@ -32,7 +32,10 @@ _decode_pieces = msgspec.msgpack.Decoder(list[Piece]).decode
 
 def texts_of(order: PolicyOrder) -> tuple[bytes, bytes]:
     """The text of the policy that an order puts in force, and of the one that it observes; b"" for none."""
+    # Rules that earlier versions cannot parse are signed as comments, which ``restore_new_rules`` turns back into
+    # rules.
     if order.is_observed:
+        # No policy is enforced during this dry run, so the order's whole text is the observed policy.
         return b"", restore_new_rules(order.text)
     in_force, observed = split_text(order.text)
     return restore_new_rules(in_force), restore_new_rules(observed)

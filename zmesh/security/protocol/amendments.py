@@ -4,9 +4,9 @@ A *ruling* is a CA's signed decision. Normally its ``subject`` is the hash of a 
 reinstates or makes a CA. An amendment reuses that format for other decisions: its subject is a hash of what it is
 about, and its content is in the field ``certificate``. A *term* is a range of policy numbers (``policy/terms.py``).
 
-An amendment has the form of a ruling that reinstates keys which nobody has. So nodes of earlier versions store it and
-pass it on, and their digests stay equal to those of the others, although it means nothing to them
-(docs/spec/04-trust.md, section 8).
+Nodes of earlier versions do not know amendments, but must store them and pass them on, so that all nodes have the same
+rulings. An amendment therefore has ``Standing.MEMBER``, like a ruling that undoes a revocation. Its subject matches no
+machine's keys, so it has no effect on such a node (docs/spec/04-trust.md, section 8).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from zmesh.security.protocol.rulings import Ruling, Standing
 
 
 class AmendmentKind(enum.StrEnum):
-    """What an amendment does."""
+    """What an ``Amendment`` does. The release of a name has other fields, and so its own class, ``NameRelease``."""
 
     ROLES = "roles"
     WITHDRAWAL = "withdrawal"
@@ -121,7 +121,7 @@ class RoleChanges(Struct, frozen=True):
     without_delegation: frozenset[bytes] = frozenset()
 
     def roles_of(self, holder: bytes, certified: tuple[str, ...]) -> tuple[str, ...]:
-        """The roles that count for a machine."""
+        """The roles of the machine with the key hash ``holder``. ``certified`` are those in its certificate."""
         has_delegation = AUTHORITY_ROLE in certified and holder not in self.without_delegation
         others = (role for role in without_mark(self.given.get(holder, certified)) if role != AUTHORITY_ROLE)
         return (AUTHORITY_ROLE, *others) if has_delegation else tuple(others)

@@ -16,6 +16,7 @@ DUE_BATCH: Final = 5000
 
 def timer_s(remaining_ms: int) -> float:
     """Return how long to sleep before checking a wall-clock deadline again."""
+    # The extra millisecond keeps the timer from firing just before the deadline.
     return min(max(remaining_ms, 0) / 1000 + 0.001, MAX_TIMER_S)
 
 
@@ -39,7 +40,11 @@ class DelayQueue:
         return self._heap[0][0] if self._heap else inf
 
     def add(self, job_id: str, due_ms: int, revision: int) -> None:
-        """Delay a job until ``due_ms``. Jobs with the same time become due in the order of their revisions."""
+        """Delay a job until ``due_ms``.
+
+        ``revision`` is the Raft store's revision at the job's creation, so of jobs with equal times the oldest is
+        first.
+        """
         entry = due_ms, revision, job_id
         self._entries[job_id] = entry
         heappush(self._heap, entry)
@@ -59,6 +64,7 @@ class DelayQueue:
         self._set_timer()
 
     def _set_timer(self) -> None:
+        """Cancel the timer, and start a new one if a job is waiting."""
         if self._timer is not None:
             self._timer.cancel()
         if self._heap:

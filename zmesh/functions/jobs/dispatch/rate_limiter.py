@@ -18,7 +18,7 @@ from zmesh.state.protocol.lease_clocks import MAX_CLOCK_DRIFT
 # Each job start makes a rate-limit permit unavailable for a cooldown period. A new dispatcher computes the remaining
 # cooldown from the permit's timestamp, which could come from a wrong clock. To be safe, it waits at least this long, or
 # for the full cooldown if that is shorter.
-MAX_STARTUP_COOLDOWN_S: Final = 60.0
+SAFE_STARTUP_COOLDOWN_S: Final = 60.0
 
 
 class RatePermit(Struct, array_like=True, frozen=True):
@@ -79,6 +79,7 @@ class RateLimiter:
         key = entry.key
         if key not in self._revisions or entry.mod_revision <= self._revisions[key]:
             return
+        # Version 0 means that the key was deleted, so the permit has revision 0 again, as if it had never been used.
         self._revisions[key] = entry.mod_revision if entry.version else 0
         self._free.pop(key, None)
         self._holders.pop(key, None)
@@ -93,7 +94,7 @@ class RateLimiter:
             # The permit was used before this dispatcher started, so subtract the elapsed time from the cooldown.
             # Otherwise, frequent restarts could keep a long cooldown from ever ending.
             age_s = (self._store.runtime.wall_ms() - permit.written_ms) / 1000
-            cooldown_s = min(cooldown_s, max(cooldown_s - age_s, MAX_STARTUP_COOLDOWN_S))
+            cooldown_s = min(cooldown_s, max(cooldown_s - age_s, SAFE_STARTUP_COOLDOWN_S))
         self._cool_down(key, cooldown_s)
 
     def note_departure(self, worker: str) -> None:
@@ -106,6 +107,7 @@ class RateLimiter:
             timer.cancel()
 
     def _cool_down(self, key: str, delay_s: float) -> None:
+        # Wait slightly longer, in case this machine's clock runs fast.
         self._timers[key] = self._loop.call_later(delay_s * (1 + MAX_CLOCK_DRIFT), self._make_free, key)
 
     def _make_free(self, key: str) -> None:
@@ -122,5 +124,5 @@ def cooldowns_s(limit: StartRate) -> list[float]:
     lower the rate noticeably.
     """
     permits = ceil(limit.starts / limit.period_s)
-    share, remainder = divmod(limit.starts, permits)
-    return [limit.period_s / (share + 1 if number < remainder else share) for number in range(permits)]
+    starts_each, remainder = divmod(limit.starts, permits)
+    return [limit.period_s / (starts_each + 1 if number < remainder else starts_each) for number in range(permits)]

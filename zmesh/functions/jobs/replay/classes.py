@@ -8,7 +8,8 @@ which code runs, so ``find_class`` looks among the loaded modules. It also handl
 - The class is defined inside a function. ``find_class`` searches the closures of the step and its helpers.
 - The class has moved to another module. ``find_class`` uses a loaded class of the same name, if there is only one.
 
-If no class is found, ``errors.py`` either blocks the job or uses a ``placeholder_class``.
+If no class is found, ``errors.py`` either uses a ``placeholder_class``, or stops the replay and marks the job as
+*blocked*.
 """
 
 from __future__ import annotations
@@ -72,6 +73,7 @@ def is_private_to(name: ClassName, function: object) -> bool:
 
 
 def _is_error_class(value: object) -> bool:
+    # Unlike ``isinstance``, this does not read ``value.__class__``, which can run the code of a proxy object.
     return issubclass(type(value), type) and issubclass(value, Exception)  # type: ignore[arg-type]  # it is a class
 
 
@@ -90,10 +92,12 @@ def _find_unique_by_name(name: ClassName) -> type[Exception] | None:
     """
     module, qualified_name = name
     classes = [Exception]
+    # The list grows while it is traversed, until it has all subclasses.
     for kind in classes:
         classes += type.__subclasses__(kind)
     short_name = qualified_name.rpartition(".")[2]
     namesakes = [kind for kind in classes if kind.__name__ == short_name]
+    # Leave out the classes that zmesh itself has created to stand in for recorded or remote exceptions.
     candidates = {kind for kind in namesakes if not ("__zmesh_placeholder__" in vars(kind) or is_substitute(kind))}
     exact = {kind for kind in candidates if (kind.__module__, kind.__qualname__) == name}
     moved = {kind for kind in candidates if not is_local(name) and _may_have_moved(module, kind.__module__)}
@@ -136,6 +140,8 @@ def _imports_of(function: FunctionType) -> Iterator[tuple[str, tuple[str, ...]]]
     package = function.__globals__.get("__package__") or ""
     for code in _codes_of(function.__code__):
         for level, module, names in import_statements(code):
+            # ``level`` counts the dots of a relative import. In the package "a.b", one dot means "a.b", and two mean
+            # "a".
             base = package.rsplit(".", level - 1)[0] if level else ""
             yield ".".join(filter(None, (base, module))), names
 

@@ -3,9 +3,9 @@
 A *bookmark* says how far an ephemeral node has handled one sequence: the messages from one sender's journal to one
 agent at one priority. A *trustee* is a permanent node that keeps bookmarks for senders that are down.
 
-Each bookmark is a row of the journal's ``meta`` table. The row's name is ``bookmark:<journal id>:<agent
-id>:<priority>``, with both ids in hexadecimal. Its value is an 8-byte serial number, followed by the bookmark as
-MessagePack.
+Each bookmark is a row of the journal's ``meta`` table. The row's name is
+``bookmark:<journal id>:<agent id>:<priority>``, with both ids in hexadecimal. Its value is an 8-byte serial number,
+followed by the bookmark as MessagePack.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ class BookmarkTable:
             for bookmark in bookmarks:
                 name = _name_of(bookmark)
                 known = _read(connection, name)
+                # All messages up to the number ``ended`` need no further attempt.
                 if known is None or known.ended <= bookmark.ended:
                     value = serial.to_bytes(_SERIAL_BYTES) + msgpack.encode(bookmark)
                     row = name, value, crc32(name.encode() + value)
@@ -69,6 +70,7 @@ def _name_of(bookmark: Bookmark) -> str:
 
 
 def _read(connection: sqlite3.Connection, name: str) -> Bookmark | None:
+    """Return the bookmark in the one row with this name, or None if that row is missing or damaged."""
     for value, checksum in connection.execute("SELECT value, checksum FROM meta WHERE name = ?", (name,)).fetchall():
         if isinstance(value, bytes) and crc32(name.encode() + value) == checksum:
             return msgpack.decode(value[_SERIAL_BYTES:], type=Bookmark)

@@ -2,7 +2,11 @@
 
 Messages are forwarded in *spans*, which are runs of consecutive messages to one agent. Each span that is sent to a
 server gets a unique name, its *ticket*, by which this node can later ask the server to delete it. In this module, an
-"earlier" node or version is one before zmesh 0.8.
+"earlier" node or version is one before zmesh 0.8, whose record has ``is_revision_8`` false.
+
+A span's messages are in a ``StoredSpan``. Its ``target`` names a capability or a queue if any of several agents may
+handle them. Its ``origin`` names the original sender's node if another node has taken them over. What a server stores
+of a span is its *copy*.
 """
 
 from __future__ import annotations
@@ -54,8 +58,8 @@ AVOID_S: Final = 30.0  # A server that has declined or not answered is not used 
 
 # A span is identified by its receiving agent, its priority, and the number of its first message.
 SpanKey = tuple[int, int, int]
-# A copy on a former server is listed under its span's ``_identity`` if it may be reused, or else under an
-# ``_unmatchable_key``.
+# When a former server is chosen again, a span that it still has need not be sent twice. So its copies are remembered
+# under their spans' ``_identity``. A copy that it may not have gets an ``_unmatchable_key`` instead.
 CopyKey = tuple[str, int]
 
 
@@ -161,8 +165,9 @@ class Forwarder:
         self._tickets_to_recall: dict[str, dict[CopyKey, str]] = {}
         # Maps the ticket of each unanswered ``ServerRequest`` to the spans that it concerns.
         self._open_requests: dict[str, list[ForwardedSpan]] = {}
-        # One evicted span per receiver stays here, without payloads. That suffices to decide whether all of them may
-        # stay on the server. The field is None while the server may have spans that this process does not know.
+        # When an earlier node appears, this node must decide whether to take back evicted spans too. Spans for one
+        # receiver get the same decision, so one sample per receiver stays here, without payloads. The field is None
+        # while the server may have spans that this process does not know.
         self._evicted_samples: dict[object, StoredSpan] | None = None
 
         # -- the task
@@ -193,9 +198,14 @@ class Forwarder:
         is_from_other_node = bool(submitted.stored.origin)
         if (is_decided or is_from_other_node) and not self._can_forward(submitted.stored):
             return False
+        # ``hand_out`` gives the messages their numbers and ids, and returns the progress for their receipts.
         self._queue.append(ForwardedSpan(submitted.stored, submitted.futures, self._outbox.hand_out(submitted)))
         self._wake()
         return True
+
+    def _stays_here(self, span: ForwardedSpan) -> bool:
+        """Whether a span must be stored in this node's own outbox, instead of being forwarded."""
+        return not span.is_in_journal and (self._link is None or not self._can_forward(span.stored))
 
     def _can_forward(self, stored: StoredSpan) -> bool:
         """Whether a server may deliver a span.
@@ -375,10 +385,6 @@ class Forwarder:
 
     # -- taking spans back for receivers before version 0.8 ------------------------------------------------------------
 
-    def _stays_here(self, span: ForwardedSpan) -> bool:
-        """Whether a span must be stored in this node's own outbox, instead of being forwarded."""
-        return not span.is_in_journal and (self._link is None or not self._can_forward(span.stored))
-
     async def _recall_for_earlier_nodes(self) -> None:
         """Recall the spans that a node before version 0.8 could now receive, and put them at the head of the queue."""
         if not (self._may_have_new_receivers and self._has_earlier_nodes and self._link is not None):
@@ -412,7 +418,10 @@ class Forwarder:
         return [span for span in self._undelivered.values() if _receivers_key(span.stored) in wanted]
 
     async def _ask(self, link: Outbox, tickets: dict[str, list[ForwardedSpan]]) -> None:
-        """Send a ``ServerRequest``, and wait until all its tickets are answered. Raises ``PeerLost``."""
+        """Send a ``ServerRequest``, and wait until all its tickets are answered. Raises ``PeerLost``.
+
+        A plain ticket recalls that copy. ``with_ticket`` adds a prefix that makes it another kind of request.
+        """
         self._open_requests = tickets
         self._renew_deadline()
         await self._send_request(link, list(tickets))
@@ -427,6 +436,7 @@ class Forwarder:
         await self._ask(link, {ServerRequest.SEND_COPIES.with_ticket(self._new_ticket()): copies})
         copies = [span for span in copies if span.ticket not in known]
         for span in copies:
+            # Give the messages the next numbers of their sequence, on which ``span.key`` depends.
             self._outbox.number(span.stored)
             self._undelivered_bytes += span.cost_bytes
         self._undelivered = {span.key: span for span in copies} | self._undelivered
@@ -612,7 +622,11 @@ class Forwarder:
     # -- the server's reports ------------------------------------------------------------------------------------------
 
     def receive_outcomes(self, node_id: str, outcomes: Iterable[DurableOutcome]) -> None:
-        """Process a server's reports. The outbox passes on those about messages that have ended to their receipts."""
+        """Process a server's reports. The outbox, not this method, tells receipts how their messages have ended.
+
+        The server answers a span with ``STORED`` or ``DECLINED``. It answers a recall with ``RETURNED`` if it has
+        deleted its copy, a request to pause with ``PAUSED``, and either with ``KEPT`` if it has not done as asked.
+        """
         if node_id == self._overdue_server:
             self._overdue_server = ""
             self._avoided_until.pop(node_id, None)
@@ -659,6 +673,7 @@ class Forwarder:
 
     def receive_copies(self, node_id: str, batch: ForwardedBatch) -> None:
         """Process a part of the answer to ``_fetch_copies``. The last part has no spans."""
+        # In this answer, ``recalled`` has only one entry: the ticket of the request.
         request = "".join(batch.recalled or ())
         if node_id != self._server or request not in self._open_requests:
             return

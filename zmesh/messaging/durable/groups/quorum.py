@@ -1,7 +1,8 @@
 """``GroupQuorum``: whether a node sees enough of its mesh to know all durable groups (docs/spec/07-durable.md).
 
 A publisher must store a copy of each event for every durable group, even one without a running member. It learns the
-groups from the *keepers*, the nodes that pass on their directory. Cut off from those, it could miss a group.
+groups from the *keepers*, the nodes that pass on the *directory*, which is the list of all durable queue groups. A
+publisher that is cut off from the keepers could miss a group. A node that sees enough of the mesh *has a quorum*.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from zmesh.security.rulings_file import Rulings
 
 
 class QuorumHome(Protocol):
-    """The part of a node's home directory that is used here. All methods raise ``KeystoreError``."""
+    """Access to the node's files, as far as it is needed here. All methods raise ``KeystoreError``."""
 
     def is_alone(self) -> bool:
         """Whether the mesh was created on this machine, and no other machine has joined it. This does blocking I/O."""
@@ -58,7 +59,8 @@ class KnownMesh(Struct, frozen=True):
         """Return a copy that leaves out the machines that are not in ``members``."""
         names = tuple(name for name in self.names if name in members)
         keepers = tuple(name for name in self.keepers if name in members)
-        machines = min(self.machines - len(self.names) + len(names), len(members))
+        unnamed_machines = self.machines - len(self.names)
+        machines = min(unnamed_machines + len(names), len(members))
         return replace(self, machines=machines, names=names, keepers=keepers)
 
 
@@ -66,7 +68,7 @@ class GroupQuorum:
     """Decides whether durable groups may exist that this node cannot learn of. Used on the loop's thread.
 
     A running node loses its quorum when half of the machines are silent, or no copy of the directory is up. The
-    registry forgets silent nodes, and is empty after a restart, so the node stores what it has last seen. It starts
+    registry forgets silent nodes, and is empty after a restart, so the node stores what it has last seen. It restarts
     without a quorum, and regains one when most of those machines and most of those keepers are up. That memory may be
     outdated, so the word of a keeper that has a quorum also counts. After ``absence_s``, the node stops waiting.
 
@@ -87,7 +89,8 @@ class GroupQuorum:
         # from the rulings (the signed decisions of the mesh's authority), whose digest shows when to read them again.
         self._members: set[str] | None = None
         self._members_digest = 0
-        # Without keepers, the stored size is only a lower bound, because no other node has confirmed it.
+        # This is true if an earlier run saw the whole mesh, or gave up on the rest. A node that remembers no keepers
+        # may have seen only a part of the mesh, and must first ask some.
         self.was_informed = bool(self._known.keepers) or self._known.is_abandoned
         remembers_mesh = self._known != KnownMesh()
         if remembers_mesh:
@@ -135,7 +138,8 @@ class GroupQuorum:
     def _read_members(self) -> None:
         self._members_digest = self._rulings.digest
         certificates = self._rulings.members()
-        verifier = Verifier(*self._rulings.mesh, self._rulings)
+        mesh_id, authority_public = self._rulings.mesh
+        verifier = Verifier(mesh_id, authority_public, self._rulings)
         # A machine that has joined a mesh, but has met no other one yet, knows nothing about the members.
         other_machines = certificates.keys() - {machine_of(self._runtime.node_id)}
         if other_machines or (certificates and self._home.has_authority()):
@@ -156,34 +160,37 @@ class GroupQuorum:
         ``keepers`` are the current keepers' node ids. ``is_confirmed`` says that one has just reported a quorum.
         """
         nodes = [node for node in self._registry.table.nodes.values() if not node.record.client]
-        has_copy = any(node.record.has_durable_groups and node.liveness is NodeStatus.ACTIVE for node in nodes)
-        nodes = [node for node in nodes if not is_ephemeral(node.record.certificate)]
-        active = [node.record for node in nodes if node.liveness is NodeStatus.ACTIVE and not node.has_left]
+        # For this one test, a copy of the directory on an ephemeral machine counts too.
+        is_any_copy_up = any(node.record.has_durable_groups and node.liveness is NodeStatus.ACTIVE for node in nodes)
+        permanent = [node for node in nodes if not is_ephemeral(node.record.certificate)]
+        active = [node.record for node in permanent if node.liveness is NodeStatus.ACTIVE and not node.has_left]
 
         # Find the permanent machines that are up, those that are silent without having left, and those that are up and
         # have the directory.
         up = {machine_of(record.node_id) for record in active}
-        silent = {machine_of(node.record.node_id) for node in nodes if not node.has_left} - up
-        with_copy = {machine_of(record.node_id) for record in active if record.has_durable_groups}
+        silent = {machine_of(node.record.node_id) for node in permanent if not node.has_left} - up
+        up_with_directory = {machine_of(record.node_id) for record in active if record.has_durable_groups}
         known = self._known if self._members is None else self._known.among(self._members)
 
         # To regain its quorum, the node needs most of the remembered machines and most of the remembered keepers.
         has_majority = 2 * len(up) > known.machines
-        has_keepers = not known.keepers or 2 * len(with_copy.intersection(known.keepers)) > len(known.keepers)
+        has_keepers = not known.keepers or 2 * len(up_with_directory.intersection(known.keepers)) > len(known.keepers)
         may_regain = is_confirmed or (has_majority and has_keepers)
         if self.is_lost and not may_regain:
             return
 
         # Machines that have just left still count after a restart: the whole mesh may be shutting down.
-        names = tuple(sorted({machine_of(node.record.node_id) for node in nodes}))
+        names = tuple(sorted({machine_of(node.record.node_id) for node in permanent}))
         is_half_silent = len(silent) >= max(len(up), 1)
-        are_all_copies_down = known.keepers and not has_copy
+        are_all_copies_down = known.keepers and not is_any_copy_up
         if is_half_silent or are_all_copies_down:
+            # The quorum is lost. The remembered mesh must not shrink now, or a minority could pass for a majority.
             if len(names) >= known.machines:
                 self._known = replace(known, machines=len(names), names=names)
             self._mark_lost()
         else:
-            keeper_machines = tuple(sorted(with_copy.intersection(map(machine_of, keepers))))
+            # The node has a quorum, so what it sees now replaces what it remembered.
+            keeper_machines = tuple(sorted(up_with_directory.intersection(map(machine_of, keepers))))
             self._known = KnownMesh(
                 len(names), names, keeper_machines, is_abandoned=known.is_abandoned and len(up) <= 1
             )

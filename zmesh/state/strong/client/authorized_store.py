@@ -21,13 +21,14 @@ def authorized(store: StrongStore, own: str, access: AccessControl) -> StrongSto
 class AuthorizedStore(StrongStore):
     """Checks each request with ``StrongAccessCheck``, and passes it on.
 
-    The check is made on keys, not on operations such as spawning or cancelling a job. So the rules are those of the
-    mesh's own store, and no operation can forget them. A watch is checked again for each change.
+    The check is made on keys, not on operations such as spawning or cancelling a job. zmesh's built-in Raft store
+    makes the same check, and no operation can bypass it. A watch is checked again for each change.
     """
 
     applies_policy = True
 
     def __init__(self, store: StrongStore, own: str, access: AccessControl) -> None:
+        """``own`` is the name of this node, whose rights are checked."""
         super().__init__(store.clock)
         self.held_leases = store.held_leases
         self.budget = store.budget
@@ -53,11 +54,11 @@ class AuthorizedStore(StrongStore):
         return await self._store.transact(txn, timeout_s)
 
     async def read(self, reads: tuple[Read, ...], timeout_s: float) -> TxnDone:
-        self._access_check.check(Txn((), reads))
+        self._access_check.check(Txn(compares=(), then=reads))
         return await self._store.read(reads, timeout_s)
 
     async def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
-        request = Txn((), (watched,))
+        request = Txn(compares=(), then=(watched,))
         self._access_check.check(request)
         async with aclosing(self._store.watch(watched, since)) as batches:
             async for changes in batches:
