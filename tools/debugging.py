@@ -30,28 +30,29 @@ NO_PROMPT: Final = (
 class _DebuggerInput(io.TextIOWrapper):
     """Standard input. It behaves as before, except that a debugger gets its lines from the prompt."""
 
-    def __init__(self, requests: socket.socket | None) -> None:
+    def __init__(self, prompt_socket: socket.socket | None) -> None:
         # Use a copy of the descriptor. With descriptor 0, ``input`` would bypass ``readline`` and read the terminal.
         # Use no buffer either, because a buffered file cannot be closed while another thread reads from it.
         super().__init__(io.FileIO(os.dup(sys.stdin.fileno())), sys.stdin.encoding, sys.stdin.errors)
-        self._requests = requests
+        self._prompt_socket = prompt_socket
 
     def readline(self, size: int = -1, /) -> str:  # type: ignore[override]  # typeshed's base class returns bytes
+        # The reader is a debugger if one of pdb's source files is on the call stack.
         frames = traceback.walk_stack(sys._getframe())
         if not any(frame.f_code.co_filename.endswith(DEBUGGER_FILES) for frame, _ in frames):
             return super().readline(size)
-        if self._requests is None:
+        if self._prompt_socket is None:
             print_error(NO_PROMPT)
             return ""
-        return request_line(self._requests).decode(self.encoding, "replace")
+        return request_line(self._prompt_socket).decode(self.encoding, "replace")
 
 
 @contextlib.contextmanager
-def debugging_at_prompt(requests: socket.socket | None) -> Iterator[None]:
+def debugging_at_prompt(prompt_socket: socket.socket | None) -> Iterator[None]:
     """Let debuggers in this process request their lines on this socket. None means that there is no prompt."""
     # A request for a line passes a file descriptor, which only Unix sockets can carry.
     if not HAS_UNIX_SOCKETS:
         yield
         return
-    with _DebuggerInput(requests) as replacement, replacing_stream("stdin", replacement):
+    with _DebuggerInput(prompt_socket) as replacement, replacing_stream("stdin", replacement):
         yield

@@ -73,12 +73,14 @@ class WorkerPool:
         self._has_prompt = prompt is not None
         self._former_workers = former_workers
         self.prefix = worker_prefix(network.node_id)
+        # All workers of a mesh need the same hash seed to replay jobs, so it is derived from a key that they all know.
         self._fork_server = ForkServer(seed_of(node_of(network).home.identity.gate_public), prompt)
         # All workers that have not exited, each with the task that watches it.
         self.processes: dict[WorkerProcess, asyncio.Task[None]] = {}
         # The latest worker of each number. The supervisor restarts these when they exit.
         self.current: dict[int, WorkerProcess] = {}
-        self.blocked = asyncio.Event()  # A worker is blocked by code that may still succeed.
+        # This is set when code that may still succeed blocks a worker. If all are blocked, the supervisor may add one.
+        self.blocked = asyncio.Event()
         # The workers whose agents this node knows.
         self.announced: set[WorkerProcess] = set()
         # The workers that were reported as unhealthy.
@@ -131,15 +133,18 @@ class WorkerPool:
     ) -> None:
         """Let a new worker join, and wait until this node can call it. Raises ``WorkerFailed``.
 
-        Subscribers that replace those of ``predecessor`` handle no events until ``hand_over`` is called.
-        Only those that follow state, with ``last_values`` or ``newest``, are handed over here already.
+        ``predecessor`` has the subscribers that the new worker replaces. Their replacements handle no events until the
+        caller runs ``hand_over`` (``handover.py``). Subscribers with ``last_values`` or ``newest`` are the exception:
+        they are handed over here, because the new worker's calls and health checks may need their values.
         """
         await worker.wait_until_loaded()
         self.has_loaded = True
+        # A process may be running under this name, to deliver a former worker's durable messages. Stop it.
         await self._former_workers.release(worker.name)
-        successors = predecessors(predecessor.subscriptions, worker.subscriptions) if predecessor else {}
+        # Tell the worker which of its subscribers replace old ones, and the patterns that their queue groups had.
+        old_name_by_new = predecessors(predecessor.subscriptions, worker.subscriptions) if predecessor else {}
         patterns = former_patterns((other.subscriptions for other in self.processes), worker.subscriptions)
-        worker.send(Join(self._is_drained, is_replacement, tuple(successors), patterns))
+        worker.send(Join(self._is_drained, is_replacement, tuple(old_name_by_new), patterns))
         if predecessor is not None:
             await hand_over_state(predecessor, worker, self._network.config.grace_period_s)
         await self.wait_until_announced(worker, must_be_healthy=is_replacement)
@@ -155,6 +160,7 @@ class WorkerPool:
         try:
             await asyncio.wait((announcing, exiting), return_when=asyncio.FIRST_COMPLETED)
         finally:
+            # ``cancelled`` cancels a task, and waits for its end.
             await cancelled(announcing)
             await cancelled(exiting)
         if worker.has_exited:

@@ -22,7 +22,8 @@ def install_advice(extra: str) -> str:
     The command names the packages, because zmesh itself is not on PyPI. It names the interpreter, because the ``pip``
     on the user's PATH may belong to another environment, and environments that uv creates have no pip at all.
     """
-    import shutil  # It is slow to import, and every client loads this module.
+    # These imports are deferred: every client loads this module, but only an error message needs them.
+    import shutil
 
     from zmesh.base.system import quote_argument, quote_program
 

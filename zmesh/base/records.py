@@ -7,6 +7,8 @@ defined in this layer because security and transport need them too.
 
 The structures with ``array_like`` are sent as MessagePack arrays of their fields, in this order. A new field goes last
 and has a default. The limits in the annotations are checked when a message is decoded.
+
+These records are unrelated to the numbered records of a link. In names such as ``StrongPart``, *part* means role.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ MAX_ACCUSATIONS: Final = 64
 MAX_VOTERS: Final = 64
 # One membership message requests or carries at most this many records.
 MAX_FETCHED: Final = 64
-# One heartbeat reports the load of at most this many agents.
+# One heartbeat reports the load of at most this many agents, and caps each load at ``MAX_LOAD``.
 MAX_LOADS: Final = 8
 MAX_LOAD: Final = 65_535
 # A ``RulingBook`` holds this many *rulings*: signed decisions of the certificate authority, such as revocations.
@@ -62,6 +64,7 @@ MachineId = Annotated[str, Meta(max_length=64)]
 # An encoded chain begins with the leaf certificate (docs/spec/04-trust.md).
 CertificateChain = Annotated[bytes, Meta(max_length=4096)]
 # The authority signs rulings (docs/spec/04-trust.md, section 8). Most have about 800 bytes, but a policy is larger.
+# The limit is that of a policy, 256 KiB, plus 8 KiB.
 RulingData = Annotated[bytes, Meta(max_length=270_336)]
 Label = Annotated[str, Meta(max_length=256)]
 _QueueName = Annotated[str, Meta(min_length=1, max_length=256)]
@@ -362,7 +365,7 @@ def addresses_of(contact: Contact) -> list[tuple[str, int]]:
 
 
 def relays_of(contact: Contact) -> list[RelayAddress]:
-    """The members through which a node can be called."""
+    """The members through which a node can be dialled."""
     relays = []
     for host in contact.hosts:
         if ".." not in host:
@@ -411,7 +414,8 @@ class Alive(Struct, array_like=True, frozen=True, tag=1, dict=True):
     """A node's statement that it is alive, with its contact, certificate and record hash.
 
     Of two statements about one node, the one with the higher ``order`` counts. The *incarnation* grows with each start
-    of the node, the *life* with each removal that it refutes, and the *version* with each change of its record.
+    of the node, the *life* each time that it is wrongly declared dead, and the *version* with each change of its
+    record.
 
     ``dict=True`` makes room for the cached properties, which follow from the fields and are not sent.
     """

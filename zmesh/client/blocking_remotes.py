@@ -1,6 +1,10 @@
 """The *remotes* of a ``BlockingClient``: the proxies that its ``remote`` method returns, and their job handles.
 
 A remote serializes arguments, and reads the iterables of ``map``, in the caller's thread.
+
+A remote's ``Stub`` builds the requests to the client's node, and decodes the replies. The stub's ``Callee`` is what the
+caller knows of the function: its signature, or perhaps only its name. In ``map``, each iterable is a *column*, and the
+arguments of one call are a *row*.
 """
 
 from __future__ import annotations
@@ -59,6 +63,7 @@ class BaseBlockingRemote(FunctionProxy):
         callee = self._stub.callee
         if callee.signature is not None:
             return callee.pack(args, kwargs, ())
+        # If the arguments contain objects, the function's description decides whether their class names are sent too.
         needs_info = callee.may_need_class_names(args, kwargs)
         # Keyword arguments need no names, so do not wait for a worker: a job can be spawned without one.
         if not args:
@@ -68,11 +73,15 @@ class BaseBlockingRemote(FunctionProxy):
         if info is not None:
             parameters = list(info.arguments.get("properties", ()))
             return callee.pack(args, kwargs, parameters, info if needs_info else None)
+        # The function has no description, so ask the node for the names of its parameters alone.
         names = result_of(self._client, self._stub.request(Op.PARAMETERS))
         return callee.pack(args, kwargs, decode(names, type=list[str]))
 
     def _description(self, op: Op = Op.DESCRIBE) -> FunctionInfo | None:
-        """Return the description of the function, asking the mesh if it is not cached. Returns None without one."""
+        """Return the description of the function, asking the mesh if it is not cached. Returns None without one.
+
+        ``Op.DESCRIBE`` waits for a worker if there is none yet, and ``Op.FUNCTIONS`` does not.
+        """
         if self._info is None:
             try:
                 found = result_of(self._client, self._stub.request(op))
@@ -111,6 +120,7 @@ class BaseBlockingRemote(FunctionProxy):
             return receive(*args)
         except HandlerFailed as failure:
             error = self._stub.own_error(failure)
+        # Raising outside the ``except`` block keeps ``HandlerFailed`` from being chained to the function's exception.
         raise error
 
     def _map(self, columns: tuple[Iterable[Any], ...], fixed: dict[str, Any]) -> Generator[Any]:
@@ -135,7 +145,7 @@ class BaseBlockingRemote(FunctionProxy):
                     if row is None:
                         break
                     payload = self._pack(row, fixed)
-                    is_slow = time.monotonic() - asked_at > SLOW_ROW_S
+                    is_input_slow = time.monotonic() - asked_at > SLOW_ROW_S
                     requests.start(stub.request(Op.MAP, payload))
                 except Exception as error:  # noqa: BLE001 - raised below
                     failure = error
@@ -144,9 +154,9 @@ class BaseBlockingRemote(FunctionProxy):
                 # Yield the oldest result if it is ready, and wait for it if no further call may start.
                 while requests.pending and (len(requests.pending) >= ahead or requests.is_first_ready()):
                     yield stub.read_mapped(self._wait(requests.take_first))
-                    # Start a new call after each result, so that the workers stay busy while the reader handles
-                    # results.
-                    if not is_slow:
+                    # Start a new call after each result, so that the workers stay busy. But if the iterables are slow,
+                    # first yield all ready results, which would otherwise wait for the next row.
+                    if not is_input_slow:
                         break
             while requests.pending:
                 yield stub.read_mapped(self._wait(requests.take_first))
@@ -251,6 +261,7 @@ class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
         Returns:
             A handle to the new job, or to the existing job with this id, whatever that job's arguments are.
         """
+        # Creating the handle validates the id and the function's name.
         return self._spawn(self.job(job_id).id, args, kwargs)
 
     def job(self, job_id: str) -> BlockingJob[R]:
@@ -284,6 +295,7 @@ class BlockingJob(Generic[R]):
     @property
     def _job(self) -> Job[R]:
         """The handle is created for each operation, so that this object can be pickled."""
+        # The job modules are loaded at their first use. ``load_small`` imports them under a lock, for thread safety.
         load_small("zmesh.client.areas.jobs")
         from zmesh.client.areas.jobs import attached_job
 

@@ -170,11 +170,14 @@ def function(
         if not callable(inner) or inspect.isclass(inner):
             advice = f": write @zmesh.function(name={inner!r:.100})" if isinstance(inner, str) else ""
             raise UsageError(f"@zmesh.function decorates a function, not {inner!r:.100}{advice}")
-        own_options = options._replace()  # The copy identifies this function, even if the decorator is reused.
+        # ``zmesh-node`` finds unserved schedules by the ``id`` of their options. So each function needs its own copy,
+        # even if one decorator object is applied to several functions.
+        own_options = options._replace()
         if schedule is not None:
-            named = inner.func if isinstance(inner, partial) else inner
-            own_name = getattr(named, "__qualname__", type(named).__qualname__)
-            declared_schedules[named.__module__, own_name, str(schedule)] = own_options
+            unwrapped = inner.func if isinstance(inner, partial) else inner
+            own_name = getattr(unwrapped, "__qualname__", type(unwrapped).__qualname__)
+            declared_schedules[unwrapped.__module__, own_name, str(schedule)] = own_options
+        # Record the function's source lines, so that job tracebacks can hide them from those who may not call it.
         register_source(inner, name)
         try:
             setattr(inner, OPTIONS_ATTRIBUTE, own_options)
@@ -222,6 +225,7 @@ def actor(cls: Any = None, /, *, name: str | None = None, idle_s: float = 300.0)
     Raises:
         UsageError: An option is invalid, or the class has no method with ``@zmesh.function``.
     """
+    # ``name != str(name)`` is true for a name that is not a string.
     if name is not None and (name != str(name) or not all(part.isidentifier() for part in name.split("."))):
         raise UsageError(f"name={name!r:.100} must be an identifier, or several with dots, such as 'shop.Cart'")
     if not (is_number(idle_s) and 0 < idle_s < inf):
@@ -256,6 +260,7 @@ def _mark_method(cls: type, attribute: str, actor_name: str) -> tuple[FunctionTy
             f"{cls.__name__}.{attribute} belongs to an actor, so it takes neither durable= nor concurrency=: move that "
             "work into a function"
         )
+    # A method that is inherited from another actor already has that actor's name as a prefix.
     short_name = (options.name or attribute).removeprefix(f"{options.actor}.")
     options = options._replace(name=f"{actor_name}.{short_name}", actor=actor_name)
     copy = FunctionType(method.__code__, method.__globals__, None, method.__defaults__, method.__closure__)
@@ -319,7 +324,7 @@ def check_function_options(options: FunctionOptions) -> None:
         raise UsageError(f"read_only={options.read_only!r:.60} must be True or False")
     if durable not in (True, False):
         raise UsageError(f"durable={durable!r:.60} must be True or False")
-    checked_retry_policy(options.retries, options.backoff_s)
+    checked_retry_policy(options.retries, options.backoff_s)  # Only its validation is needed here.
     for option in JOB_OPTIONS:
         if not durable and getattr(options, option) != FunctionOptions._field_defaults[option]:
             raise UsageError(f"{option} only applies to jobs: add durable=True, and start the function with spawn")

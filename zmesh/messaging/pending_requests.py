@@ -74,7 +74,7 @@ RELAYED_ERRORS: Final = {
 }
 # ``StoreFull`` is relayed as ``MinorityPartition`` with these details, because callers before 0.7 know only that name.
 STORE_FULL_DETAILS: Final = b"StoreFull"
-# This is the longest timeout that fits in a record's TTL field after rounding.
+# This is the longest timeout that fits in a record's TTL field. It leaves 1/32 free, because ``ttl_of`` rounds up.
 LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000
 FAILURE: Final = Kind.FAILURE  # These aliases avoid attribute lookups on the hot path.
 CANCEL: Final = Kind.CANCEL
@@ -169,7 +169,7 @@ class OpenRequests:
             self._followed[request] = followed
             request.deadline = followed.deadline(now)
             request.offset = followed.offset
-            request.options = followed.begin()
+            request.options = followed.begin()  # These extra records are sent right after the request.
         if request.deadline < outbox.earliest_deadline:
             outbox.earliest_deadline = request.deadline
             self._outboxes[outbox] = None
@@ -186,9 +186,11 @@ class OpenRequests:
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail all requests that were sent over this outbox. Answers that still arrive are counted as late."""
         for scope in [scope for scope, waits_for in self._waiting.items() if waits_for is outbox]:
+            # Each caller gets a copy of the error, so that they do not share one traceback.
             self._waiting[scope] = type(error)(*error.args)
             if not scope.expired():
                 scope.reschedule(self._loop.time())
+        # The newest requests get their numbers, and enter ``outbox.requests``, only when their record group ends.
         outbox.end_record_group()
         requests = outbox.requests
         outbox.requests = {}
@@ -261,7 +263,7 @@ class OpenRequests:
                 self._statistics.late_replies += 1
         if request is not None and request not in self._followed:
             # Measure only the last request's latency, and count it once per reply in the batch. Measuring every request
-            # would double the cost per reply.
+            # would double the cost per reply. The request began at ``deadline - timeout_s``.
             self.times.add(self.clock() - request.deadline + request.timeout_s, len(record_group.payloads))
 
     # -- requests with progress, keepalives or streams -----------------------------------------------------------------
@@ -273,7 +275,7 @@ class OpenRequests:
         return asked if inherited is None else min(asked, inherited)
 
     def timeout_error(self, to: int, followed: FollowedRequest) -> RequestTimeout:
-        """Build the ``RequestTimeout`` for a request that has reached its idle timeout or its overall deadline."""
+        """Build the ``RequestTimeout`` for a request to agent ``to``, at its idle timeout or overall deadline."""
         if self.clock() < followed.until:
             ended_at, stall_s = self._stall
             # A long, recent stall of this process is a likelier cause than a silent agent.
@@ -303,6 +305,8 @@ class OpenRequests:
 
         Returns the number of records that still use link credit, which is always 0. Raises ``ProtocolViolation`` if a
         report is malformed, or if the peer sends more items than it was allowed to.
+
+        The result and the unused parameters belong to the signature that ``RecordDispatcher`` expects of all receivers.
         """
         now = self.clock()
         followed = None
@@ -419,12 +423,14 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
 def without_deadline() -> Generator[None]:
     """Make the requests in this block ignore the current handler's deadline. Use this for work that must finish.
 
-    async def handler(message):
-        await asyncio.shield(bookkeeping(message))  # continues when this handler is cancelled
+    For example:
 
-    async def bookkeeping(message):
-        with zmesh.without_deadline():
-            await agent.request(AUDITOR, message.payload, timeout_s=30)
+        async def handler(message):
+            await asyncio.shield(bookkeeping(message))  # continues when this handler is cancelled
+
+        async def bookkeeping(message):
+            with zmesh.without_deadline():
+                await agent.request(AUDITOR, message.payload, timeout_s=30)
     """
     token = DEADLINE.set(None)
     try:

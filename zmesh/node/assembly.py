@@ -109,6 +109,7 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 # The time between checks of free disk space, as a multiple of ``Timers.idle_interval_s``.
 DISK_CHECK_INTERVALS: Final = 5
+# Each step of leaving the mesh may wait this long. ``with_min_wait`` raises such timeouts to a configured minimum.
 DRAIN_TIMEOUT_S: Final = 5.0
 # After a failed start, each component gets this long to close.
 ABANDON_STEP_S: Final = 2.0
@@ -141,10 +142,11 @@ class Node:
         ``delays_state`` affects only client nodes. It defers creating ``state_host`` and ``coordination`` until their
         first use.
         """
+        # ``config.strong`` is the address of an external etcd cluster, if that replaces the Raft store.
         is_state_lazy = delays_state and config.client and config.strong is None
         if not is_state_lazy:
-            load_state()
-        escape_logs()
+            load_state()  # This only imports modules.
+        escape_logs()  # From now on, zmesh's loggers escape control characters.
         self.config = config
         self.is_leaving = False
         # ``zmesh-node`` and its workers set this, because they handle the stop signals themselves.
@@ -405,6 +407,7 @@ class Node:
             seeds=[parse_peer_address(address) for address in self.config.bootstrap],
             listen_on=(
                 self._environment.listen_host,
+                # Pairing, which is joining by a six-digit code, listens just above the node's own ports.
                 self._environment.local_address[1] + PORTS_PER_NODE,
             ),
             is_alone=self.home.is_alone,
@@ -505,6 +508,7 @@ class Node:
             self._state_host.start()
         self._files.start()
         if self.config.node_id is None and not self.config.client:
+            # This node has no fixed name, so an earlier run may have left unsent messages under another name.
             self.plane.runtime.tasks.spawn(report_messages_elsewhere(self.home.idle_journals, self._incidents))
 
         # Only now look for other nodes, and let the programs of this machine find this one.
@@ -551,7 +555,7 @@ class Node:
             await self.plane.runtime.timers.sleep_intervals(DISK_CHECK_INTERVALS)
 
     async def retire(self) -> None:
-        """Stop accepting work, and let running calls and jobs continue until ``finish_running_work`` limits them."""
+        """Stop accepting work. Running calls and jobs have no time limit until ``finish_running_work`` is called."""
         await self._grace_period.retire(self.coordination)
 
     async def finish_running_work(self) -> None:
@@ -588,10 +592,10 @@ class Node:
         await self.plane.mailboxes.stop_handlers(leaving)
         await self.durable.hand_over(drain_s)
 
-        # A leaving node may *linger*: wait for unreachable subscribers, to deliver its last events. Two kinds do not.
-        # After SIGTERM, a supervisor could kill the process before an outage ends.
+        # A leaving node may *linger*: wait for unreachable subscribers, to deliver its last events. It must not if a
+        # supervisor is stopping it, because it could be killed before the subscribers are back.
         may_be_killed = self.is_supervised or is_terminating()
-        # The handlers have stopped, so a worker that lingered would lose work that other workers could do.
+        # Nor must a worker. Its handlers have stopped, so it would lose work that other workers could do.
         is_worker = any(agent.capabilities for agent in self.record.agents)
         await self.agent_manager.groups.leave_mesh(drain_s, lingers=not (may_be_killed or is_worker))
         if self._retained is not None:
@@ -602,11 +606,11 @@ class Node:
         if not self.config.client:
             await self.inventory.leave()
 
-        left = await flush_links(self.plane, self.registry, drain_s)
-        if left:
+        unacknowledged = await flush_links(self.plane, self.registry, drain_s)
+        if unacknowledged:
             # Only log the count, because it includes zmesh's internal messages. If an agent's message is lost, other
             # code reports that to the user.
-            logger.info("this node left the mesh with unacknowledged messages (%d)", left)
+            logger.info("this node left the mesh with unacknowledged messages (%d)", unacknowledged)
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
         """Leave the mesh, and close everything, even if a part fails. ``leaving`` is the task that asked to leave."""
@@ -725,6 +729,7 @@ class Node:
         if node_id != self.record.node_id:
             try:
                 async with asyncio.timeout(timeout_s):
+                    # This sends a control message and waits for its acknowledgement, which takes one round trip.
                     await self.rpc.link_to(node_id).flush_control_messages()
             except TimeoutError:
                 raise RequestTimeout(f"node {node_id} did not answer within {timeout_s:g} s") from None
@@ -787,9 +792,12 @@ class Node:
         self._report_to_user(incident)
 
     def _handle_incident(self, incident: Incident) -> None:
+        """Report an incident of the control plane, after telling the parts that act on it."""
         if incident.kind == IncidentKind.FOREIGN_MESH:
             self.pairing.refused_at(incident.source)
         elif incident.kind in HALF_CONNECTED and not self.is_leaving:
+            # Connections with some peer fail in one direction or both. While that lasts, keep the diagnosis current in
+            # the address file, which this machine's programs read.
             sleep = partial(self.plane.runtime.timers.sleep_intervals, 1)
             publishing = self.one_way_diagnosis.publish_changes(self.own_record.write_address_file, sleep)
             self._tasks.spawn(publishing, "connectivity report")

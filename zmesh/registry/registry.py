@@ -1,6 +1,7 @@
 """``Registry``: the public API for looking up the mesh's nodes and agents, and which node hosts an agent.
 
-The registry answers queries. Its data is in a ``MeshMemberTable`` (``member_table.py``).
+The registry answers queries. Its data is in a ``MeshMemberTable`` (``member_table.py``). An agent's *home* is the id of
+the node that hosts it. A node is *idle* here if its status keeps its agents from being chosen for new work.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from zmesh.registry.member_table import MeshMemberTable
 
 logger = logging.getLogger("zmesh.registry")
 
-# If a wait for an agent lasts this long and no other node has been found, a warning is logged.
+# After this long without finding any other node, a wait for an agent logs a warning.
 SILENCE_S: Final = 1.0
 # Error messages use these phrases to explain why a node's agents are not chosen by capability.
 WHY_IDLE: Final = {
@@ -78,6 +79,7 @@ class Registry:
         """
         _check_filters(capability, status)
         nodes = self.table.nodes
+        # Find the (agent id, home) pairs first. Then build the public ``AgentNode`` from each agent's record.
         if capability is None:
             homes = [(agent_id, home) for home in nodes if node_id in (None, home) for agent_id in nodes[home].agents]
         else:
@@ -177,6 +179,7 @@ class Registry:
     @property
     def is_alone(self) -> bool:
         """Whether no other node is up, not counting clients."""
+        # ``address_of`` is empty for this node, for clients, and for nodes that are not up.
         return not any(map(self.address_of, self.table.nodes))
 
     def names(self) -> list[str]:
@@ -236,6 +239,8 @@ class Registry:
         The first node to register an id owns it, until that node gives up the id or is gone. A node that merely misses
         heartbeats keeps its ids. Otherwise, an attacker could take over an agent by delaying the owner's heartbeats.
         """
+        # A dead node stays ``routable`` while messages are held for its return. But a node that ``is_present``, which
+        # means up or only suspected, takes precedence.
         homes = [node_id for node_id in self.table.index.homes_of(agent_id) if self.table.nodes[node_id].routable]
         if not homes:
             return None
@@ -314,5 +319,5 @@ def _check_number(what: str, value: object) -> None:
         raise UsageError(f"{what} must be an integer, not {value!r:.100}")
 
 
-# Pickles of the releases 380d5272 and 24b7f1a7 name this module.
+# These two classes have moved, but pickles written by earlier releases still look for them in this module.
 __getattr__ = former_names(__name__, "zmesh", "RegistryEventKind RegistryView")

@@ -52,7 +52,7 @@ class BackupHeader(Struct, frozen=True, kw_only=True):
     mesh_id: str
     # The machine's name. On the machine with the root CA key, it is the default name of a node.
     machine: str
-    made_ms: int
+    made_ms: int  # The backup was created at this time, in ms since the epoch.
     software: str
     # This identifies the ``StorageKey``. It is empty if the backup is not encrypted.
     key_id: str = ""
@@ -64,7 +64,7 @@ class BackupEntry(Struct, frozen=True):
     # The path is relative to the mesh's directory.
     path: str
     size: int
-    changed_ms: int
+    changed_ms: int  # The file was last modified at this time.
 
 
 class _Cipher:
@@ -72,10 +72,10 @@ class _Cipher:
 
     def __init__(self, key: StorageKey | None) -> None:
         self.box = SecretBox(key.derive("backup")) if key is not None else None
-        self._signing = key.derive("backup end") if key is not None else b""
+        self._hash_key = key.derive("backup end") if key is not None else b""
 
-    def signed(self, digest: bytes) -> bytes:
-        return hashlib.blake2b(digest, key=self._signing, digest_size=HASH_BYTES).digest()
+    def keyed_hash(self, digest: bytes) -> bytes:
+        return hashlib.blake2b(digest, key=self._hash_key, digest_size=HASH_BYTES).digest()
 
 
 def _json(value: Struct) -> bytes:
@@ -100,7 +100,7 @@ class BackupWriter:
 
     def end(self) -> None:
         self._write_frame(b"")
-        self._file.write(self._hash.digest() + self._cipher.signed(self._hash.digest()))
+        self._file.write(self._hash.digest() + self._cipher.keyed_hash(self._hash.digest()))
 
     def _write_encrypted(self, data: bytes) -> None:
         self._write_frame(data if self._cipher.box is None else self._cipher.box.encrypt(data))
@@ -123,10 +123,10 @@ class BackupReader:
     def __init__(self, file: BinaryIO, name: Path) -> None:
         """Verify the checksum of the whole file first, so that damage is never mistaken for a wrong key."""
         self._file = file
-        self._name = name
+        self._path = name
         self._check_format(file.readline(32))
         begin = file.tell()
-        self._digest, self._signature = self._check_sum()
+        self._digest, self._keyed_hash = self._verify_checksum()
         file.seek(begin)
         self.header = self._parsed(self._read_frame(), BackupHeader)
 
@@ -134,25 +134,25 @@ class BackupReader:
         found = _FIRST_LINE.fullmatch(line)
         if found is None:
             raise JournalError(
-                f"{self._name} was not created by 'zmesh backup', or its header is corrupt. If it was created by "
+                f"{self._path} was not created by 'zmesh backup', or its header is corrupt. If it was created by "
                 "'zmesh state backup', restore it with 'zmesh state restore'"
             )
         if int(found[1]) > FORMAT:
             raise JournalError(
-                f"the backup {self._name} has format {int(found[1])}, from a newer version of zmesh: upgrade zmesh"
+                f"the backup {self._path} has format {int(found[1])}, from a newer version of zmesh: upgrade zmesh"
             )
 
-    def _check_sum(self) -> tuple[bytes, bytes]:
+    def _verify_checksum(self) -> tuple[bytes, bytes]:
         """Verify the checksum, and return it together with the keyed hash that follows it."""
-        left = self._file.seek(0, os.SEEK_END) - 2 * HASH_BYTES
+        remaining_bytes = self._file.seek(0, os.SEEK_END) - 2 * HASH_BYTES
         digest = hashlib.blake2b(digest_size=HASH_BYTES)
         self._file.seek(0)
-        while left > 0:
-            piece = self._file.read(min(left, PIECE_BYTES))
+        while remaining_bytes > 0:
+            piece = self._file.read(min(remaining_bytes, PIECE_BYTES))
             if not piece:
                 break
             digest.update(piece)
-            left -= len(piece)
+            remaining_bytes -= len(piece)
         if self._file.read(HASH_BYTES) != digest.digest():
             raise self.damaged("checksum mismatch")
         return digest.digest(), self._file.read(HASH_BYTES)
@@ -163,24 +163,24 @@ class BackupReader:
         A path that would lead outside the mesh's directory is refused.
         """
         cipher = _Cipher(key)
-        if not hmac.compare_digest(cipher.signed(self._digest), self._signature):
+        if not hmac.compare_digest(cipher.keyed_hash(self._digest), self._keyed_hash):
             raise self.damaged("its trailer does not match its contents")
         while frame := self._read_frame():
             entry = self._parsed(self._decrypt(frame, cipher), BackupEntry)
             parts = entry.path.split("/")
             if len(parts) > MAX_DEPTH or "\0" in entry.path or {"", ".", ".."} & set(parts):
                 raise JournalError(
-                    f"the backup {self._name} contains the path {entry.path!r:.200}, which is outside the home "
+                    f"the backup {self._path} contains the path {entry.path!r:.200}, which is outside the home "
                     "directory: zmesh did not create this file, so do not trust it"
                 )
             yield entry, self._pieces(entry.size, cipher)
 
-    def _pieces(self, left: int, cipher: _Cipher) -> Iterator[bytes]:
-        while left:
+    def _pieces(self, remaining_bytes: int, cipher: _Cipher) -> Iterator[bytes]:
+        while remaining_bytes:
             piece = self._decrypt(self._read_frame(), cipher)
-            if not 0 < len(piece) <= left:
+            if not 0 < len(piece) <= remaining_bytes:
                 raise self.damaged("a file in it has the wrong size")
-            left -= len(piece)
+            remaining_bytes -= len(piece)
             yield piece
 
     def _read_frame(self) -> bytes:
@@ -204,5 +204,5 @@ class BackupReader:
 
     def damaged(self, why: str) -> JournalError:
         return JournalError(
-            f"the backup {self._name} is corrupt or truncated ({why}): copy it again, or use another backup"
+            f"the backup {self._path} is corrupt or truncated ({why}): copy it again, or use another backup"
         )

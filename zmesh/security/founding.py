@@ -13,7 +13,9 @@ logger = logging.getLogger("zmesh.node")
 
 
 def create_mesh_if_needed(config: NetworkConfig) -> str | None:
-    """Return the line to log if this call has created the mesh. Blocks on the disk, and raises ``KeystoreError``.
+    """Create a mesh, unless the node has one, is about to join one, or is a client.
+
+    Returns the line to log if a mesh was created, or else None. Blocks on the disk, and raises ``KeystoreError``.
 
     An empty ``ZMESH_JOIN`` often comes from a script that failed to get a join string. It causes only a warning,
     because a mesh's first machine may be started in the same way on purpose.

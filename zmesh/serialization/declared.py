@@ -5,7 +5,15 @@ must not reach that caller.
 
 For example, if a function is annotated to return ``User`` and returns a ``StoredUser``, only the fields of ``User`` are
 sent. ``is_as_declared`` is the fast check that nothing needs to be dropped, and ``as_in_schema`` does the reduction.
-``graph.py`` explains types, traits and columns.
+
+A declared type, called ``kind`` here, is a graph of the nodes in ``graph.py``:
+
+- A ``Record`` is a class with fields. If it is a pydantic model, it is called a *model*.
+- ``Alternatives`` is a union, ``Container`` a collection such as a list, and ``FixedTuple`` a tuple of fixed length.
+- A ``Wrapper`` is an alias or metadata around an ``inner`` type. A type's ``core`` is what remains without wrappers.
+- ``Delegated`` is a wrapper that pydantic validates and serializes, through its ``adapter``.
+
+A node's ``traits`` say what occurs anywhere within it, such as ``RECORDS``.
 """
 
 from __future__ import annotations
@@ -30,8 +38,9 @@ Dropped = dict[tuple[type, type], set[Any]]
 def is_as_declared(kind: Type, value: object, *, enters_models: bool = False) -> bool:
     """Whether a value certainly has no undeclared field. The value must not contain itself.
 
-    All values of one part of the type are checked together, so this costs far less than a conversion. The
-    fields of pydantic models are checked only with ``enters_models``.
+    This costs far less than a conversion, because it checks a whole *column* at once: all values at one place in the
+    type, such as the ``address`` of every user in a ``list[User]``. The fields of pydantic models are checked only with
+    ``enters_models``.
     """
     pending: list[graph.Column] = [(kind, (value,))]
     while pending:
@@ -52,18 +61,21 @@ def _is_exact(core: Type, column: Collection[Any]) -> bool:
     classes = set(map(type, column))
     if isinstance(core, Record) and core.flavor is Flavor.TYPED_DICT:
         return classes <= {dict} and core.keys.issuperset(chain.from_iterable(column))
+    # The node of a mapping has no ``cls``, and expects a plain dict.
     return classes <= {getattr(core, "cls", dict)}
 
 
 def as_in_schema(kind: Type, value: Any, dropped: Dropped, as_json: bool = True) -> Any:
     """Return the value with only its declared fields. The names of the other fields are added to ``dropped``.
 
-    Wherever a type has its own pydantic serializer, the result has that serializer's output.
+    Wherever a type has its own pydantic serializer, the result has that serializer's output. With ``as_json``, the
+    result will be encoded as JSON, so pydantic writes in its JSON mode. Otherwise it will be encoded as MessagePack.
     """
     if graph.PYDANTIC not in kind.traits and graph.RECORDS not in kind.traits:
         return value
     if isinstance(kind, Delegated) and has_own_serializer(kind) and graph.is_instance(kind, value):
-        # pydantic cannot write some values, such as arrays. Those are converted part by part below.
+        # Two kinds of values are converted part by part below instead: those that pydantic cannot write, such as
+        # arrays, and those for MessagePack whose type has no fields.
         with suppress(ValueError):
             if as_json:
                 return kind.adapter.dump_python(value, mode="json", by_alias=True)
@@ -137,11 +149,13 @@ def _reduce_record(kind: Record, value: Any, dropped: Dropped, as_json: bool) ->
     # The value has another class than the declared one, so reduce its encoded form.
     data = _as_plain(value, as_json)
     if kind.is_root:
+        # A pydantic ``RootModel`` is encoded as its only field.
         return convert(kind.fields[0].type, data)
     if kind.is_array and type(data) is list:
+        # The fields are encoded by position, as those of a named tuple are.
         declared_names = {field.name for field in kind.fields}
         dropped[type(value), kind.cls] = set(wire.field_names(type(value)) or ()) - declared_names
-        # A tag comes first, if there is one. ``map`` stops after the last declared field.
+        # The *tag*, which names a msgspec struct's class, comes first. ``map`` stops after the last declared field.
         start = 0 if kind.tag is None else 1
         return [*data[:start], *map(convert, kind.parts(), data[start:])]
     return _reduce_map(kind, type(value), data, dropped, as_json) if type(data) is dict else value
@@ -155,7 +169,7 @@ def _reduce_map(kind: Record, cls: type, data: dict[Any, Any], dropped: Dropped,
     # Find the type of each declared key. A field may appear under its name, or under one of pydantic's aliases.
     model_fields = getattr(kind.cls, "model_fields", {})
     types: dict[Any, Type] = {}
-    keeps_unknown = kind.keeps_unknown
+    keeps_unknown = kind.keeps_unknown  # This is true for a model with ``extra="allow"``.
     for field in kind.fields:
         alias = getattr(model_fields.get(field.name), "serialization_alias", None)
         keys = data.keys() & {field.key, alias, *(path[0] for path in field.aliases)}
@@ -189,6 +203,8 @@ def _reduce_model(kind: Record, model: Any, dropped: Dropped, as_json: bool) -> 
     if not kind.keeps_unknown:
         undeclared.update(model.model_extra or ())
     undeclared -= kind.written_keys
+    # ``written_keys`` are the keys that the declared model sends. Its own fields are never reported as dropped, even if
+    # their names are not among those keys.
     dropped.setdefault((cls, kind.cls), set()).update(undeclared - kind.cls.model_fields.keys())
 
     by_alias = as_json or not wire.validates_by_name()
@@ -203,7 +219,7 @@ def _reduce_model(kind: Record, model: Any, dropped: Dropped, as_json: bool) -> 
         return data
 
     dump: Any = wire.dump_model_as_json if as_json else wire.dump_model
-    own = dump(model, include=set(overridden))
-    if type(data) is dict and type(own) is dict:
-        return data | _reduce_map(kind, cls, own, dropped, as_json)
+    from_subclass = dump(model, include=set(overridden))
+    if type(data) is dict and type(from_subclass) is dict:
+        return data | _reduce_map(kind, cls, from_subclass, dropped, as_json)
     return data

@@ -11,6 +11,10 @@ which they were scheduled, and the heap never compares the remaining fields.
 These classes form one event loop, and all refer to each other. A message takes this path: ``Host.send`` passes it to
 ``Network.send``, which queues a ``deliver`` event. The world runs that event, which calls ``Process.receive``. The host
 then asks the process for its next deadline, and queues a ``fire_timer`` event for that time.
+
+A link between hosts may be *cut* (it loses everything), *clogged* (it holds messages back until the clog ends) or
+*throttled* (its bandwidth is limited). A *plain* link only delays messages, or loses them at random. The *trace* is a
+hash of all events, which shows whether two runs were identical.
 """
 
 from __future__ import annotations
@@ -144,6 +148,8 @@ class World:
         """Internal. The fingerprint of all events so far."""
         self.events = 0
         """The number of events that have run."""
+        # A killed process may leave suspended coroutines. If they were garbage collected, their ``finally`` blocks
+        # would run during the simulation. So this list keeps the process until ``close`` calls its ``bury``.
         self.graveyard: list[Process] = []
         """Internal. Dead processes whose remaining code must not continue to run."""
         self._failure: SafetyViolation | None = None
@@ -311,7 +317,7 @@ class World:
         for process in dead:
             process.bury()
 
-    # -- what becomes known --------------------------------------------------------------------------------------------
+    # -- observations, failures and statistics -------------------------------------------------------------------------
 
     def observe(self, host: Host, observation: Any) -> None:
         """Add what a process reports to the trace, and show it to the checkers."""
@@ -420,7 +426,7 @@ class Host:
         self.number = number
         """Internal. How many hosts were added to the world before this one."""
         self.name = self.identity = self.address = name
-        """Internal."""
+        """Internal. ``World.add`` may set another identity and address."""
         self.clock = Clock()
         """The host's clocks."""
         self.process: Process | None = None
@@ -440,7 +446,7 @@ class Host:
         self.cost_s = 0.0
         """Internal. The CPU time that every input takes, which simulates a slow node."""
         self.message_cost_s = 0.0
-        """Internal. The CPU time in which a node's data plane sends or receives a frame. 0.0 is no limit."""
+        """Internal. The CPU time in which a node's data plane sends or receives a frame. 0.0 makes that free."""
         self.byte_cost_s = 0.0
         """Internal. The CPU time for each byte of such a frame, in addition."""
         self.message_time_s = 0.0
@@ -771,7 +777,7 @@ class MachineProcess(Process):
         self.machine = machine
         """The state machine that this process runs."""
         self.next_deadline = machine.next_deadline  # type: ignore[method-assign]  # bound once: asked after every input
-        """Internal."""
+        """Internal. The machine's own method."""
 
     def perform(self, effect: Any) -> None:
         """Carry out one effect. It is done when this returns."""
@@ -863,6 +869,7 @@ def _fire_timer_now(host: Host, armed: float, run: int) -> None:
     if process is None or armed != host.armed or run != host.run:
         return
     clock = host.clock
+    # Keep a rounding error from making the clock read slightly less than the deadline.
     clock.reached(armed)
     now = clock.read(host.world.now)
     host.armed = NEVER
@@ -927,7 +934,8 @@ def drain_inbox(host: Host, inbox: deque[HeldInput], _: None) -> None:
 # what is sent while it is cut does not. Messages are not copied, so they must not be changed after they were sent.
 
 
-# This is just below the size of a delay table, so that rounding cannot turn a random number into an index beyond it.
+# A link draws each delay from a table with ``QUANTILES`` entries. This value is just below that size, so that rounding
+# cannot turn a random number into an index beyond the table.
 BELOW_QUANTILES: Final = QUANTILES - 2.0**-30
 # This many ended rules are remembered, because checkers ask about the faults of the last seconds.
 MAX_ENDED_RULES: Final = 1024
@@ -953,7 +961,7 @@ class SimulatedLink:
 
     def __init__(self, target: Host, base: Conditions) -> None:
         self.target = target
-        self.base = base
+        self.base = base  # The link was created with these conditions, before any rule applied.
         # The last ordered message arrives at this time, and no later one may arrive before it.
         self.arrives_at = 0.0
         # A throttled link will have sent all its datagrams at this time.
@@ -995,7 +1003,8 @@ class Network:
         # These are the conditions from ``describe``, by the names of the source and the target.
         self._conditions_by_pair: dict[tuple[str, str], Conditions] = {}
         self._rules: list[Rule] = []
-        # These are the serious faults that are over, each with the time when it ended.
+        # These are the serious faults that are over, each with the time when it ended. A fault is *serious*
+        # (``Rule.is_trouble``) if it is a cut, a clog or heavy loss.
         self._ended_rules: deque[tuple[float, Rule]] = deque(maxlen=MAX_ENDED_RULES)
 
     # -- sending datagrams ---------------------------------------------------------------------------------------------
@@ -1251,7 +1260,7 @@ class Stream:
     ) -> None:
         """Internal. Only zmesh creates these objects."""
         self.is_lasting = is_lasting
-        """Internal. Whether the stream is a session, which does not break while both processes live."""
+        """Internal. Whether the stream stands for a reliable link, which does not break while both processes live."""
         self.source = source
         """The host that opened the stream."""
         self.address = address

@@ -33,6 +33,7 @@ class ConnectionFault(enum.Enum):
     REFUSED = "the connection was refused, or the host is unreachable (check the address, and that the peer runs)"
     LOST = "the connection was lost"
     HANDSHAKE_TIMEOUT = "the handshake timed out (the peer is frozen, or is not a ZeroMQ socket)"
+    # The *door* is the ``IronhouseDoor``, which authenticates clients only for the sockets of its own ZeroMQ context.
     CURVE_TIMEOUT = (
         "the handshake timed out (an Ironhouse server needs its door's context=; otherwise the peer is frozen, or is "
         "not a ZeroMQ socket)"
@@ -111,19 +112,19 @@ class EndpointStatus:
     def __init__(self, owner: str, endpoint: str, *, has_server_key: bool = False) -> None:
         self.endpoint = endpoint
         self.fault: ConnectionFault | None = None
-        self.meter: TrafficMeter | None = None  # The meter exists only while the connection is established.
+        self.meter: TrafficMeter | None = None  # It measures the TCP traffic while the connection is established.
         # This records whether a valid message has arrived on this connection.
         self.is_verified = False
         self.ended_at = -math.inf  # An established connection was last lost at or before this time.
         self._failed_at = 0.0
-        self._owner = owner
+        self._owner = owner  # Warnings name this as the user of the socket.
         self._has_server_key = has_server_key
         self._phase = _Phase.CONNECTING
         self._descriptor = -1
         self._occurrences: dict[ConnectionFault, int] = {}
 
     def receive_event(self, event: int, value: int) -> None:
-        """Process an event of the socket's monitor."""
+        """Process a monitor event. ``value`` is the file descriptor of a new connection, or a failure's error code."""
         if event == zmq.Event.CONNECTED:
             self._phase = _Phase.HANDSHAKING
             self._descriptor = value
@@ -190,9 +191,9 @@ class EndpointStatus:
 
 # A context's socket limit, divided by this number, is the maximum number of monitors. Each monitor uses two sockets, so
 # monitors take at most a quarter of the limit.
-SOCKETS_PER_MONITOR: Final = 8
+MONITOR_LIMIT_DIVISOR: Final = 8
 
-_numbers = itertools.count()
+_monitor_ids = itertools.count()
 _monitors: weakref.WeakKeyDictionary[Context, weakref.WeakSet[SocketMonitor]] = weakref.WeakKeyDictionary()
 
 
@@ -211,7 +212,7 @@ class SocketMonitor:
         """Start monitoring a socket. Returns None if the context or the process has no sockets to spare."""
         context = watched.context
         others = _monitors.setdefault(context, weakref.WeakSet())
-        if len(others) >= int(context.get(zmq.MAX_SOCKETS)) // SOCKETS_PER_MONITOR:
+        if len(others) >= int(context.get(zmq.MAX_SOCKETS)) // MONITOR_LIMIT_DIVISOR:
             return None
         try:
             # Ask for a blocking socket explicitly, because the context may be a ``zmq.asyncio`` context.
@@ -219,7 +220,7 @@ class SocketMonitor:
         except zmq.ZMQError:
             return None
         monitor = cls(watched, reader)
-        address = f"inproc://zmesh-monitor-{next(_numbers)}"
+        address = f"inproc://zmesh-monitor-{next(_monitor_ids)}"
         try:
             # The queue is unbounded, because a full queue would block ZeroMQ's I/O thread.
             reader.set(zmq.RCVHWM, 0)

@@ -32,6 +32,7 @@ from zmesh.base.config.timings import (
 )
 from zmesh.errors import ConfigurationError
 
+# The optional part after the slash distinguishes the nodes of one machine, as in "desk/2".
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0-9._-]{0,30})?")
 NAME_FORM = "1-63 of the letters A-Z and a-z, digits, '.', '_' and '-', and begin with a letter or digit"
 
@@ -95,8 +96,9 @@ class Setting(Struct, frozen=True):
             case ValueKind.LIST if items is not None:
                 return tuple(self._parsed(item, source) for item in items)
             case ValueKind.TEXT | ValueKind.DIRECTORY | ValueKind.LIST:
-                # Do not show the value: it may be a join string, which is a secret.
+                # Show the expected form if it has parts, as HOST:PORT does.
                 form = f" ({self.metavar})" if ":" in self.metavar else ""
+                # Do not show the value: it may be a join string, which is a secret.
                 raise ConfigurationError(f"{source} must be {self.kind.value}{form}, not {describe_type(value)}")
         try:
             return _SCALAR_PARSERS[self.kind](value)
@@ -154,17 +156,18 @@ def positive(value: Any) -> float:
 
 def count(value: Any) -> int:
     """Convert a number or string to a whole number above zero. Raises ``ValueError`` or ``TypeError``."""
-    number = _size(value)
+    number = _whole_number(value)
     if number == 0:
         raise ValueError(value)
     return number
 
 
-def _size(value: Any) -> int:
+def _whole_number(value: Any) -> int:
     """Convert a number or a string of digits to a whole number of at least 0. Booleans and fractions are refused."""
     if isinstance(value, str) and not (value.isascii() and value.isdigit() and len(value) <= MAX_DIGITS):
         raise ValueError(value)
     number = int(value)
+    # A number that ``int`` has changed was a fraction, such as 1.5.
     if isinstance(value, bool) or number < 0 or (number != value and not isinstance(value, str)):
         raise ValueError(value)
     return number
@@ -174,7 +177,7 @@ def _size_with_unit(value: Any) -> int:
     """Parse a size. MB is decimal and MiB is binary. M alone is binary too, as it is for Docker and systemd."""
     match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([kmgt])(i?b?)", str(value).lower())
     if match is None:
-        return _size(value)
+        return _whole_number(value)
     number, prefix, suffix = match.groups()
     base = 1000 if suffix == "b" else 1024
     exponent = {"k": 1, "m": 2, "g": 3, "t": 4}[prefix]
@@ -403,6 +406,7 @@ _NODE_ONLY = (
     ),
     Setting(
         "hang_timeout_s",
+        # With the default, code may block for longer while its call or job has time left. A chosen value is strict.
         "interrupt code that blocks the event loop for this long, or never if 0 (default: 25, if its work has failed)",
         ValueKind.LIMIT_SECONDS,
         metavar="SECONDS",
@@ -482,7 +486,7 @@ def parse_peer_addresses(addresses: object, source: str) -> tuple[str, ...]:
 def chosen_elsewhere(
     settings: Iterable[Setting], flags: Mapping[str, object] = {}, environment: Mapping[str, str] | None = None
 ) -> dict[str, Value]:
-    """Read ``settings`` from the command-line flags, the environment variables and the settings file.
+    """Read the ``settings`` that were chosen outside the program's code: by flags, variables or the settings file.
 
     Returns the values by key. A flag overrides a variable, which overrides the file. Raises ``ConfigurationError``.
     """
@@ -510,7 +514,10 @@ def chosen_elsewhere(
 
 
 def _transport_as_tls(values: dict[str, Value], names: str) -> dict[str, Value]:
-    """Convert the ``transport`` setting in ``values`` to the equivalent ``tls`` setting."""
+    """Convert the ``transport`` setting in ``values`` to the equivalent ``tls`` setting.
+
+    ``names`` spells the two settings as the user wrote them, for the error if they conflict.
+    """
     if _TRANSPORT.key in values:
         is_tls = values.pop(_TRANSPORT.key) == "tls"
         if values.setdefault(_TLS.key, is_tls) != is_tls:

@@ -38,7 +38,8 @@ def stabilize_set_literals() -> None:
 
     The order of a set depends on the order of insertion if hashes collide. The bytecode cache stores the members of a
     set literal sorted, and freshly compiled code does not. Without this patch, the first worker after a deployment
-    could iterate over such a set in a different order than all later workers, despite an equal hash seed.
+    could iterate over such a set in a different order than all later workers, despite an equal hash seed. A job that
+    moves between them would then replay its steps in another order.
     """
     compile_source = SourceFileLoader.source_to_code
 
@@ -48,7 +49,7 @@ def stabilize_set_literals() -> None:
     SourceFileLoader.source_to_code = source_to_code  # type: ignore[method-assign]  # importlib has no hook for this
 
 
-@cache
+@cache  # A second call with the same argument must not patch again.
 def observe_log_records(current_observer: Callable[[], Any]) -> None:
     """From now on, pass each log record to the ``add`` method of ``current_observer()``, unless that is None.
 
@@ -87,12 +88,16 @@ def stopping_timer_before_exec() -> Iterator[None]:
 
 @contextmanager
 def replacing_stream(name: Literal["stdin", "stdout", "stderr"], replacement: TextIO) -> Iterator[None]:
+    """Replace one of the standard streams in ``sys`` until the block ends."""
     with _replaced(sys, name, replacement):
         yield
 
 
 def add_socket_methods(loop: object, watcher: object) -> None:
-    """Give the default event loop of Windows the watcher's methods. Its own only raise ``NotImplementedError``."""
+    """Give the default event loop of Windows the methods of a ``SocketWatcher``, which waits for ready sockets.
+
+    The loop's own methods of these names only raise ``NotImplementedError``.
+    """
     for name in ("add_reader", "add_writer", "remove_reader", "remove_writer"):
         setattr(loop, name, getattr(watcher, name))
 
@@ -103,6 +108,7 @@ def add_socket_methods(loop: object, watcher: object) -> None:
 def report_assignments(cls: Any, drafts: Mapping[int, Any]) -> None:
     """Make an actor class add the name of each assigned attribute to ``drafts[id(instance)].assigned``.
 
+    A *draft* (``Draft`` in ``functions/actors/``) holds the instance that one call of an actor may change.
     Comparing the values before and after a call would miss an attribute that was assigned its default value.
     """
     assign = cls.__setattr__
@@ -159,6 +165,7 @@ class PatchedLoop:
         self._run_in_executor.hooks = hooks
 
         self._replacements = {name: getattr(hooks, name) for name in LOOP_METHODS}
+        # ``zmesh_hooks`` is a new attribute, by which ``installed_hooks`` finds the hooks.
         self._replacements.update(run_in_executor=self._run_in_executor, zmesh_hooks=hooks)
         # The loop's methods are overridden through its ``__dict__``. If the loop has none, they stay unchanged.
         self._attributes: dict[str, Any] = getattr(loop, "__dict__", {})

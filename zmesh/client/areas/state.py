@@ -1,6 +1,10 @@
 """The backends of a client's shared state.
 
-A client stores no state. Each method sends one request to the client's node, which calls its own backend.
+A client stores no state, but is *attached* to a node. Each method sends one request to that node, which calls its own
+backend.
+
+Some watches take two limits: ``timeout_s`` is sent to the node, as for any other operation, and the ``WatchTimeout``
+says how long the reader waits for each item.
 """
 
 from __future__ import annotations
@@ -61,7 +65,7 @@ class AttachedState:
             given.state_id,
             timeout_s,
             state=given,
-            # The node needs only the versions of the values that were seen, and not their data.
+            # The node needs only the versions of the values that were seen, and not their data. None stays None.
             seen=seen and [replace(version, data=b"") for version in seen],
             ttl_s=ttl_s,
             readers=readers,
@@ -134,7 +138,8 @@ class AttachedCrdt:
     def _request(self, op: Op, **arguments: Any) -> Request:
         request = state_request(op, self._key, kind=self._kind, consistency=self._consistency, **arguments)
         if self._consistency is ConsistencyLevel.CAUSAL:
-            request.min_version = 6  # An older node would ignore the level.
+            # An older node would ignore the consistency level, so the client must not send it this request.
+            request.min_version = 6
         return request
 
 
@@ -151,6 +156,7 @@ class AttachedStrongKeys:
         return found
 
     async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone:
+        # A *fence* ties a write to a lock. Refuse the write at once if this process knows that it has lost that lock.
         if fence in lost_fences:
             raise LockLost(FENCE_FAILED)
         # The request is named after the first key that the transaction acts on.
@@ -178,6 +184,7 @@ async def _without_repeats(
         async for revision, value in changes:
             if revision >= since:
                 since = revision + 1
+                # In a state request, the field ``function`` holds the key.
                 request.payload = state_request(request.op, request.function, since=since).payload
                 yield revision, value
 
@@ -197,6 +204,7 @@ async def _watch(sender: RequestSender, request: Request, limit: WatchTimeout) -
                     raise
                 if wait_s is not None:
                     wait_s = max(0, began + wait_s - time.monotonic())
+                # This flag makes the node pause before it tries again, so that this loop does not spin.
                 request.arguments = {"is_retry": True}
                 stream = sender.open(request)
                 continue
@@ -215,4 +223,5 @@ async def _watch(sender: RequestSender, request: Request, limit: WatchTimeout) -
 
 def _with_states(error: ConcurrentWrites) -> ConcurrentWrites:
     """Rebuild the error with its conflicting values decoded, because the node sends them as bytes."""
+    # ``states`` still holds the encoded bytes here. Reading it through ``vars`` avoids its declared type.
     return ConcurrentWrites(error.key, decode(vars(error)["states"], type=tuple[DistributedState, ...]))

@@ -1,7 +1,7 @@
 """The turns of keyed agents, and the detection of deadlocks between them.
 
 An agent does one thing at a time: it handles a message, or it stops. That is a ``Turn``. A keyed request that is made
-in a turn is a ``Wait``. If its answer is late, a probe follows the waits from agent to agent, over any nodes and names
+in a turn is a ``Wait``. If its answer is late, a probe follows the waits from agent to agent, across the whole mesh
 (edge chasing, after Chandy, Misra and Haas). A probe that comes back to its first agent has found a cycle.
 """
 
@@ -54,11 +54,12 @@ class WaitEdge(msgspec.Struct, array_like=True, frozen=True):
     is_certain: bool
 
 
+# The type also serves for a probe's path, which is a chain of waits that has not closed yet.
 Cycle = list[WaitEdge]
 
 
 class DeadlockProbe(msgspec.Struct, array_like=True, frozen=True):
-    """Asks whether the agent of a key waits, directly or not, for the first agent of the path."""
+    """Asks whether its receiver, the agent of ``key``, waits, directly or not, for the first agent of the path."""
 
     key: str
     # This number and the first agent of the path identify the probe.
@@ -70,18 +71,18 @@ SendProbe = Callable[[DeadlockProbe], Awaitable[Cycle]]
 
 
 class TurnAbandoned(Exception):
-    """The code of an agent did not end when it was cancelled, and gets no more steps."""
+    """The code of an agent did not end when it was cancelled, and will not be resumed."""
 
 
 class Turn:
     """The time in which an agent handles one message, or stops.
 
-    A turn steps through the agent's coroutine itself, so that it can abandon one that ignores its cancellation.
+    A turn drives the agent's coroutine itself, so that it can abandon one that ignores its cancellation.
     """
 
     __slots__ = (
+        "_generator",
         "_seen",
-        "_steps",
         "agent",
         "began_at",
         "ends_at",
@@ -109,19 +110,19 @@ class Turn:
         self.waits: dict[Wait, None] = {}
         # The probes that this turn has followed, each identified by its first agent and its number.
         self._seen: set[tuple[AgentKey, int]] | None = None
-        self._steps: Generator[Any, Any, Any] | None = None
+        self._generator: Generator[Any, Any, Any] | None = None
 
     def __await__(self) -> Generator[Any, Any, Any]:
         """Drive the agent's coroutine like ``await``, but stop resuming it once the turn is abandoned."""
-        steps = self._steps
+        generator = self._generator
         error = None
-        if steps is None or self.is_abandoned:
+        if generator is None or self.is_abandoned:
             raise TurnAbandoned
         self.task = asyncio.current_task()
         token = TURN.set(self)
         try:
             while True:
-                waits_for = steps.send(None) if error is None else steps.throw(error)
+                waits_for = generator.send(None) if error is None else generator.throw(error)
                 error = None
                 try:
                     yield waits_for
@@ -138,7 +139,7 @@ class Turn:
 
     def run(self, work: Awaitable[T]) -> Awaitable[T]:
         """Await the agent's code so that it can be abandoned. Raises ``TurnAbandoned`` then."""
-        self._steps = work.__await__()
+        self._generator = work.__await__()
         return self
 
     def end_by(self, ends_at: float) -> None:
@@ -153,12 +154,12 @@ class Turn:
                 self.task.cancel()
 
     def abandon(self) -> None:
-        """Give the agent's code no further step. Its ``finally`` blocks run now, as far as they do not wait."""
+        """Never resume the agent's code again. Its ``finally`` blocks run now, as far as they do not wait."""
         self.is_abandoned = True
-        if self._steps is not None:
+        if self._generator is not None:
             # The agent has already been reported as hung, so a further error adds nothing.
             with suppress(Exception, asyncio.CancelledError):
-                self._steps.close()
+                self._generator.close()
         if self.task is not None:
             self.task.cancel()
 
@@ -167,7 +168,7 @@ class Turn:
         self.is_over = True
         self.message = None
         self.task = None
-        self._steps = None
+        self._generator = None
         self._seen = None
 
     async def follow(self, probe: DeadlockProbe) -> Cycle:
@@ -227,13 +228,13 @@ class Wait:
         The answer travels back through every wait of the cycle. Only the request of the agent whose name and key sort
         first is made to fail, so that the other agents can continue.
         """
-        step = WaitEdge(self._turn.agent, _awaits(self._turn.task, self._task))
-        cycle = await self._send(DeadlockProbe(self._key, number, [*path, step]))
+        own_edge = WaitEdge(self._turn.agent, _awaits(self._turn.task, self._task))
+        cycle = await self._send(DeadlockProbe(self._key, number, [*path, own_edge]))
         if not cycle or not self._is_open:
             return []
         # Rotate the cycle so that it begins with this agent.
         self.cycle = cycle[len(path) :] + cycle[: len(path)]
-        is_victim = step.agent == min(edge.agent for edge in cycle)
+        is_victim = own_edge.agent == min(edge.agent for edge in cycle)
         if is_victim and all(edge.is_certain for edge in cycle) and not self._scope.expired():
             self._scope.reschedule(asyncio.get_running_loop().time())
         return cycle
@@ -251,8 +252,11 @@ async def unless_deadlocked(
 ) -> T:
     """Make a request within a turn, and search for a deadlock if the answer is late. Raises ``RequestTimeout``.
 
+    ``key`` identifies the agent that gets the request, and ``send`` sends a probe to that agent.
+
     With ``is_awaited``, the turn is assumed to wait for the request, whichever of its tasks or threads has made it.
     """
+    # If the timer fires, it puts its one task into this list, so that ``finally`` can cancel the task.
     searches: list[asyncio.Task[None]] = []
     scope = asyncio.timeout(None)
     wait = Wait(turn, key, scope, send, is_awaited=is_awaited)
@@ -287,8 +291,8 @@ def _awaits(waiting: object, task: object) -> bool:
 
 
 def explain_deadlock(cycle: Cycle, *, is_awaited: bool) -> str:
-    """A cycle in words, with the remedy."""
-    first, *others = (str(step.agent) for step in cycle)
+    """A cycle in words, with the remedy. Only ``@zmesh.actor`` calls set ``is_awaited``, so it selects their terms."""
+    first, *others = (str(edge.agent) for edge in cycle)
     waits = ", which waits for ".join([*others, first]) if others else "itself"
     if is_awaited:
         remedy = "Let actors call each other in one direction only" if others else "Call the method directly on self"

@@ -17,7 +17,8 @@ _STYLES: Final = (
     (_NUMPY_SECTION, r"(?P<names>\w+(?:, ?\w+)*)(?: ?:.*)?$"),
     (_WHOLE_DOCSTRING, r":(?:param|parameter|arg|argument|keyword) (?:[^:\n]* )?(?P<names>\w+):"),
 )
-# The text of an entry continues on the lines that are indented further.
+# The text of an entry continues on the lines that are indented further than its first line. The group ``indent`` is
+# defined in ``parameter_descriptions``, which assembles the whole pattern of an entry.
 _TEXT: Final = r"(?P<text>.*(?:\n+(?P=indent) .*)*)"
 
 

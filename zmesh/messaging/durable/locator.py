@@ -3,6 +3,10 @@
 A *work item* is a message that any of several agents may handle. Its *target* is what it was sent to: a capability, or
 a queue group. The journal and the wire carry the target as a JSON string, such as
 ``{"type":"queue","pattern":"orders.*","name":"billing"}``.
+
+A publisher stores one copy of each event for every matching queue group. A deploy may change a group's pattern while
+such copies wait. The group that replaces it is its *successor*, and all groups that may take the copies are its
+*heirs*.
 """
 
 from __future__ import annotations
@@ -28,11 +32,11 @@ class GroupQueue(Struct, frozen=True, omit_defaults=True, tag="queue"):
 
     pattern: str
     name: str
-    # If this names a pattern, the stored event is provisional. It is dropped if the group with that pattern replaces
-    # this group.
+    # If another group seems to have replaced this one, but that is not certain yet, this is the other group's pattern.
+    # The event is stored just in case, and is dropped once the replacement is confirmed.
     unless_replaced_by: str = ""
-    # This is for an event that is held for groups that are not known yet (``groups/held.py``). It lists the (pattern,
-    # name) of the queues that already have the event.
+    # A publisher that is cut off from the mesh *holds* an extra copy of each event, for groups that it cannot know yet
+    # (``groups/held.py``). That copy lists the (pattern, name) of the queues that already have the event.
     except_for: tuple[tuple[str, str], ...] = ()
 
 
@@ -43,9 +47,9 @@ class QueueHeir(NamedTuple):
     """A queue group whose members may handle the events that were stored for a queue: that queue, or a later one."""
 
     pattern: str
-    # These two fields are set if a deploy has split the original group, and this group is not its successor. This group
-    # then takes only events that were published up to ``until_ms``, and do not match the ``successor`` pattern. It has
-    # its own copies of later events.
+    # These two fields are set only for an heir that is not the successor. Suppose that a deploy splits "orders.*" into
+    # the successor "orders.eu" and this group, "orders.us". This group inherits the events that do not match the
+    # pattern ``successor``, and were published up to ``until_ms``. It has its own copies of later events.
     until_ms: int = 0
     successor: str = ""
     members: tuple[int, ...] = ()  # These agents take work now.
@@ -83,7 +87,7 @@ def address_of(encoded: str) -> int:
     return int.from_bytes(blake2b(encoded.encode(), digest_size=7).digest())
 
 
-# The copies that ``HeldEvents`` keeps are stored under this address.
+# The held copies (see ``GroupQueue.except_for``) wait under this id.
 HELD: Final = address_of("")
 
 
@@ -105,13 +109,22 @@ def decode_target(encoded: str) -> Target:
 
 
 def may_overtake(encoded: str) -> bool:
-    """Whether a target's messages may be reassigned while their agent is present. A routing key forbids that."""
+    """Whether a target's messages may move from a slow agent to another, and so overtake earlier messages.
+
+    Messages whose agent is chosen by a routing key (``KEYED``) must stay in order.
+    """
     target = decode_target(encoded)
     return isinstance(target, GroupQueue) or target.choice not in KEYED
 
 
 class AgentLocator(Protocol):
-    """Where agents are, which can take a work item, and what the policy allows. ``Recipients`` implements it."""
+    """Where agents are, which can take a work item, and what the policy allows. ``Recipients`` implements it.
+
+    A ``StoredSpan`` is a run of consecutive messages in the journal. An *ephemeral* machine may disappear with its
+    disk, so its outgoing messages wait on a permanent node, its *server*, which delivers them on its behalf.
+    """
+
+    # -- agents and queue groups ---------------------------------------------------------------------------------------
 
     def home_of(self, agent_id: int) -> str | None:
         """The node of an agent, which may be this node."""
@@ -137,8 +150,10 @@ class AgentLocator(Protocol):
     def ending_of(self, target: Target, topic: str = "") -> GroupState | None:
         """DELETED or REPLACED if the target is a durable group that needs no copies (of this topic) any more."""
 
+    # -- nodes, and what their versions support ------------------------------------------------------------------------
+
     def may_serve(self, node_id: str) -> bool:
-        """Whether a node is trusted to keep the messages of ephemeral machines."""
+        """Whether a node is trusted to be the server of ephemeral machines."""
 
     def keeps_copies(self, sender: str, receiver: str) -> bool:
         """Whether a node keeps its messages until the receiving node, which is ephemeral, has handled them."""
@@ -159,10 +174,12 @@ class AgentLocator(Protocol):
         """Whether the node accepts batches of spans, and outcomes of several messages."""
 
     def supports_proofs(self, node_id: str) -> bool:
-        """Whether the node sees the real sender of messages that a server delivers."""
+        """Whether the node reads *proofs*: signatures that show the real sender of what a server delivers."""
 
     def lacks_producer_ids(self, agent_id: int) -> bool:
-        """Whether the agent is, or was last, on a node of a version up to 0.3.0."""
+        """Whether the agent's last known node is too old (0.3.0 or less) to tell a sender's processes apart."""
+
+    # -- forwarding, and the access policy -----------------------------------------------------------------------------
 
     def may_forward(self, work: StoredSpan, to_agent: int) -> bool:
         """Whether the policy lets this node give another node's work items to that agent."""
@@ -171,7 +188,7 @@ class AgentLocator(Protocol):
         """Learn the durable groups, because the outbox has got events that another node has published."""
 
     def is_for_earlier_group(self, work: StoredSpan) -> bool:
-        """Whether these are events of a durable group whose last recorded member was of an earlier version."""
+        """Whether these are events of a durable group whose last recorded member ran a version before 0.8."""
 
     def may_hear(self, agent_id: int, group: str, queue: str) -> bool:
         """Whether the policy still lets a member receive a group's messages, in a ``queue`` unless that is ""."""

@@ -11,8 +11,17 @@ The publisher sends three control messages: SUBSCRIBED confirms a subscription, 
 GONE says that missing messages are no longer available. Reports, control messages and retransmissions use the *link*,
 the reliable connection between two nodes. All other frames normally arrive on a SUB socket, which may lose them.
 
-A topic's first byte is its kind: ``GROUP``, ``PATTERN`` for a wildcard, or ``CONFLATED`` for ``newest=True``. An
-*observer*, such as ``zmesh listen``, watches a group without slowing its publishers.
+A *group* is a name that agents publish to. A *topic* is its form on the wire: one byte for the kind, the name, and a
+NUL. The kinds are ``GROUP`` (b"g"), ``PATTERN`` for a wildcard, and ``CONFLATED`` (b"n") for subscribers that want only
+the latest message (``newest=True``).
+An *observer*, such as ``zmesh listen``, watches a group without slowing its publishers.
+
+A publisher may learn of a subscription only after an agent has joined. This node then *catches up*: it asks at which
+message number the subscription should have started (``interests/catch_up.py``).
+
+The subscription to broadcasts doubles as a signal. It comes last, and tells the peer that it knows all of this node's
+subscriptions, and can start publishing. In a large mesh, broadcasts use no subscriptions, so ``decline_broadcasts``
+gives that signal instead.
 """
 
 from __future__ import annotations
@@ -133,9 +142,11 @@ class Subscriptions:
     """This node's subscriptions to all peers.
 
     There is one ``PeerSubscription`` per peer, and one ``TopicFeed`` per peer and group. Each feed has a state machine,
-    ``TopicSubscriber``, that orders frames and detects gaps. This class does the I/O: it delivers frames to local
+    ``feed.subscriber``, that orders frames and detects gaps. This class does the I/O: it delivers frames to local
     agents, sends acknowledgements and requests retransmissions. A ``RetainedReplay`` fetches earlier messages for an
     agent that joins late.
+
+    A feed's position is ``feed.subscriber.expected``, which is None until it is known where the subscription starts.
     """
 
     def __init__(
@@ -161,7 +172,7 @@ class Subscriptions:
         self._conflating_subscribers = conflating_subscribers
         self._observers = observers
         self._tree_position = tree_position
-        # This is false in a wide mesh, where broadcasts arrive along trees instead of through subscriptions.
+        # This is false in a large mesh, where broadcasts arrive along trees instead of through subscriptions.
         self._subscribes_to_broadcasts = True
         self._newcomers = Newcomers(runtime)
         self._busy_notices = BusyNotices(runtime, links, unicast, self._live_publishers)
@@ -255,10 +266,12 @@ class Subscriptions:
     def _announce_observers(self, peer: PeerSubscription) -> list[asyncio.Event]:
         """Tell a peer which groups local agents observe. Returns events that are set when the peer confirms."""
         if not peer.supports_observers:
+            # An older peer knows no observers, so subscribe to their topics as for ordinary members.
             topics = [topic for topic in self._observers.members.topics if topic != BROADCAST_TOPIC]
             return [self._subscribe(peer, topic).answered for topic in topics]
         if not self._observers.members.is_in_groups:
             return []
+        # Hold back the subscription to broadcasts, so that the peer publishes nothing before it knows the observers.
         confirmed = peer.expect_observers()
 
         async def announce() -> None:
@@ -267,6 +280,7 @@ class Subscriptions:
                 await asyncio.wait([peer.catching_up])
             await self._observers.announce(peer.node_id)
             confirmed.set()
+            # Let the peer start publishing, unless it has restarted or gone meanwhile.
             if self.peers.get(peer.node_id) is peer:
                 peer.ask_for_broadcasts()
                 if not self._subscribes_to_broadcasts and not peer.feeds:
@@ -298,12 +312,13 @@ class Subscriptions:
     def _subscribe(self, peer: PeerSubscription, topic: bytes) -> TopicFeed:
         """Subscribe to a topic at one peer, and request the retained messages that local agents want."""
         topic = peer.topic_for(topic)
-        is_new = topic not in peer.feeds
+        is_new_feed = topic not in peer.feeds
         feed = peer.subscribe(topic)
         if topic[0] == CONFLATED and feed.is_confirmed:
             self._conflating_subscribers.ask_retained(peer.node_id, topic)
-        if is_new and topic[0] == GROUP:
+        if is_new_feed and topic[0] == GROUP:
             for members in self._member_tables(peer.node_id):
+                # ``last`` is how many of the latest retained messages the agent wants.
                 for agent_id, last in members.retained_wanted(topic).items():
                     self.replays.start(feed, agent_id, last, is_new=True)
         if topic == BROADCAST_TOPIC and feed.subscriber.expected is None:
@@ -360,7 +375,7 @@ class Subscriptions:
                 peer.ask_again()
             self._tick_soon(peer)
 
-    # -- broadcasts, which come along trees in a wide mesh -------------------------------------------------------------
+    # -- broadcasts, which come along trees in a large mesh ------------------------------------------------------------
 
     def stop_broadcasts(self) -> list[tuple[str, int, int]]:
         """Unsubscribe from broadcasts. Returns (node id, incarnation, next expected message number) for each peer."""
@@ -397,6 +412,7 @@ class Subscriptions:
                 continue
             for feed in peer.feeds.values():
                 if feed.topic == topic or (pattern is not None and matches(pattern, feed.origin.group or "")):
+                    # The group is new to the agent, unless another of its subscriptions already covers it.
                     is_new = not self._members.is_received_by(agent_id, feed.topic)
                     self.replays.start(feed, agent_id, last, is_new=is_new)
 
@@ -419,9 +435,12 @@ class Subscriptions:
         feed = peer.feeds.get(topic) or self._subscribe_by_pattern(peer, topic)
         if feed is None or feed.is_confirmed:
             return
+        # A resumed subscription continues where ``disconnect`` has recorded its end.
         received_below, _ = self._links.ended_sessions.received(feed.origin.id_prefix)
         first = received_below if is_resumed and received_below else start.first
         now = self._runtime.clock()
+        # Act as if the publisher had sent three control messages: the subscription starts at ``first``, the messages
+        # below ``start.oldest`` are gone, and the topic has reached ``start.end``. The feed then requests the rest.
         self._apply(feed, feed.subscriber.receive_subscribed(now, first))
         expected = feed.subscriber.expected or 0
         effects = feed.subscriber.receive_gone(now, start.oldest)
@@ -539,6 +558,7 @@ class Subscriptions:
         # The peer is streaming if its frames follow each other closely, and it has not asked for prompt reports.
         is_streaming = peer.prompt_until <= now < peer.last_frame_at + SHARED_ACK_S
         peer.last_frame_at = now
+        # ``sharing_acks`` lists the peers that accept one acknowledgement for several frames.
         if is_streaming and size <= SMALL_FRAME_BYTES and peer.node_id in self._links.sharing_acks:
             self._shared_reports.add(feed)
             if len(self._shared_reports.feeds) == MAX_SHARED_REPORTS:
@@ -637,7 +657,7 @@ class Subscriptions:
             self._conflating_subscribers.ask_retained(peer.node_id, control.topic)
         peer.confirmed(feed)
 
-        # If messages are missing, ``_report_lost`` still needs the flag, to name the access policy as the cause.
+        # If messages are missing, ``_record_loss`` still needs the flag, to name the access policy as the cause.
         has_missed_messages = control.position > (feed.subscriber.expected or 0)
         if not has_missed_messages:
             feed.was_forbidden = False
@@ -666,6 +686,7 @@ class Subscriptions:
         When such a group is used again, its publisher announces it, and this node resubscribes.
         """
         now = self._runtime.clock()
+        # Topics that an agent has joined by their exact name are never evicted.
         joined = {*self._members.topics, *map(peer.topic_for, self._conflating_subscribers.by_topic)}
         joined.update(self._observers.members.topics)
         if now < peer.next_idle_scan_at:
@@ -703,17 +724,19 @@ class Subscriptions:
                 # These messages were urgent, and have been delivered ahead of their turn.
                 expected += effect.count
             elif isinstance(effect, Lost):
-                self._report_lost(feed, expected, effect.count, cause)
+                self._record_loss(feed, expected, effect.count, cause)
                 self._replay_missed(feed, range(expected, expected + effect.count))
                 expected += effect.count
             elif effect.repair:
+                # The remaining effect is ``ReportPosition``, with or without a request for a repair.
                 self._send_control(feed, TopicControlKind.REPAIR, effect.position)
                 if feed.node_id in self.peers:
+                    # The publisher may have closed the connection, which a SUB socket notices only when it sends.
                     self.peers[feed.node_id].probe(feed.topic)
             else:
                 self._send_control(feed, TopicControlKind.POSITION, effect.position)
 
-    def _report_lost(self, feed: TopicFeed, first: int, count: int, cause: str) -> None:
+    def _record_loss(self, feed: TopicFeed, first: int, count: int, cause: str) -> None:
         """Record the loss of ``count`` messages from number ``first`` on, tell their subscribers, and log a warning."""
         node_id = feed.node_id
         where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
@@ -744,6 +767,7 @@ class Subscriptions:
         if held_bytes:
             feed.hold(held_bytes, self._members.count(feed.topic))
         if self._observers.by_id and feed.origin.group is not None:
+            # Skip the members' table, which comes first. For a current peer, that leaves nothing.
             observer_tables = self._member_tables(feed.node_id)[1:]
             for observers in observer_tables:
                 held_bytes = observers.deliver(feed.topic, feed.origin, frame, feed, feed.replays)

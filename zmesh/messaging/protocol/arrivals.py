@@ -16,8 +16,9 @@ from zmesh.messaging.protocol.topics import GAP_WAIT_S
 
 # A path that has delivered nothing for this long counts as empty.
 DRAINED_S: Final = 0.2
-# A repair request is postponed for at most this long. The limit lets the repair arrive before the publisher stops
-# waiting for this node (``LAG_LIMIT_S`` in ``topics.py``), even if the gap was noticed only after ``MAX_TRANSIT_S``.
+# A repair request is postponed for at most this long. On a slow path, noticing the gap may already have taken 3 s, and
+# the repair must still arrive before the publisher stops waiting for this node. Those two limits are ``MAX_TRANSIT_S``
+# and ``LAG_LIMIT_S`` in ``topics.py``.
 MAX_POSTPONED_S: Final = 1.5
 
 
@@ -51,7 +52,10 @@ class FrameArrivals:
         self.link = LastArrival()
 
     def new_gap(self, now: float, position: int, controls_sent_at_ms: int) -> TopicGap:
-        """Describe a gap that the latest frame or control message has revealed."""
+        """Describe a gap that the latest frame or control message has revealed.
+
+        ``controls_sent_at_ms`` is when the publisher sent its latest control message, by its own clock.
+        """
         return TopicGap(position, max(self.socket.published_at_ms, self.link.published_at_ms, controls_sent_at_ms), now)
 
     def in_transit_until(self, gap: TopicGap) -> float:
@@ -62,6 +66,6 @@ class FrameArrivals:
                 # This path is still delivering frames from before the gap, so the missing one may follow.
                 until = max(until, last.arrived_at + DRAINED_S)
             elif last.published_at_ms == gap.published_by_ms:
-                # This may be the frame that has revealed the gap, so it must not delay a repair for long.
+                # This may be the frame that has revealed the gap, so wait only the much shorter ``GAP_WAIT_S``.
                 until = max(until, last.arrived_at + GAP_WAIT_S)
         return min(until, gap.noticed_at + MAX_POSTPONED_S)

@@ -8,7 +8,9 @@ This module also defines the payloads of the records that belong to a request, s
 Control messages between nodes are in ``control.py``, and durable batches in ``durable/codec.py``.
 
 All structures are MessagePack arrays, so field names are not on the wire. Older nodes ignore extra array elements, so a
-new field can be added at the end.
+new field can be added at the end. Optional fields are added by a chain of subclasses, such as ``TracedRecordGroup``. A
+sender uses the shortest class that has the fields it needs, so unused ones cost no bytes. A receiver always decodes to
+the last class of the chain.
 """
 
 from __future__ import annotations
@@ -54,6 +56,7 @@ WireAgentId = Annotated[int, Meta(ge=0)]
 # This offset is added to ``message_type`` to mark a message as end-to-end encrypted. Only nodes that announce
 # ``has_policies`` understand the offset.
 SEALED: Final = 6
+# The plain message types are 0 to 5.
 WireMessageType = Annotated[int, Meta(ge=0, le=5 + SEALED)]
 WirePriority = Annotated[int, Meta(ge=0, le=3)]
 WireTtl = Annotated[int, Meta(ge=0, le=MAX_TTL_MS)]
@@ -97,7 +100,7 @@ class Kind(enum.IntEnum):
     # separated by a NUL byte.
     QUEUED = 13
     # Carries broadcasts that nodes forward along a tree (see ``trees/codec.py``).
-    TREE = 15
+    TREE = 15  # The number 14 is not in use.
     # Carries shared-state traffic. The first byte selects the service (see ``zmesh/state/channel.py``).
     STATE = 16
     # Carries published messages over a link instead of the PUB socket (see ``topic_codec.py``). It is sent only to
@@ -139,7 +142,7 @@ class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class RecordGroup(msgspec.Struct, array_like=True, gc=False):
-    """A batch of consecutive records that share one header. Each list field has one entry per record.
+    """A batch of consecutive records that share one header. Each list field (*column*) has one entry per record.
 
     ``ids`` and ``timestamps`` are None unless the sending program has set them. By default, the receiver derives them
     from the record numbers and the frame.
@@ -233,7 +236,7 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
     receiver_session: WireNumber
     first: WireNumber
     ack: WireNumber  # The sender has received all records below this number.
-    limit: WireNumber  # The receiver has credit to send this many bytes in total during its session.
+    limit: WireNumber  # The node that gets this frame may send this many bytes in total during its own session.
     timestamp: WireTimestamp
     flags: int
     record_groups: list[RecordGroup]
@@ -351,15 +354,16 @@ class _DetailedFailure(_Failure):
 
 encode = msgspec.msgpack.Encoder().encode
 _frame_decoder = msgspec.msgpack.Decoder(ReceivedFrame)
+# A ``LateDecoder`` is built at its first use, which keeps the import fast.
 _topic_decoder = LateDecoder(ReceivedTopicFrame)
 _version_decoder = LateDecoder(_Versioned)
 _failure_decoder = LateDecoder(_Failure)
 _details_decoder = LateDecoder(_DetailedFailure)
 _elements_decoder = LateDecoder(list[msgspec.Raw])
-_AGE: Final = BundleFrame.__struct_fields__.index("age_ms")
+_AGE_INDEX: Final = BundleFrame.__struct_fields__.index("age_ms")
 
 # This says for each kind of record whether it must have the field ``correlations``. It is a tuple indexed by kind for
-# speed, because every frame needs the lookup.
+# speed, because every frame needs the lookup. The second range is CANCEL, STREAM, ITEM, PROGRESS, CREDIT and WATCH.
 _HAS_CORRELATIONS: Final = tuple(
     Kind.REPLY <= kind <= Kind.FAILURE or Kind.CANCEL <= kind <= Kind.WATCH or kind == Kind.INTERLEAVED
     for kind in range(max(Kind) + 1)
@@ -402,6 +406,8 @@ def split_interleaved(record_group: RecordGroup, start: int = 0) -> Iterator[tup
     priority = record_group.priority
     encoding = record_group.encoding
     address = addresses[start * ADDRESS_FIELDS : (start + 1) * ADDRESS_FIELDS]
+    # Yield each run of records with the same address. After the last triple, ``following`` is empty, and the final run
+    # takes all remaining payloads.
     for end in range(start + 1, len(addresses) // ADDRESS_FIELDS + 1):
         following = addresses[end * ADDRESS_FIELDS : (end + 1) * ADDRESS_FIELDS]
         if following != address:
@@ -416,7 +422,7 @@ def split_interleaved(record_group: RecordGroup, start: int = 0) -> Iterator[tup
 def aged(data: bytes | memoryview, age_ms: int) -> bytes:
     """Set ``age_ms`` in an encoded frame, without encoding its records again."""
     elements = _elements_decoder.decode(data)
-    return encode([*elements[:_AGE], min(age_ms, MAX_NUMBER), *elements[_AGE + 1 :]])
+    return encode([*elements[:_AGE_INDEX], min(age_ms, MAX_NUMBER), *elements[_AGE_INDEX + 1 :]])
 
 
 def record_count(record_group: RecordGroup) -> int:
@@ -456,6 +462,7 @@ def _undecodable(data: bytes | memoryview, error: Exception) -> ProtocolViolatio
     except ProtocolViolation as violation:
         return violation
     except (msgspec.MsgspecError, ValueError, RecursionError):
+        # Not even the version can be read.
         return ProtocolViolation("malformed_frame", str(error))
     return ProtocolViolation("malformed_frame", str(error))
 
@@ -513,6 +520,7 @@ def _check_correlations(record_group: RecordGroup) -> None:
 def _check_interleaved(record_group: RecordGroup, addresses: list[int]) -> None:
     count, surplus = divmod(len(addresses), ADDRESS_FIELDS)
     is_complete = 0 < count <= len(record_group.payloads) and not surplus
+    # Every third number is a message type, and sealed messages cannot be interleaved.
     if not is_complete or min(addresses) < 0 or max(addresses[2::ADDRESS_FIELDS]) >= SEALED:
         raise ProtocolViolation("malformed_frame", "invalid frame: interleaved messages have invalid addresses")
     if record_group.ttl_ms or record_group.ids or record_group.timestamps or trace_of(record_group):
@@ -604,7 +612,7 @@ class RetainedRecord(msgspec.Struct, array_like=True, gc=False):
     key: str
     payload: bytes
     encoding: Encoding = Encoding.BYTES
-    classes: _TraceText = ""
+    classes: _TraceText = ""  # This names the Python classes of a typed event.
 
 
 class RetainedPage(msgspec.Struct, array_like=True, gc=False):

@@ -89,7 +89,8 @@ class Reassembly:
         return buffer.getvalue()
 
 
-# An acknowledgement is delayed for this long, so that a reply can carry it. A probe comes much later.
+# An acknowledgement is delayed for this long, so that a reply can carry it. All these delays stay well below 0.2 s.
+# After that long without an ack, a sender probes its peer, and its load balancing may count the peer as *late*.
 ACK_DELAY_S: Final = 0.001
 # This longer delay applies to records whose sender does not wait for the acknowledgement. It covers a thread hand-off
 # or an fsync before the reply, and is far below the time after which a peer counts as late.
@@ -124,7 +125,7 @@ class ReceiveSession:
     """
 
     __slots__ = (
-        "_ack_bytes",
+        "_ack_at_once_bytes",
         "_rewind",
         "_rewound_at",
         "_unreported_bytes",
@@ -137,12 +138,12 @@ class ReceiveSession:
 
     def __init__(self, window_bytes: int) -> None:
         self.window = window_bytes
-        self._ack_bytes = window_bytes // ACK_WINDOW_DIVISOR
+        self._ack_at_once_bytes = window_bytes // ACK_WINDOW_DIVISOR
         # The next new record must have this number, which is also the cumulative acknowledgement.
         self.expected = 1
         self.received_bytes = 0
         self.consumed_bytes = 0
-        self._unreported_bytes = 0
+        self._unreported_bytes = 0  # Handlers have taken this much since the last acknowledgement.
         # If true, the next acknowledgement asks the peer to *rewind*: to resend everything from ``expected`` on.
         self._rewind = False
         # ``expected`` had this value when a rewind was last requested.
@@ -191,9 +192,10 @@ class ReceiveSession:
         """Record that handlers have taken ``size`` bytes, which can be granted as credit again."""
         self.consumed_bytes += size
         if self.consumed_bytes > self.received_bytes:
+            # This raises ``InternalError``. Testing the condition here saves a call on the hot path.
             check(False, "flow control consumed more data than was received")
         self._unreported_bytes += size
-        if self._unreported_bytes >= self._ack_bytes:
+        if self._unreported_bytes >= self._ack_at_once_bytes:
             ack_delay_s = 0.0
         elif self._unreported_bytes >= MEASURED_BYTES:
             # The sender's congestion control measures the delay of this acknowledgement.
@@ -319,7 +321,10 @@ class SendSession:
         return frame
 
     def add_unnumbered(self, now: float, size: int) -> None:
-        """Count ``size`` bytes of frames without records as in flight, until the last held frame is acknowledged."""
+        """Count ``size`` bytes of frames without records, such as retransmitted topic frames, as in flight.
+
+        Such frames get no acknowledgement of their own, so their bytes are added to the last held frame.
+        """
         self.held[-1].size += size
         self.in_flight_bytes += size
         if self.in_flight_bytes >= self.congestion.measured_from_bytes:
@@ -362,7 +367,8 @@ class SendSession:
                     f"the peer acknowledged record {ack}, which is in the middle of the frame that ends at record "
                     f"{end}",
                 )
-            # A peer that acknowledges late is probed later, because each probe would add to its backlog.
+            # If this ack took more than half the usual wait for a probe, wait twice as long as it took before the next
+            # probe. The peer is slow, and each probe would add to its backlog.
             is_late = 2 * (now - committed_at) > PROBE_WAIT.first_s and ack > self._resent_below
             wait_s = PROBE_WAIT.longer(now - committed_at) if is_late else PROBE_WAIT.first_s
             self._probe_wait_s = wait_s
@@ -445,7 +451,8 @@ def match_session(own: int, remote: int, sender: int, receiver: int, *, is_over:
         return SessionMatch.FORGOTTEN
     if sender == remote:
         return SessionMatch.CURRENT
-    # An earlier process of the peer received records of ``own``. Its successor would refuse the following ones.
+    # The peer has begun a new session. If it no longer knows ours, it has restarted. Its new process has missed the
+    # first records of ``own``, and would refuse the following ones.
     had_live_session = remote and not is_over
     if had_live_session and not receiver:
         return SessionMatch.NEW_PROCESS

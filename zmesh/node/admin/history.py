@@ -90,9 +90,12 @@ class HistoryReporter:
             room -= len(msgspec.msgpack.encode(record))
             if room < 0:
                 break
+            # Copy the record, because the recorder keeps changing it in place.
             records.append(replace(record, durations=dict(record.durations)))
+        # After this, the next change gets a new revision, and so appears in the next report.
         self._recorder.mark_read()
         if room >= 0:
+            # Record how many calls are waiting, so that reports continue even while no call finishes.
             self._recorder.sample_queues()
         return HistoryReport(request.ticket, self._epoch, self._runtime.wall_ms(), records, has_more=room < 0)
 
@@ -140,7 +143,7 @@ class HistoryCollector:
             self._runtime.tasks.supervise("collecting the history of functions", self._watch_nodes)
         workers = self._workers()
         if workers:
-            self._follow_all()
+            self._start_polling()
         if self._first_reports:
             await asyncio.wait(self._first_reports.values(), timeout=FIRST_REPORT_S)
             self._first_reports.clear()
@@ -162,6 +165,7 @@ class HistoryCollector:
         workers: dict[str, set[str]] = {}
         for node_id in self._registry.names():
             for agent in self._registry.agents_of(node_id).values():
+                # Only a function's agent has this metadata key. Its first capability is the function's name.
                 if DESCRIPTION_HASH_KEY in agent.metadata and agent.capabilities:
                     workers.setdefault(agent.capabilities[0], set()).add(node_id)
         return workers
@@ -178,9 +182,9 @@ class HistoryCollector:
             if self._has_functions:
                 self._update_poller(event.node)
             elif event.agent is not None and DESCRIPTION_HASH_KEY in event.agent.metadata:
-                self._follow_all()
+                self._start_polling()
 
-    def _follow_all(self) -> None:
+    def _start_polling(self) -> None:
         """Start polling all nodes, including those that only call functions. Callers report their queued calls."""
         if not self._has_functions:
             self._has_functions = True
@@ -203,7 +207,7 @@ class HistoryCollector:
         if is_wanted:
             cursor = self._cursors.setdefault(name, _HistoryCursor())
             self._first_reports[name] = self._runtime.loop.create_future()
-            task = self._runtime.tasks.spawn(self._follow(name, cursor), "following the history of a node")
+            task = self._runtime.tasks.spawn(self._keep_polling(name, cursor), "following the history of a node")
             self._pollers[name] = node.incarnation, task
 
     def _forget_departed(self, latest: str) -> None:
@@ -218,7 +222,7 @@ class HistoryCollector:
         if future is not None:
             future.set_result(None)
 
-    async def _follow(self, node_id: str, cursor: _HistoryCursor) -> None:
+    async def _keep_polling(self, node_id: str, cursor: _HistoryCursor) -> None:
         """Keep polling a node until it is no longer listed, or turns out not to support the history."""
         while node_id in self._registry.table.nodes:
             with suppress(NetworkError, TimeoutError):
@@ -261,6 +265,7 @@ class HistoryCollector:
         if not self._registry.table.supports_activity(node_id):
             return False
         activity = await self._rpc.call(node_id, AskActivity, ActivityReport)
+        # A node announces its support by an extra key among its activity counters.
         return SUPPORTS_HISTORY in activity.numbers
 
     async def _poll(self, node_id: str, cursor: _HistoryCursor) -> None:
@@ -269,6 +274,7 @@ class HistoryCollector:
             waits = not self._is_visited(node_id)
             request = partial(AskHistory, epoch=cursor.epoch, after=cursor.revision, waits=waits)
             if node_id == self._runtime.node_id:
+                # The missing argument is the *ticket*, by which ``rpc.call`` matches a reply. A local call needs none.
                 report = await self._reporter.local_report(request(0))
             else:
                 report = await self._rpc.call(node_id, request, HistoryReport)
@@ -278,6 +284,7 @@ class HistoryCollector:
                 self._end_first_report(node_id)
                 if not waits:
                     return
+                # The first report is sent even if it is empty. Poll again at once, to get the first change promptly.
                 await asyncio.sleep(0 if is_first else POLL_INTERVAL_S)
 
     def _add(self, node_id: str, cursor: _HistoryCursor, report: HistoryReport) -> None:
@@ -292,8 +299,9 @@ class HistoryCollector:
             key = record.function, record.kind
             cursor.revision = record.revision
             # Records that claim to have run a function count only if the policy lets the node serve that function.
-            is_of_worker = record.kind == "jobs" or sum(record.durations.values()) > record.errors
-            if is_of_worker and not self._runtime.access.may_offer(node_id, record.function):
+            # ``durations`` counts all calls that have ended, so any beyond ``errors`` have succeeded.
+            claims_to_have_run = record.kind == "jobs" or sum(record.durations.values()) > record.errors
+            if claims_to_have_run and not self._runtime.access.may_offer(node_id, record.function):
                 continue
             if key in cursor.latest or len(cursor.latest) < MAX_SERIES:
                 minute = min(record.minute + skew_minutes, now_ms // MINUTE_MS)

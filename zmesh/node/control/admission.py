@@ -179,14 +179,15 @@ HOLD_S: Final = 1.0
 # The control port holds requests for longer, because its CURVE handshakes may take 12 s.
 CONTROL_HOLD_S: Final = 10.0
 MAX_HELD: Final = 1024
-# An unknown key is reported only after this time, because this node may learn of a member later than its neighbours.
-# The time covers the longest batching of joins, two leaders that do not act, and a handshake after that.
+# An unknown key is reported only after this time, because it may belong to a member that has just joined. Three *view
+# leaders* collect joins, and announce them in the next membership view. The time covers their longest wait for more
+# joins, the failure of two of them, and a handshake after that.
 STRANGER_GRACE_S: Final = 10.0
 MAX_STRANGERS: Final = 1024
 MAX_ADDRESSES: Final = 1024
 
 
-class _UnknownClient(Struct, frozen=True):
+class _Stranger(Struct, frozen=True):
     """A client with an unknown key. ``since`` is the monotonic time of its first request, in seconds."""
 
     since: float
@@ -235,7 +236,7 @@ class ZapHandler:
         """Bind the ZAP socket of ``context``.
 
         ``timeout_scale`` multiplies ``HOLD_S`` and ``STRANGER_GRACE_S``. The grace period is at least ``least_wait_s``,
-        because a stalled node learns of new members late.
+        the node's configured minimum for timeouts, because a stalled node learns of new members late.
         """
         self._timeout_scale = timeout_scale
         self._grace_s = max(STRANGER_GRACE_S * timeout_scale, least_wait_s)
@@ -244,7 +245,7 @@ class ZapHandler:
         self.now_ms = now_ms
         self._clock = clock
         # Unknown clients are indexed by their keys. Both they and the held requests are in order of arrival.
-        self.strangers: dict[bytes, _UnknownClient] = {}
+        self.strangers: dict[bytes, _Stranger] = {}
         self._held: list[_HeldRequest] = []
         # Clients were accepted from these addresses, the most recent last.
         self._addresses: dict[str, None] = {}
@@ -261,7 +262,10 @@ class ZapHandler:
         self.socket.bind(ZAP_ENDPOINT)
 
     def has_admitted(self, address: str) -> bool:
-        """Whether any node was admitted from this address, or from any if it is "". Old addresses are forgotten."""
+        """Whether a client was accepted from this address. Old addresses are forgotten.
+
+        "" stands for an address that could not be read, and matches any accepted client.
+        """
         return address in self._addresses or (not address and bool(self._addresses))
 
     def take_addresses_of(self, curve_public: bytes) -> set[str]:
@@ -270,6 +274,7 @@ class ZapHandler:
 
     def handle(self) -> None:
         """Answer the waiting ZAP requests."""
+        # ``read_turns`` ends after a short time, so that a flood of requests cannot delay this thread's timers.
         for _ in read_turns():
             if not has_input(self.socket):
                 return
@@ -327,7 +332,7 @@ class ZapHandler:
             answer = self._retry_later() if admitted is None else self._decide_known(admitted, held.address)
             self._answer(held.request, *answer)
         if requests:
-            # The descriptor is edge-triggered, and sending may have consumed the edge of a new request.
+            # ZeroMQ signals new input only once, and a send can consume that signal. So look for new requests now.
             self.handle()
 
     def _decide(self, frames: list[bytes]) -> tuple[bytes, bytes] | None:
@@ -361,7 +366,7 @@ class ZapHandler:
 
         # The client is a stranger, so hold its request.
         if len(self.strangers) < MAX_STRANGERS:
-            self.strangers.setdefault(key, _UnknownClient(self._clock(), domain, address))
+            self.strangers.setdefault(key, _Stranger(self._clock(), domain, address))
         if len(self._held) >= MAX_HELD:
             return self._retry_later()
         hold_s = HOLD_S * self._timeout_scale
@@ -380,7 +385,7 @@ class ZapHandler:
             # The refusal is temporary, because the certificate may be renewed, or this machine's clock corrected.
             return self._retry_later()
         self._addresses_of.setdefault(admitted.curve_public, set()).add(address)
-        # Prune the keys that are no longer admitted. The margin keeps the amortized cost low.
+        # Prune the keys that are no longer admitted. That scans all keys, so wait until there are 25% too many.
         if len(self._addresses_of) > 1.25 * self.allowed.count():
             self._addresses_of = {key: known for key, known in self._addresses_of.items() if self.allowed.by_key(key)}
         return self._accept(address, admitted.node_id.encode())
@@ -406,6 +411,7 @@ class ZapHandler:
 
 # -- connections that fail before ZAP is asked -------------------------------------------------------------------------
 
+# Each *diagnosis* pairs the kind of an incident with what the client did.
 _NO_CURVE = (IncidentKind.REFUSED_MECHANISM, "it uses ZeroMQ without CURVE encryption")
 _OTHER_KEY = (IncidentKind.REFUSED_KEY, "it expects a different server key, so it may be a node of another mesh")
 _MALFORMED = (IncidentKind.MALFORMED_HANDSHAKE, "it does not use the ZeroMQ protocol")
@@ -454,9 +460,9 @@ class ListenerMonitor:
         # This maps the file descriptor of each open connection to the peer's address.
         self._addresses: dict[int, str] = {}
         # No handshake has been reported since these connections were accepted.
-        self._unproven: set[int] = set()
+        self._awaiting_handshake: set[int] = set()
         self._failure: MonitorEvent | None = None
-        # This maps each address to the time and the description of its first unfinished handshake.
+        # This maps each address to the time and the diagnosis of its first unfinished handshake.
         self.unfinished: dict[str, tuple[float, tuple[IncidentKind, str]]] = {}
 
     @property
@@ -465,16 +471,16 @@ class ListenerMonitor:
         return len(self._addresses)
 
     def handle(self) -> None:
-        """Handle the events of the socket."""
+        """Handle the socket's events. Their ``value`` is a file descriptor, or the error code of a failure."""
         for event in self._monitor.events():
             if event.event == zmq.EVENT_ACCEPTED:
                 self._addresses[event.value] = peer_address(event.value, self._port)
-                self._unproven.add(event.value)
+                self._awaiting_handshake.add(event.value)
             elif event.event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_HANDSHAKE_FAILED_AUTH):
                 # libzmq does not say which connection it was. So all connections in progress are cleared, and none is
                 # blamed later for what it may not have done. A client refused by ZAP was counted there, and may stay
                 # connected for seconds.
-                self._unproven.clear()
+                self._awaiting_handshake.clear()
             elif event.is_handshake_failure:
                 # Keep the failure for the next event, which closes the connection and names its descriptor.
                 self._failure = event
@@ -501,19 +507,19 @@ class ListenerMonitor:
         """
         long_ago = self._clock() - QUIET_S
         for address in [address for address, (at, _) in self.unfinished.items() if at <= long_ago]:
-            _, what = self.unfinished.pop(address)
+            _, diagnosis = self.unfinished.pop(address)
             if not (self.has_admitted(address) or any(map(self.has_admitted, addresses_beside(address)))):
-                self._report(*what, address)
+                self._report(*diagnosis, address)
 
     def _close(self, descriptor: int) -> None:
         failure = self._failure
         self._failure = None
         address = self._addresses.pop(descriptor, "")
-        is_unproven = descriptor in self._unproven
-        self._unproven.discard(descriptor)
+        had_no_handshake = descriptor in self._awaiting_handshake
+        self._awaiting_handshake.discard(descriptor)
         if failure is not None:
             self._handle_failure(failure, address)
-        elif is_unproven:
+        elif had_no_handshake:
             self._report(*_MALFORMED, address)
         self._on_closed(descriptor)
 
@@ -528,9 +534,9 @@ class ListenerMonitor:
         elif failure.event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
             self.record_unfinished(address, _SILENT if failure.value == errno.EAGAIN else _ABANDONED)
 
-    def record_unfinished(self, address: str, what: tuple[IncidentKind, str]) -> None:
+    def record_unfinished(self, address: str, diagnosis: tuple[IncidentKind, str]) -> None:
         if len(self.unfinished) < MAX_UNFINISHED:
-            self.unfinished.setdefault(address, (self._clock(), what))
+            self.unfinished.setdefault(address, (self._clock(), diagnosis))
 
     def _report(self, kind: IncidentKind, what: str, address: str) -> None:
         reason = f"a connection from {address or UNKNOWN} to port {self._port} was refused: {what}"

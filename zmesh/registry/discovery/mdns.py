@@ -2,7 +2,7 @@
 
 A node announces the service ``_zmesh._tcp.local.`` with its introduction port and addresses, and looks for the same
 service of other nodes. Announcements are public and prove nothing: a node at a found address still has to present a
-certificate.
+certificate, in a handshake on that *introduction port*.
 
 The TXT record has these keys:
 
@@ -52,12 +52,14 @@ __all__ = ["SERVICE_TYPE", "MdnsDiscovery"]
 
 SERVICE_TYPE = "_zmesh._tcp.local."
 TXT_VERSION = b"1"
-# The backoff between queries. It applies after the first four, which the browser sends within some seconds.
+# The pause between this module's queries grows from 8 s to an hour. Before them, Zeroconf's browser sends four queries
+# of its own within some seconds.
 ASK_AGAIN = Backoff(8.0, 3600.0)
 # How often to check whether another machine has joined this mesh.
 ALONE_CHECK_S = 10.0
 # How long to wait for the rest of an announcement that arrives in parts.
 RESOLVE_TIMEOUT_MS = 3000.0
+# A number in a TXT record must have fewer digits than this, so that it fits in 64 bits.
 MAX_DIGITS = 19
 
 # The first query after a change of the network links waits this long, because they may not work at once.
@@ -75,11 +77,12 @@ _FAILURES = (OSError, RuntimeError, TimeoutError, zeroconf.Error)
 class MdnsDiscovery:
     """Announces this node, and reports others of its mesh.
 
-    ``port`` is the introduction port, and ``hosts`` are the addresses to announce; names cannot be announced. ``found``
-    is called on the event loop for each node, and again when its addresses, port or incarnation change. ``failed`` is
-    called with a message for the user if mDNS does not work here; ``start`` and ``update_hosts`` do not raise errors
-    then. ``nearby`` is called for each node of another mesh, and again when its announcement changes. ``gone`` is
-    called when a node is no longer announced, with the argument that ``found`` got for it.
+    ``port`` is the introduction port, and ``hosts`` are the addresses to announce; names cannot be announced.
+
+    - ``found`` is called on the event loop for each node, and again when its addresses, port or incarnation change.
+    - ``gone`` is called when a node is no longer announced, with the argument that ``found`` got for it.
+    - ``nearby`` is called for each node of another mesh, and again when its announcement changes.
+    - ``failed`` gets a message for the user if mDNS does not work here. ``start`` and ``update_hosts`` do not raise.
     """
 
     def __init__(
@@ -175,10 +178,10 @@ class MdnsDiscovery:
         self._info = self._describe()
         self._zeroconf = AsyncZeroconf(interfaces=interfaces, ip_version=_ip_version(interfaces))
         await self._zeroconf.zeroconf.async_wait_for_start()
-        self._check_senders()
+        self._check_multicast()
         # ``cooperating_responders`` skips the check whether the name is taken, which takes 0.7 s. The check is
         # unnecessary, because the name contains a hash of the mesh and the node.
-        self._announce(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
+        self._track_repetitions(await self._zeroconf.async_register_service(self._info, cooperating_responders=True))
         self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, SERVICE_TYPE, handlers=[self._on_change])
         self._tasks.supervise("mDNS announcement", self._watch_alone)
         self._restart_queries(ASK_AGAIN.first_s)
@@ -190,9 +193,9 @@ class MdnsDiscovery:
         interfaces = self._interfaces()
         self._info = self._describe()
         # Update first: opening sockets for new interfaces announces the present registration on all interfaces.
-        self._announce(await self._zeroconf.async_update_service(self._info))
+        self._track_repetitions(await self._zeroconf.async_update_service(self._info))
         await self._zeroconf.async_update_interfaces(interfaces, _ip_version(interfaces))
-        self._check_senders()
+        self._check_multicast()
         self._state = f"announcing on {', '.join(interfaces)}"
 
     async def _close(self) -> None:
@@ -219,7 +222,7 @@ class MdnsDiscovery:
             raise RuntimeError("this machine has no network interface with an address")
         return chosen
 
-    def _check_senders(self) -> None:
+    def _check_multicast(self) -> None:
         if self._zeroconf is not None and not self._zeroconf.zeroconf.engine.senders:
             raise RuntimeError("no network interface supports multicast")
 
@@ -260,7 +263,7 @@ class MdnsDiscovery:
                 # The port stays the same, but this rebuilds and sends the whole announcement.
                 await self.update_pairing_port(self._pairing_port)
 
-    def _announce(self, repetitions: Awaitable[Any]) -> None:
+    def _track_repetitions(self, repetitions: Awaitable[Any]) -> None:
         """Track the task that repeats an announcement, and cancel the previous one.
 
         Zeroconf repeats an announcement for half a second, even if a newer one has replaced it meanwhile.
@@ -290,6 +293,7 @@ class MdnsDiscovery:
         self, zeroconf: zeroconf.Zeroconf, service_type: str, name: str, state_change: zeroconf.ServiceStateChange
     ) -> None:
         """Zeroconf calls this on the event loop, with keyword arguments."""
+        # The parameter ``zeroconf`` hides the module of that name, so the enum member is compared by its name.
         if state_change.name == "Removed":
             self._announcements.forget(name)
         elif name not in self._resolving:
@@ -297,18 +301,18 @@ class MdnsDiscovery:
             self._resolving.add(name)
             self._tasks.spawn(self._resolve(zeroconf, name), "mDNS look-up")
 
-    async def _resolve(self, core: zeroconf.Zeroconf, name: str) -> None:
+    async def _resolve(self, instance: zeroconf.Zeroconf, name: str) -> None:
         info = AsyncServiceInfo(SERVICE_TYPE, name)
         try:
-            complete = await info.async_request(core, RESOLVE_TIMEOUT_MS)
+            complete = await info.async_request(instance, RESOLVE_TIMEOUT_MS)
         finally:
             self._resolving.discard(name)
         if complete:
-            self._consider(info)
+            self._handle_announcement(info)
 
-    def _consider(self, info: AsyncServiceInfo) -> None:
+    def _handle_announcement(self, info: AsyncServiceInfo) -> None:
         text = {key: (value or b"").decode(errors="replace") for key, value in info.properties.items()}
-        announced = [host for host in info.parsed_scoped_addresses()[:MAX_HOSTS] if not _lacks_zone(host)]
+        announced = [host for host in info.parsed_scoped_addresses()[:MAX_HOSTS] if not _lacks_scope_id(host)]
         seen = Announcement(
             node_id=text.get(b"node", ""),
             mesh=text.get(b"name", ""),
@@ -332,7 +336,7 @@ def _ip_version(interfaces: Sequence[str]) -> zeroconf.IPVersion:
     return zeroconf.IPVersion.All if any(":" in address for address in interfaces) else zeroconf.IPVersion.V4Only
 
 
-def _lacks_zone(host: str) -> bool:
-    """Whether an address cannot be used: a link-local one that was announced over IPv4 has no zone."""
+def _lacks_scope_id(host: str) -> bool:
+    """Whether a link-local IPv6 address is unusable: if it was announced over IPv4, it lacks its "%interface"."""
     address = ipaddress.ip_address(host)
     return isinstance(address, ipaddress.IPv6Address) and address.is_link_local and not address.scope_id

@@ -12,6 +12,7 @@ from typing import Final
 from zmesh.base.public import exported_from
 from zmesh.security.policy.rules import EVERYONE, EVERYTHING, Act, Actor, Grant, Party, PatternIndex, Policy, Words
 
+# A mesh without a policy behaves as if it had this one, which grants every right to everyone.
 NO_POLICY: Final = Policy((), [Grant(EVERYONE, act, target) for act, target in sorted(EVERYTHING)])
 
 
@@ -26,6 +27,7 @@ def compare_policies(old: Policy | None, new: Policy | None) -> list[str]:
     return [
         *_rights(old, new, "may no longer"),
         *_members(old, new, "no longer belongs to"),
+        # A new requirement takes freedom away, so the two policies swap places here.
         *_requirements(new, old, "must now"),
         *_rights(new, old, "may now"),
         *_members(new, old, "now belongs to"),
@@ -47,7 +49,7 @@ def _rights(one: Policy, other: Policy, verb: str) -> Iterator[str]:
             yield f"{party} {verb} do everything"
             continue
         for act, target in lacking:
-            # Say "all of" if the other policy grants a part of the pattern.
+            # Say "all of" if the other policy grants a part of the pattern. SEND's target is a party, not a pattern.
             is_partial = act is not Act.SEND and other.grants_of(member, act, target)
             if act is Act.ADMINISTER:
                 yield f"{party} {verb} {act}"
@@ -72,6 +74,7 @@ def _listed(party: Party) -> Iterator[str]:
 
 def _requirements(one: Policy, other: Policy, verb: str) -> Iterator[str]:
     """Yield a sentence with ``verb`` for each sealing or audit requirement that ``one`` has and ``other`` lacks."""
+    # *Sealed* means end-to-end encrypted.
     yield from (f"values of {name} {verb} be sealed" for name in _uncovered(one.sealed, other.sealed))
     yield from (f"messages to {name} {verb} be sealed" for name in _uncovered(one.sealed_groups, other.sealed_groups))
     if one.needs_audit and not other.needs_audit:
@@ -79,5 +82,6 @@ def _requirements(one: Policy, other: Policy, verb: str) -> Iterator[str]:
 
 
 def _uncovered(patterns: Sequence[Words], others: Sequence[Words]) -> Iterator[str]:
+    """Yield the patterns that none of ``others`` includes. ``Words`` is a split pattern: ("rooms", "/", "*")."""
     index = PatternIndex(others)
     return ("".join(words) for words in patterns if index.covering(words) is None)

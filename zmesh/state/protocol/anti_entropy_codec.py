@@ -1,10 +1,16 @@
 """Encoding of anti-entropy's messages and of the weak store's rows (docs/spec/10-anti-entropy.md).
 
+*Anti-entropy* is the protocol by which the copies of a shard exchange the writes that they lack. An *item* is the data
+of one write. Its writer, a *replica*, numbers its writes from 1.
+
 The structures of ``crdt.py`` and ``anti_entropy_messages.py`` define the format and its limits.
 Only a ``CausalContext`` has another form in memory. Elements that a later version appends to an array are ignored.
 
 A context is the set of writes that a copy has seen. It is encoded with one entry for each writer: ``["a", 3, [[7,
-8]]]`` stands for the writes 1 to 3, 7 and 8 of the replica id "a".
+8]]]`` stands for the writes 1 to 3, 7 and 8 of the replica id "a". In memory, the 3 is in the context's ``vector``, and
+the ranges after the gap are in its ``cloud``.
+
+A versioned item may be sent as a *patch*: a list of edits to its *base*, an item that the receiver already has.
 """
 
 from __future__ import annotations
@@ -22,11 +28,11 @@ from zmesh.state.protocol.causal_context import MAX_REPLICA_ID_CHARS, CausalCont
 from zmesh.state.protocol.crdt import MAX_SUM, MAX_VALUE_BYTES, CrdtItem
 
 _Count = Annotated[int, Meta(ge=0, le=MAX_SUM)]
-_Counter = Annotated[int, Meta(ge=1, le=MAX_SUM)]
+_WriteNumber = Annotated[int, Meta(ge=1, le=MAX_SUM)]
 _Bytes = Annotated[bytes, Meta(max_length=MAX_VALUE_BYTES)]
 # An edit has the number of bytes of the base to skip, the number to copy, and the bytes to insert after them.
 Edit = tuple[_Count, _Count, bytes]
-# A patch edits these parts of an item: its clock, its name and its value.
+# An item's *history* is the three parts that a patch edits: its vector clock, its name and its value.
 History = tuple[tuple[Dot, ...], _Bytes, _Bytes]
 
 
@@ -35,7 +41,7 @@ class _ReplicaContext(Struct, array_like=True, gc=False):
 
     replica_id: Annotated[str, Meta(min_length=1, max_length=MAX_REPLICA_ID_CHARS)]
     last: _Count
-    spans: list[tuple[_Counter, _Counter]]
+    spans: list[tuple[_WriteNumber, _WriteNumber]]
 
 
 def _encode_context(value: object) -> object:
@@ -60,12 +66,13 @@ def _context_of(found: list[_ReplicaContext]) -> CausalContext:
 
 
 _encode = msgspec.msgpack.Encoder(enc_hook=_encode_context).encode
-_message = LateDecoder(Message, dec_hook=_decode_context)
-_items = LateDecoder(tuple[CrdtItem, ...])
-_context = LateDecoder(tuple[CausalContext, _Count], dec_hook=_decode_context)
-_entry = LateDecoder(_ReplicaContext)
-_edits = LateDecoder(list[Edit])
-_history = LateDecoder(History)
+# A ``LateDecoder`` is a MessagePack decoder that is built at its first use.
+_message_decoder = LateDecoder(Message, dec_hook=_decode_context)
+_items_decoder = LateDecoder(tuple[CrdtItem, ...])
+_context_decoder = LateDecoder(tuple[CausalContext, _Count], dec_hook=_decode_context)
+_entry_decoder = LateDecoder(_ReplicaContext)
+_edits_decoder = LateDecoder(list[Edit])
+_history_decoder = LateDecoder(History)
 
 
 def encode_anti_entropy(message: Message) -> bytes:
@@ -73,14 +80,32 @@ def encode_anti_entropy(message: Message) -> bytes:
     return _encode(message)
 
 
+def decode_anti_entropy(data: bytes) -> Message:
+    """Decode the message in a payload. Raises ``ProtocolViolation``."""
+    message: Message = _decode(_message_decoder, data)
+    return message
+
+
 def encode_items(items: Iterable[CrdtItem]) -> bytes:
     """Encode a row of the weak store's file."""
     return _encode(items)
 
 
+def decode_items(data: bytes) -> tuple[CrdtItem, ...]:
+    """Decode the result of ``encode_items``. Raises ``ProtocolViolation``."""
+    items: tuple[CrdtItem, ...] = _decode(_items_decoder, data)
+    return items
+
+
 def encode_context(context: CausalContext, last_counter: int) -> bytes:
-    """Encode the data that the weak store's file has for a shard beside its rows."""
+    """Encode a shard's context for the weak store's file, with the number of this replica's last write."""
     return _encode((context, last_counter))
+
+
+def decode_context(data: bytes) -> tuple[CausalContext, int]:
+    """Decode the result of ``encode_context``. Raises ``ProtocolViolation``."""
+    context, last_counter = _decode(_context_decoder, data)
+    return context, last_counter
 
 
 def encode_entry(context: CausalContext, replica_id: str) -> bytes:
@@ -90,7 +115,7 @@ def encode_entry(context: CausalContext, replica_id: str) -> bytes:
 
 def decode_entries(rows: Iterable[bytes]) -> CausalContext:
     """Build a context from the rows that ``encode_entry`` has made."""
-    return _context_of([_decode(_entry, row) for row in rows])
+    return _context_of([_decode(_entry_decoder, row) for row in rows])
 
 
 def encode_history(item: CrdtItem) -> bytes:
@@ -98,36 +123,18 @@ def encode_history(item: CrdtItem) -> bytes:
     return _encode((item.clock, item.name, item.value))
 
 
+def decode_history(data: bytes) -> History:
+    history: History = _decode(_history_decoder, data)
+    return history
+
+
 def encode_edits(edits: list[Edit]) -> bytes:
     return _encode(edits)
 
 
-def decode_history(data: bytes) -> History:
-    history: History = _decode(_history, data)
-    return history
-
-
 def decode_edits(data: bytes) -> list[Edit]:
-    edits: list[Edit] = _decode(_edits, data)
+    edits: list[Edit] = _decode(_edits_decoder, data)
     return edits
-
-
-def decode_anti_entropy(data: bytes) -> Message:
-    """Decode the message in a payload. Raises ``ProtocolViolation``."""
-    message: Message = _decode(_message, data)
-    return message
-
-
-def decode_items(data: bytes) -> tuple[CrdtItem, ...]:
-    """Decode the result of ``encode_items``. Raises ``ProtocolViolation``."""
-    items: tuple[CrdtItem, ...] = _decode(_items, data)
-    return items
-
-
-def decode_context(data: bytes) -> tuple[CausalContext, int]:
-    """Decode the result of ``encode_context``. Raises ``ProtocolViolation``."""
-    context, last_counter = _decode(_context, data)
-    return context, last_counter
 
 
 def _decode(decoder: LateDecoder[Any], data: bytes) -> Any:

@@ -14,7 +14,7 @@ from typing import Final
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import CrdtItem, Delta, ItemKind, Items, KeyDelta, Shard
 
-# -- reading the items of a key as a value: equal items are equal values -----------------------------------------------
+# -- reading the items of a key as a value -----------------------------------------------------------------------------
 #
 # KIND            WRITTEN WITH                                READ WITH
 # counter         `Shard.count`                               `Shard.total`
@@ -25,7 +25,8 @@ from zmesh.state.protocol.crdt import CrdtItem, Delta, ItemKind, Items, KeyDelta
 # map             `put(name=field)`, `discard`                `fields`
 # versioned       `put_versioned`                             `siblings`
 #
-# If a `put` and a `discard` are concurrent, the `put` wins. Reads ignore expired items.
+# If a `put` and a `discard` are concurrent, the `put` wins. Reads ignore expired items. Replicas that have the same
+# items read the same value, in whatever order those arrived.
 
 
 def is_enabled(items: Items, now_ms: int) -> bool:
@@ -45,7 +46,7 @@ def concurrent(items: Items, now_ms: int, kind: ItemKind = ItemKind.MULTI_REGIST
 
 
 def elements(items: Items, now_ms: int) -> list[bytes]:
-    """The elements of a set, sorted."""
+    """The elements of a set, sorted. Concurrent writes may have added one twice, so a dict removes duplicates."""
     return sorted({item.name: None for item in items.values() if item.kind == ItemKind.SET and item.is_alive(now_ms)})
 
 
@@ -83,6 +84,7 @@ def _is_seen(dot: Dot, found: list[CrdtItem]) -> bool:
 
 
 def covers(clock: Mapping[str, int], dot: Dot) -> bool:
+    """Whether a vector clock includes the write ``dot``."""
     return dot.counter <= clock.get(dot.replica_id, 0)
 
 
@@ -115,7 +117,8 @@ def put_versioned(
     """Write a versioned value, replacing the values that the writer has seen.
 
     ``seen`` is the writer's vector clock. If it is None, all values are replaced. ``own`` lists the writer's own
-    earlier writes, which are always replaced.
+    earlier writes, which are always replaced. A versioned item needs no ``name``, so the caller may store extra data
+    there.
 
     Unlike ``Shard.put``, this always uses a new dot. With a reused dot, a reader of the old value would appear to
     have seen the new value, and could overwrite it.
@@ -125,9 +128,9 @@ def put_versioned(
     if seen is not None:
         kept = [item.dot for item in present if not (covers(seen, item.dot) or item.dot in own)]
 
-    # The new version must be higher than any version that the writer has read. Suppose that the writer read version 3,
-    # and someone else then replaced it with version 4. Only version 4 is left to compare with, and it is in ``kept``.
-    # So the values in ``kept`` count too, unless the writer has read nothing.
+    # The new version number must exceed any that the writer has read. But the item that it read may be gone: it read
+    # version 3, say, which someone else has replaced with version 4, now in ``kept``. So if the writer has read
+    # anything (``seen`` is not empty), all present items count. Otherwise only the replaced ones do.
     version = 1 + max((item.version for item in present if seen or item.dot not in kept), default=0)
 
     replaced_items = [item for item in present if item.dot not in kept]
@@ -140,6 +143,7 @@ def put_versioned(
     for replica_id, counter in (seen or {}).items():
         clock[replica_id] = max(counter, clock.get(replica_id, 0))
 
+    # An item stores its clock as sorted dots, without the replicas whose counter is 0.
     nonzero_entries = filter(itemgetter(1), clock.items())
     dots = tuple(starmap(Dot, sorted(nonzero_entries)))
     replaced = [item.dot for item in replaced_items]

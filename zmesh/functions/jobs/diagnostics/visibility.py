@@ -9,7 +9,7 @@ A job's traceback can include the code of other functions in two ways, and a *he
 The gateway cuts the text at the first heading of a forbidden function. Both the worker and the gateway operate on plain
 text, which also covers tracebacks that a job formats and logs itself.
 
-``zmesh mcp`` imports this module before the library is loaded.
+``zmesh mcp`` imports this module before the rest of zmesh is loaded, so keep its imports light.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ MAX_ALIASES: Final = 10
 
 # A logger that writes JSON escapes the quotes, and puts the whole traceback on one line.
 _FRAME: Final = re.compile(r'File \\?"(?P<file>[^"\n]*?)\\?", line (?P<line>\d{1,9}), in (?P<function>[\w<>]+)')
+# A traceback starts at its header line, or at its first frame if it has no header.
 _START: Final = re.compile(rf"Traceback \(most recent call last\)|{_FRAME.pattern}")
 # ``Job.result`` writes the first form. The quoted job id before it is arbitrary, and must not become part of the name.
 _HEADING: Final = re.compile(
@@ -85,9 +86,13 @@ def without_hidden(text: str, may_call: Callable[[str], bool], hidden: Container
 
     Headings can be missing, because a text was truncated, or stored by an earlier version. So a traceback is withheld
     entirely if it was truncated, or if one of its frames has the name of a ``hidden`` function.
+
+    ``may_call`` judges the names in headings. It cannot judge frames, most of which belong to ordinary Python code. So
+    ``hidden`` lists the mesh functions that the reader may not call.
     """
     forbidden = (heading for heading in _HEADING.finditer(text) if not any(map(may_call, _names_in(heading))))
     shown = _lines_before(text, next(forbidden, None))
+    # ``OMISSION`` marks the place where a long text was truncated.
     if OMISSION in shown or any(frame["function"] in hidden for frame in _FRAME.finditer(shown)):
         start = _START.search(shown)
         if start is not None:
@@ -110,6 +115,7 @@ def _names_in(heading: re.Match[str]) -> list[str]:
 
 
 def _lines_before(text: str, match: re.Match[str] | None) -> str:
+    """Return the lines before the one in which ``match`` begins, or the whole text if there is no match."""
     if match is None:
         return text
     line_start = text.rfind("\n", 0, match.start()) + 1

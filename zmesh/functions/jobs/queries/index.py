@@ -92,6 +92,7 @@ class JobIndex:
         self._sync_task: asyncio.Task[None] | None = None
 
     async def counts(self) -> JobCounts:
+        # This call updates ``store.backlog``, from which the size of the queue is read below.
         await self._store.count_free_bytes()
         workers = await self._refresh()
         counts = {state.value: len(self._buckets.get(tag, ())) for state, tag in TAG_BY_STATE.items()}
@@ -99,9 +100,9 @@ class JobIndex:
         if self._store.no_worker_reason:
             counts["queued"] += counts["running"]
             counts["running"] = 0
-        due = bisect_right(self._due_times, self._store.runtime.wall_ms())
+        due_count = bisect_right(self._due_times, self._store.runtime.wall_ms())
         counts["queued"] += len(self._due_times)
-        counts["delayed"] = len(self._due_times) - due
+        counts["delayed"] = len(self._due_times) - due_count
         counts["blocked"] = len(self._buckets.get(_BLOCKED, ()))
         obstacle, stuck = self._obstacle(counts)
         return JobCounts(
@@ -140,7 +141,7 @@ class JobIndex:
         """Return the main reason why jobs are stuck, and the number of stuck jobs."""
         store = self._store
         due = counts["queued"] - counts["delayed"]
-        waiting = due + counts["asking"]
+        waiting = due + counts["asking"]  # An *asking* job waits for a user's input.
         if store.no_worker_reason and waiting:
             return store.no_worker_reason, waiting + counts["blocked"]
         if store.stall_reason and due:
@@ -151,6 +152,7 @@ class JobIndex:
         if too_new:
             return NEEDS_LATER_WORKER, too_new
 
+        # A job is *declined* if the last worker that claimed it could not run it.
         declined = [*self._buckets.get(_BLOCKED, ()), *self._buckets.get(_UNDECODABLE, ())]
         record = read_record(self._jobs[declined[0]].value) if declined else None
         if record is None:
@@ -215,6 +217,7 @@ class JobIndex:
         free_bytes = await store.count_free_bytes()
         await self._refresh()
         is_new = f"{store.keys.status}{job_id or ''}" not in self._jobs
+        # A queue without any free bytes is full for everyone, which the spawn reports with an error of its own.
         if is_new and 0 < free_bytes < self._backlog_bytes[owner]:
             raise BacklogFull(
                 f"{owner!r} has reached its quota in the job queue of {store.function}, so the job was not queued: "
@@ -343,6 +346,7 @@ class JobIndex:
                 self._due_times.insert(position, due_ms)
             else:
                 del self._due_times[position - 1]
+        # A record is *hidden* from workers of earlier versions, so that they do not claim its job.
         needs_recent_worker = record.is_hidden and not record.has_ended
         if needs_recent_worker:
             buckets += (_OF_FORMAT % record.format,)
@@ -350,6 +354,7 @@ class JobIndex:
         if not record.owner:
             return buckets
         if not record.has_ended:
+            # A record has only the job's size class, which ``backlog_bytes`` converts to bytes.
             self._backlog_bytes[record.owner] += sign * backlog_bytes(record.backlog_class)
             if not self._backlog_bytes[record.owner]:
                 del self._backlog_bytes[record.owner]

@@ -1,5 +1,8 @@
 """``StoredSpan``, and how it is stored in the three columns of a row: (row, head, payload).
 
+A node keeps durable messages in its *journal*, an SQLite file: outgoing ones in the table ``outbox``, and received ones
+in ``inbox``. The versions named below are those of that file's format.
+
 A *sequence* is the numbered messages from one journal to one agent at one priority. A *span* is a run of consecutive
 messages of a sequence. ``row`` is the span's primary key, ``head`` its metadata, and ``payload`` its contents.
 
@@ -9,7 +12,8 @@ place. A span can be checked without reading its payload. (The fields have no co
 them packed anyway, and SQLite binds three values faster than twelve.)
 
 A row's number has the sequence in its upper bits and the number of its last message in the lower ones. So the rows of
-a sequence are adjacent and in order, and need no index. A span keeps its row when its first messages have ended.
+a sequence are adjacent and in order, and need no index. A span keeps its row when its first messages have *ended*,
+which means that they need no further delivery attempt.
 
 The payload of a single message is stored as it was sent. Several payloads are stored as a MessagePack array. Files of
 version 1 have only rows of one message.
@@ -29,7 +33,8 @@ A head has the following parts, in this order. Flags in the byte of the message 
 The array of ``EXTENDED`` has ``producer_id``, the ``target`` in the inbox, ``node``, ``origin``, ``earlier_attempts``
 and ``is_poison_candidate``. From version 5 on, it ends with the encoding, unless that is BYTES.
 
-From version 4 on, a count of -1 in the table ``attempts`` marks a message that has ended.
+Delivery attempts are not counted in these rows, but in the table ``attempts``. From version 4 on, a count of -1 there
+marks a message that has ended.
 """
 
 from __future__ import annotations
@@ -57,8 +62,8 @@ CHECKSUM_BYTES: Final = 4
 class StoredSpan(Struct):
     """Consecutive messages of one sequence that were sent or received together. They share one row.
 
-    A *sequence* is the numbered messages from one journal to one agent at one priority. A *span* is the part of it from
-    number ``first`` to ``last``. Storing, sending and deleting a span costs little more than a single message.
+    The messages have the numbers ``first`` to ``last``, inclusive. Storing, sending and deleting a span costs little
+    more than a single message.
 
     The outbox and the inbox share this class. A message has *ended* when it needs no further attempt. A *work item* is
     a message that any of several agents may handle, and that can be *reassigned* from one to another.
@@ -81,24 +86,32 @@ class StoredSpan(Struct):
     journal_id: bytes = b""
     # The inbox stores the span only if its sequence currently ends at this number, which is 0 for an empty sequence.
     follows: int = UNCHECKED
-    row: int = 0
+    row: int = 0  # ``pack_row`` sets this primary key.
+
     attempts: dict[int, int] = {}  # Maps a message's number to its count of delivery attempts.
     group: str = ""  # The messages were published to this group, if any.
     is_reassignable: bool = False  # The sender keeps a copy, and may reassign the span (inbox only).
     payload_checksum: int = 0
-    ended_behind: int = 0  # This many messages have ended although an earlier one has not.
+    # This many messages have ended out of order. They stay in the span, because it can shrink only at its front.
+    ended_behind: int = 0
     trace: dict[str, str] | None = None  # A traced message is a span by itself, with these headers.
-    producer_id: int = UNKNOWN  # This process of the sender numbered the messages.
+    # This identifies the sender's process that numbered the messages. Earlier releases of zmesh leave it ``UNKNOWN``.
+    producer_id: int = UNKNOWN
     oldest: int = 0  # When the span was stored, the sender had no messages of the sequence below this number.
-    target: str = ""  # A work item has its capability or queue here, from ``encode_target``.
-    node: str = ""  # Work items and kept messages in the outbox, and unsent dead letters, name the agent's node.
+
+    # A work item was sent to this capability or queue group (see ``encode_target`` in ``locator.py``).
+    target: str = ""
+    # ``to_agent`` is on this node. The outbox sets it for work items, and for other messages that it keeps until they
+    # are handled. Dead letters that were never sent have it too.
+    node: str = ""
     origin: str = ""  # If another node has taken the work over, this names the original sender's node.
     earlier_attempts: int = 0  # A span of a single message has had this many attempts at other agents.
     # A node was lost while it had these messages, so one of them may have crashed that node.
     is_poison_candidate: bool = False
+
     may_defer_outcome: bool = False  # The sender is unlikely to wait for the outcome (inbox only, and not stored).
     encoding: Encoding = Encoding.BYTES
-    expires_at: float | None = None  # ``expiry.py`` converts ``expires_ms`` to the lease clock (not stored).
+    expires_at: float | None = None  # This is ``expires_ms`` on a clock that nobody can set (not stored).
 
     @property
     def sender_node(self) -> str:
@@ -143,6 +156,7 @@ class StoredSpan(Struct):
     def end(self, first: int, last: int) -> bool:
         """Mark these messages as ended. Returns whether all have ended."""
         if first > self.first:
+            # These messages are not at the front, so they cannot be removed, and are only counted.
             self.ended_behind += 1 + last - first
         else:
             self.drop_before(last + 1)
@@ -172,6 +186,8 @@ def consecutive_ids(first_id: str, count: int, skipped: int = 0) -> Iterator[str
 
 
 class _Extension(NamedTuple):
+    """The fields of ``StoredSpan`` that a head has only with the flag ``EXTENDED``."""
+
     producer_id: int = UNKNOWN
     target: str = ""
     node: str = ""
@@ -200,6 +216,7 @@ _NO_EXTENSION: Final = _Extension()
 
 
 def number_of(row: int) -> int:
+    """The number of the last message in a row."""
     return row & MAX_NUMBER
 
 
@@ -209,7 +226,10 @@ def size_in_row(span: StoredSpan) -> int:
 
 
 def part_of(span: StoredSpan, number: int, message_id: str = "") -> StoredSpan:
-    """One message of a span as a span by itself. The span must have its payloads."""
+    """One message of a span as a span by itself. The span must have its payloads.
+
+    Unlike ``StoredSpan.part``, this leaves ``earlier_attempts`` and ``ended_behind`` as they are.
+    """
     at = number - span.first
     payload = (span.payloads or [])[at]
     return replace(
@@ -307,7 +327,7 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
         from_agent,
         follows,
         expires_ms,
-        sent_ms,
+        timestamp_ms,
         priority,
         type_and_flags,
         checksum,
@@ -339,19 +359,20 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
         trace = _trace_decoder.decode(tail)
     producer_id, target, node, origin, earlier_attempts, is_poison_candidate, encoding = extension
     last = number_of(row)
+    # In a row of the outbox, this string is the target. The caller knows the table, and moves it to ``target``.
     from_node, _, group_field = body[at + id_length :].decode().partition(_GROUP_SEPARATOR)
     return StoredSpan(
         to_agent,
         priority,
-        last - count + 1,
+        last - count + 1,  # first
         last,
         senders,
-        type_and_flags & ~(SEVERAL | MIXED | TRACED | EXTENDED),
-        body[at : at + id_length].decode(),
-        sent_ms,
+        type_and_flags & ~(SEVERAL | MIXED | TRACED | EXTENDED),  # message_type
+        body[at : at + id_length].decode(),  # message_id
+        timestamp_ms,
         expires_ms,
         None,  # payloads
-        size,
+        size,  # payload_bytes
         from_node,
         follows=follows,
         row=row,
