@@ -1,4 +1,10 @@
-"""A subscriber for any PUB socket, whatever its messages look like (docs/patterns/plain-subscriber.md)."""
+"""A subscriber for any PUB socket, whatever its messages look like (docs/patterns/plain-subscriber.md).
+
+``PlainSubscriberMachine`` buffers the messages, and does no I/O. A *driver* (``self._driver``, which ``_drive``
+creates) owns the sockets, and feeds the machine. The driver's ``next`` returns only the notification True, hence the
+type argument ``bool`` of the classes here. The subscriber then takes the message from the machine. A blocking driver
+may be shared by threads, and ``turn()`` is its lock.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +32,8 @@ from zmesh.patterns.machine.sockets import Context, Options, SocketConfig, prefe
 
 
 class _PlainSubscriber(Handle[bool]):
+    """What the blocking subscriber and the asyncio subscriber have in common."""
+
     def __init__(
         self,
         endpoint: str | Sequence[str],
@@ -80,6 +88,7 @@ class _PlainSubscriber(Handle[bool]):
     def _take(self) -> list[Any]:
         """Remove and decode the next message. Returns an empty list if it was dropped, or if the codec rejects it."""
         if self._machine.skips_messages:
+            # A newer message may still be waiting in a socket.
             self._driver.receive_all()
         if self._machine.dropped > self._logged_drops and time.monotonic() >= self._log_at:
             logger.warning(
@@ -90,6 +99,7 @@ class _PlainSubscriber(Handle[bool]):
             self._logged_drops = self._machine.dropped
             self._log_at = time.monotonic() + LOG_AGAIN_S
         frames = list(self._machine.take())
+        # ``has_values`` is false if the user has given no codec, and so wants the raw frames.
         if not frames or not self._codec.has_values:
             return frames
         # A numpy array takes two frames: a JSON header with its dtype and shape, and then the data.
@@ -216,6 +226,7 @@ class PlainSubscriberMachine(PatternMachine[bool]):
         return self._pop_oldest() if self._unread else ()
 
     def abandon(self, now: float, item: bool) -> list[Effect[bool]]:
+        """Discard the message of a notification whose reader has failed or was cancelled."""
         self.take()
         return []
 

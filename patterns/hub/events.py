@@ -1,4 +1,8 @@
-"""The events that a hub reports to its user."""
+"""The events that a hub reports to its user.
+
+A hub is a ROUTER socket that exchanges messages with named peers. A peer is either a ``HubPeer``, which confirms what
+it receives, or a *bare DEALER*: a plain ZeroMQ socket, which does not. ``Pulse`` holds the heartbeat settings.
+"""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ current_caller: Final[ContextVar[bytes]] = ContextVar("current_caller")
 
 
 class NamedRoutingId(bytes):
-    """A routing id, with the name that the authenticator gave to the connection of this very message.
+    """The routing id of one message, with the authenticated name of the client that sent it.
 
     A table from routing ids to names would be unsafe, because a client can reuse the id of one that has disconnected.
     """
@@ -21,7 +21,7 @@ class NamedRoutingId(bytes):
 
 
 def named_routing_id(frame: zmq.Frame) -> bytes:
-    """Convert the first frame of a ROUTER's message."""
+    """Return the routing id in a ROUTER's first frame: a ``NamedRoutingId`` if it has a name, or else plain bytes."""
     routing_id = NamedRoutingId(frame.bytes)
     try:
         routing_id.name = str(frame.get("User-Id"))

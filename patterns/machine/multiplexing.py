@@ -31,8 +31,10 @@ class MultiplexedRequest:
     __slots__ = ("frames", "retry_at", "sent_at", "ticket", "transmissions", "tries_left", "uploaded_bytes")
 
     def __init__(self, ticket: int, frames: Frames, tries: int) -> None:
+        # The ticket identifies the user's call that waits for the reply.
         self.ticket = ticket
         self.frames = frames
+        # ``tries`` limits both the attempts and the transmissions. This counts down the attempts.
         self.tries_left = tries
         # The current attempt began at ``sent_at``, and times out at ``retry_at``.
         self.sent_at = 0.0
@@ -58,11 +60,12 @@ class ServerConnection:
     """
 
     def __init__(self, socket: str) -> None:
-        # Until the driver reports the real health, an infinite ``ended_at`` makes every transmission count as lost.
+        # The driver, which does the socket I/O, reports the real health later. Until then, an infinite ``ended_at``
+        # makes every transmission count as lost.
         self.health = ConnectionHealth(is_established=False, ended_at=math.inf)
         self._socket = socket
         self._opened_at = -math.inf
-        # These are the ids of requests that did not fit into the socket's queue. Some may have finished since.
+        # These *deferred* requests, by id, did not fit into the socket's queue. Some may have finished since.
         self.overflow: OrderedDict[bytes, None] = OrderedDict()
 
     @property
@@ -120,6 +123,7 @@ def delayed_requests(
 ) -> list[bytes]:
     """Return the ids of the requests that a large message is delaying. Their timeouts should be postponed.
 
+    ``progress`` says how many bytes a socket has moved. Those sent are added to the requests' ``uploaded_bytes``.
     ``requests`` must be in sending order. A request that is still uploading is delayed, and so are all later requests.
 
     A download in progress may be the reply to any recent request, so it delays all requests sent since

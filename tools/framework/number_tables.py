@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
-_WORDS: Final = {"nan": None, "true": True, "false": False}
+_KEYWORD_VALUES: Final = {"nan": None, "true": True, "false": False}
 # A first row with one of these words is data, and must not be skipped as a header.
 _MISSING_VALUES: Final = ("na", "n/a", "null", "none", "inf", "infinity")
 _DECIMAL_COMMA: Final = re.compile(r"[-+\N{MINUS SIGN}]?\d+,\d+(?:[eE][-+]?\d+)?")
@@ -46,6 +46,7 @@ def parse_table(lines: Sequence[str], *, has_integers: bool) -> list[Any]:
 
     # None means that whitespace separates the columns.
     delimiter = next((sign for sign in "\t;," if any(sign in line for line in rows.values())), None)
+    # A single line, such as ``1,5``, is a comma-separated list. So are lines that may hold only integers.
     allows_decimal_commas = len(lines) > 1 and not has_integers
     if delimiter == "," and allows_decimal_commas and _may_be_one_column(rows):
         delimiter = _delimiter_from_header(header, rows)
@@ -54,7 +55,7 @@ def parse_table(lines: Sequence[str], *, has_integers: bool) -> list[Any]:
     if header:
         _check_header(header, delimiter, cells)
     is_comma_decimal = _has_decimal_commas([cell for row in cells.values() for cell in row])
-    table = [[_cell(cell, number, is_comma_decimal) for cell in row] for number, row in cells.items()]
+    table = [[_parse_cell(cell, number, is_comma_decimal) for cell in row] for number, row in cells.items()]
     if len(table) == 1 or all(len(row) == 1 for row in table):
         return [cell for row in table for cell in row]
     return table
@@ -84,11 +85,12 @@ def _split(line: str, delimiter: str | None) -> list[str]:
 
 def _is_header(line: str) -> bool:
     names = [name.strip(' "').lower() for name in re.split("[\t;,]", line.rstrip("\t;, "))]
-    return all(name[:1].isalpha() and name not in _WORDS and name not in _MISSING_VALUES for name in names)
+    return all(name[:1].isalpha() and name not in _KEYWORD_VALUES and name not in _MISSING_VALUES for name in names)
 
 
 def _check_header(header: str, delimiter: str | None, cells: Mapping[int, Sequence[str]]) -> None:
     number, first_row = next(iter(cells.items()))
+    # The name of a single column is not split, because it may contain spaces.
     names = _split(header, delimiter) if len(first_row) > 1 else [header]
     if len(names) != len(first_row):
         raise ValueError(
@@ -110,10 +112,10 @@ def _has_decimal_commas(cells: Sequence[str]) -> bool:
     return is_evident and not any("." in word for word in words)
 
 
-def _cell(text: str, line: int, is_comma_decimal: bool) -> Any:
+def _parse_cell(text: str, line: int, is_comma_decimal: bool) -> Any:
     word = text.strip().strip('"').lower()
-    if word in _WORDS:
-        return _WORDS[word]
+    if word in _KEYWORD_VALUES:
+        return _KEYWORD_VALUES[word]
     value = parse_number(word.replace(",", ".") if is_comma_decimal else word)
     if value is None:
         raise ValueError(f"expected a number such as 1.5 in line {line}, got {text!r:.60}")

@@ -1,4 +1,4 @@
-"""``AbandonedThreads``: finds the threads that keep a worker's other work waiting, and the work that can still finish.
+"""``AbandonedThreads``: tells whether abandoned threads block a worker, and whether any of its work can still finish.
 
 A thread is *abandoned* if its call, step or job has timed out or was cancelled. Python cannot stop it, and it may be
 healthy, so that alone is no reason to replace a worker. But it keeps its place in a thread pool, and perhaps a
@@ -55,13 +55,13 @@ class AbandonedThreads:
     def __init__(self, network: AgentNetwork, internal: Executor) -> None:
         """Start tracking ``run_in_executor`` of the running loop. Do this before the user's code runs on the loop.
 
-        The node's own work runs in ``internal``, so that it does not queue behind hung calls.
+        The node's own work runs in the executor ``internal``, so that it does not queue behind hung calls.
         """
         self._network = network
         self._loop = asyncio.get_running_loop()
         self._run_in_executor = self._loop.run_in_executor
         route_executor_calls(self._loop, self._run_tracked)
-        self._internal = internal
+        self._internal_executor = internal
         self._executor_calls: set[_ExecutorCall] = set()  # those that are queued or running
 
     def blocking(self, age_s: float) -> list[object]:
@@ -72,7 +72,8 @@ class AbandonedThreads:
             if pool.waiting:
                 found += pool.abandoned.items()
 
-        # It may also wait for the concurrency slot that an abandoned call still holds.
+        # It may also wait for the concurrency slot that an abandoned call still holds. Each served function has
+        # a server. None needs checking if no thread pool of this process has an abandoned call.
         servers = functions_of(self._network).servers if pools_with_abandoned_calls else ()
         for server in servers:
             if server.is_slot_awaited:
@@ -130,9 +131,11 @@ class AbandonedThreads:
 
     def _run_tracked(self, executor: Executor | None, func: Callable[..., object], *args: object) -> Any:
         """Stand in for ``loop.run_in_executor``, and track each call that the user's code sends to a thread pool."""
+        # The node's own calls come from zmesh's thread helpers, or are asyncio's DNS lookups in ``socket``.
         is_internal = getattr(func, "__module__", "") in ("zmesh.base.process.threads", "socket")
         if is_internal or not (executor is None or type(executor) is ThreadPoolExecutor):
-            return self._run_in_executor(executor or self._internal, func, *args)
+            # These calls are not tracked. Only an internal call can get here without an executor.
+            return self._run_in_executor(executor or self._internal_executor, func, *args)
         tracked = _ExecutorCall(partial(func, *args), executor, RUNNING_JOB.get(), self._loop.time())
         self._executor_calls.add(tracked)
         try:
@@ -146,6 +149,7 @@ class AbandonedThreads:
     def _run_in_thread(self, tracked: _ExecutorCall) -> object:
         tracked.has_started = True
         try:
+            # The code that inspects stacks looks for the frame of ``run_call``, to tell which call a thread runs.
             return run_call(tracked.call)
         finally:
             self._executor_calls.discard(tracked)

@@ -2,6 +2,9 @@
 
 A *description* is a function's ``FunctionInfo``, which includes the schema of its arguments. The registry has only a
 hash of each description. The description itself is fetched once, from any agent with that hash.
+
+In this module, a *worker* is one agent that serves one function (``FunctionInstance``). Descriptions are needed for
+*listings*, which show a user the mesh's functions, and for *calls by name*, whose caller has not imported the function.
 """
 
 from __future__ import annotations
@@ -61,6 +64,7 @@ Version = tuple[str, str]
 class FunctionInstance(NamedTuple):
     """An agent that serves a function."""
 
+    # The agent began to serve at this wall-clock time. Workers are sorted by it.
     since_ms: int
     node_id: str
     agent_id: int
@@ -85,7 +89,7 @@ def hash_of(description: bytes) -> str:
 
 
 def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
-    """The error for a name that nobody serves, with the nearest of the known names."""
+    """Return the error for a name that nobody serves, with the nearest of the known names."""
     # The import is deferred, because only errors need it.
     import difflib
 
@@ -112,16 +116,18 @@ def _discovery_timeout(name: str, timeout_s: float, nodes: Collection[str], *, i
 class Catalog:
     """The functions of the mesh, as one node sees them.
 
-    The registry says which agents serve a function. This class adds a cache of their descriptions, which lists and
+    The registry says which agents serve a function. This class adds a cache of their descriptions, which listings and
     calls by name need, and the wait for a function whose worker is not known yet, or is slow.
     """
 
     def __init__(
         self, runtime: NodeRuntime, registry: Registry, initial_sync: InitialSync, caller: Callable[[], Agent]
     ) -> None:
+        # This tracks the nodes that were found, but whose agents are not in the registry yet: the *undiscovered* ones.
         self._initial_sync = initial_sync
         self._runtime = runtime
         self._registry = registry
+        # This returns the local agent that sends the catalog's requests.
         self._caller = caller
         self._descriptions: dict[Version, FunctionInfo] = {}
         self._size_after_pruning = 0
@@ -148,6 +154,7 @@ class Catalog:
             is_function = DESCRIPTION_HASH_KEY in agent.metadata and bool(agent.capabilities)
             if status is NodeStatus.DISCONNECTED or not is_function:
                 continue
+            # A worker's first capability is the name of its function.
             served = agent.capabilities[0]
             if name in (None, served) and self._runtime.access.may_offer(node_id, served):
                 version = served, agent.metadata[DESCRIPTION_HASH_KEY]
@@ -170,12 +177,12 @@ class Catalog:
         return any(self._registry.table.nodes[node_id].status is NodeStatus.ACTIVE for node_id in new)
 
     def denied(self, name: str) -> UnknownFunction | None:
-        """The error for a function that has no worker, if that is because the policy has paused one."""
+        """Return the error for a function that has no worker, if that is because the policy has paused one."""
         reason = why_denied(self._runtime, self._registry, name)
         return UnknownFunction(f"the function {name!r:.200} is paused, because {reason}") if reason else None
 
     def unknown(self, name: str) -> UnknownFunction:
-        """The error for a function that has no worker."""
+        """Return the error for a function that has no worker."""
         error = self.denied(name) or unknown_function(name, {worker.function for worker in self.workers()} - {name})
         why = self._registry.table.why_missing()
         if why:
@@ -184,7 +191,7 @@ class Catalog:
         return error
 
     def unavailable(self, name: str, error: UnknownAgent) -> UnknownFunction:
-        """The error for a function that is served, but whose workers cannot take the call."""
+        """Return the error for a function that is served, but whose workers cannot take the call."""
         agents = self._registry.agents(name)
         why = str(error)
         if agents and all(agent.status is NodeStatus.MAINTENANCE for agent in agents):
@@ -195,7 +202,7 @@ class Catalog:
         return failure
 
     def unavailable_on(self, name: str, error: UnknownAgent) -> UnknownFunction:
-        """The error for a call to a named node. ``error`` already has the names of the function and the node."""
+        """Return the error for a call to a named node. ``error`` already names the function and the node."""
         failure = UnknownFunction(str(error))
         failure.missing_function = name
         return failure
@@ -221,21 +228,22 @@ class Catalog:
         if abs(age_s) < YOUNG_S:
             still_young_s = YOUNG_S - max(age_s, 0)
             with suppress(RequestTimeout):
-                await registry.table.wait(is_offered, min(still_young_s, timeout_s), "")
+                await registry.table.wait(is_offered, min(still_young_s, timeout_s), error_text="")
 
     async def discover_all(self, timeout_s: float) -> None:
-        """Wait for the functions that a call would wait for, so that a list does not lack them.
+        """Before a listing, wait for undiscovered and young nodes, so that it shows every function that can be called.
 
-        Slow nodes get ``timeout_s``, but only while no function is known: a frozen node must not delay every list.
+        Undiscovered nodes get ``timeout_s``, but only while no function is known: a frozen node must not delay every
+        listing.
         """
         clock = self._runtime.clock
         deadline = clock() + timeout_s
         await self._initial_sync.wait_until_complete()
         while clock() < deadline and not self.workers() and self._initial_sync.undiscovered():
-            await self._registry.table.wait_at_most(lambda: bool(self.workers()), POLL_INTERVAL_S, "")
+            await self._registry.table.wait_at_most(lambda: bool(self.workers()), POLL_INTERVAL_S, error_text="")
         deadline = clock() + YOUNG_S
         while clock() < deadline and not self._have_young_nodes_announced():
-            await self._registry.table.wait_at_most(self._have_young_nodes_announced, POLL_INTERVAL_S, "")
+            await self._registry.table.wait_at_most(self._have_young_nodes_announced, POLL_INTERVAL_S, error_text="")
 
     def _have_young_nodes_announced(self) -> bool:
         """Whether each node that has only just started serves a function. A worker announces all of them at once."""
@@ -252,6 +260,7 @@ class Catalog:
         """
         clock = self._runtime.clock
         deadline = clock() + timeout_s - elapsed_s
+        # A call from within a handler must also end by the deadline of that handler's request.
         inherited = DEADLINE.get()
         if inherited is not None and inherited < deadline:
             timeout_s -= deadline - inherited
@@ -261,24 +270,26 @@ class Catalog:
             await self._initial_sync.wait_for_agent(Capability(name, node=node), deadline - clock())
         await self._wait_for_young_nodes(name, max(deadline - clock(), 0.0), node)
 
-        # Keep waiting while any node that is known to serve the function, or that might, has not responded.
-        was_waiting = False
+        # Poll while there are *slow* nodes: silent ones that serve the function, or else undiscovered ones that might.
+        # When the last of them has answered or gone, poll once more, because it may have named further nodes.
+        had_slow_nodes = False
         while not self._is_served(name, node):
             silent = {worker.node_id for worker in self.workers(name, node)}
-            waiting_for = silent or self._undiscovered(node)
+            slow_nodes = silent or self._undiscovered(node)
             left_s = deadline - clock()
-            if waiting_for:
+            if slow_nodes:
                 if left_s <= 0:
-                    raise _discovery_timeout(name, timeout_s, waiting_for, is_served=bool(silent))
-            elif not was_waiting or left_s <= 0:
+                    raise _discovery_timeout(name, timeout_s, slow_nodes, is_served=bool(silent))
+            elif not had_slow_nodes or left_s <= 0:
                 return False
             else:
-                # The silent worker is gone, but its supervisor may be replacing it.
+                # This is the extra round. If a silent worker has gone, its supervisor may be starting a replacement.
                 await self._initial_sync.wait_for_reload(Capability(name, node=node), left_s)
-            # After the last slow node has answered, wait one more interval, because it may name further nodes.
-            was_waiting = bool(waiting_for)
+            had_slow_nodes = bool(slow_nodes)
             with suppress(RequestTimeout):
-                await self._registry.table.wait(lambda: self._is_served(name, node), min(POLL_INTERVAL_S, left_s), "")
+                await self._registry.table.wait(
+                    lambda: self._is_served(name, node), min(POLL_INTERVAL_S, left_s), error_text=""
+                )
         return True
 
     def _undiscovered(self, node: str | None) -> set[str]:
@@ -377,6 +388,7 @@ class Catalog:
             await self.describe(name)
         with suppress(InvalidArguments, msgspec.DecodeError, UnicodeError, RecursionError):
             answer = await self._ask_about_job(name, AS_JSON + arguments)
+            # This validates the JSON, and removes its whitespace. A missing answer fails like an invalid one.
             return msgspec.json.format((answer or b"").decode(), indent=-1).encode()
         return None
 
@@ -411,7 +423,7 @@ class Catalog:
         return None
 
     def _may_ask(self, worker: FunctionInstance) -> bool:
-        """Check the policy without recording anything: a list must not fill the audit log with refusals."""
+        """Check the policy without recording anything: a listing must not fill the audit log with refusals."""
         own = self._runtime.node_id
         access = self._runtime.access
         if worker.node_id == own or access.enforced is None:

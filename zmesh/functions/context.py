@@ -32,8 +32,8 @@ class Question(NamedTuple):
     """One call of ``Context.input``."""
 
     text: str
-    reader: Reader
-    schema: dict[str, Any]
+    reader: Reader  # This decodes the answer.
+    schema: dict[str, Any]  # The answer must fit this JSON schema.
     id: str | None = None
     timeout_s: float | None = None
 
@@ -44,7 +44,7 @@ class DeferredEvent(NamedTuple):
     topic: str
     payload: bytes
     is_durable: bool
-    is_sealed: bool
+    is_sealed: bool  # The event is encrypted end to end.
     publish: Callable[[], Awaitable[object]]
 
 
@@ -91,18 +91,22 @@ class Invocation:
 
     @property
     def is_cancelled(self) -> bool:
+        """Whether the function was asked to stop. For a call, this can be true before its task is cancelled."""
         raise NotImplementedError
 
     def report(self, fraction: float | None, text: str) -> None:
+        """Report the function's progress."""
         raise NotImplementedError
 
     def emit(self, json: bytes) -> None:
         """Append a value to a job's output. In a plain call, this does nothing. Any thread may call this."""
 
     def key(self, name: str) -> str:
+        """Return an idempotency key for the action called ``name``."""
         raise NotImplementedError
 
     def step(self, step: Step) -> Coroutine[Any, Any, Any]:
+        """Run a step, with its retries, and return its result."""
         raise NotImplementedError
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
@@ -138,7 +142,7 @@ class Invocation:
         )
 
     async def perform(self, step: Step) -> Any:
-        """Make one try of a step."""
+        """Run a step once, without retries. A step that ``is_plain`` is not async, and runs in a thread."""
         call = step.call
         try:
             if self._middleware is not None:
@@ -146,6 +150,7 @@ class Invocation:
                 return await self._middleware.run(self.describe(step.name), call, in_thread)
             return await (self.call_in_thread(self._step_threads, call) if step.is_plain else call())
         except BaseException as error:
+            # This turns ``SystemExit`` and the like into a ``RuntimeError``. For ordinary exceptions, it returns.
             raise_as_failure(error)
             raise
 
@@ -173,7 +178,8 @@ class JobInvocation(Invocation):
     ) -> tuple[str, bool]:
         """Record a spawn. Returns the child's id and whether it is new, as ``store_job(job_id, payload)`` does.
 
-        It waits up to ``limit_s`` for the end of an outage.
+        ``call`` describes the function and its arguments, by which a replay recognizes the spawn.
+        This waits up to ``limit_s`` for the end of an outage.
         """
         raise NotImplementedError
 
@@ -197,7 +203,7 @@ class PlainCall(Invocation):
         self._message = message
         # A step that raises one of these exceptions is not retried.
         self._raises = raises
-        self._keys: Counter[str] | None = None
+        self._key_counts: Counter[str] | None = None
         self._is_stopped = False
 
     @property
@@ -234,6 +240,7 @@ class PlainCall(Invocation):
 
     def report(self, fraction: float | None, text: str) -> None:
         message = self._message
+        # The origin says where the message came from. Its outbox leads back to the caller's node.
         origin = self._message._origin
         # For a durable message, progress also proves that its handler is not stuck.
         if origin is not None and origin.on_progress is not None:
@@ -244,9 +251,9 @@ class PlainCall(Invocation):
 
     def key(self, name: str) -> str:
         """Return an idempotency key, derived from the message's id, ``name``, and how often ``name`` was used."""
-        if self._keys is None:
-            self._keys = Counter()
-        keys = self._keys
-        keys[name] += 1
-        identity = ascii((self._message.message_id, name, keys[name]))
+        if self._key_counts is None:
+            self._key_counts = Counter()
+        counts = self._key_counts
+        counts[name] += 1
+        identity = ascii((self._message.message_id, name, counts[name]))
         return hashlib.blake2b(identity.encode(), digest_size=16).hexdigest()

@@ -4,8 +4,12 @@ Every request first passes ``_RequestFilter``, which checks its origin and the l
 passes ``_Authenticator``, which checks its token. A ``NetworkError`` from a handler becomes a JSON response, with the
 status from ``status_of``.
 
-The layers share these entries of ``scope["state"]``: ``body`` is the request's reservation of memory, ``caller`` is the
-owner of its token, ``authorized`` interrupts it if it loses a right, and ``has_begun`` is set once its response starts.
+The layers share these entries of ``scope["state"]``:
+
+- ``body``: the memory that is reserved for the request's body and its response.
+- ``caller``: the owner of the request's token.
+- ``authorized``: interrupts the request if it *loses a right*, because the token or the policy changes while it runs.
+- ``has_begun``: set once the response starts.
 """
 
 from __future__ import annotations
@@ -46,7 +50,8 @@ from zmesh.gateway.services.functions import problem_of
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.websocket import endpoint as websocket
 
-# Each of these modules may have a list ``routes``, which need a token, and a list ``open_routes``, which do not.
+# These modules define the routes. Each may have a list ``routes``, which need a token, and a list ``open_routes``,
+# which do not.
 ROUTES: Final = (rest, jobs, mcp, a2a, dashboard, websocket)
 # Browsers may cache the answer to a CORS preflight request for this long.
 PREFLIGHT_S: Final = 600
@@ -115,8 +120,8 @@ class _RequestFilter:
             return
         try:
             self._check_origin(HTTPConnection(scope))
-            with self._gateway.load.request() as body:
-                scope.setdefault("state", {})["body"] = body
+            with self._gateway.load.request() as reservation:
+                scope.setdefault("state", {})["body"] = reservation
                 await self._app(scope, receive, _with_headers(scope, send) if scope["type"] == "http" else send)
         except (Refused, Overloaded) as error:
             await _error_response(scope, error)(scope, receive, send)
@@ -182,6 +187,7 @@ class _Authenticator:
         gateway = gateway_of(connection)
         caller = authenticate(connection)
         scope["state"]["caller"] = caller
+        # This raises ``Overloaded`` if the token has exceeded its rate limit.
         gateway.load.count(caller.name)
         authorized = AuthorizedRequest(caller)
         scope["state"]["authorized"] = authorized
@@ -190,8 +196,10 @@ class _Authenticator:
 
 
 def _error_response(scope: Scope, error: NetworkError) -> Response:
+    """Convert an error to a response. ``problem_of`` gives the JSON body, with the error's name and text."""
     status = status_of(error)
     if status in TEMPORARY_STATUSES and is_event_source(scope):
+        # A browser's ``EventSource`` never reconnects after an error status, so it gets the error as an event.
         return reconnect_later(error)
     headers = {}
     if isinstance(error, Unauthenticated):

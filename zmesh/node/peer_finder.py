@@ -23,9 +23,9 @@ from zmesh.security import RunningNode
 
 # At most this many nodes of this machine are dialled at the start. One is enough, but some may be shutting down.
 MAX_LOCAL_NODES: Final = 8
-# The backoff between checks whether the first local node is still admitting this one.
-DIAL_OTHERS: Final = Backoff(0.25, 4.0)
-# These checks take 36 s together, which is longer than a node holds back a request to join.
+# At first, only one node of this machine is dialled. This spaces the checks whether it has admitted this node yet.
+ADMISSION_BACKOFF: Final = Backoff(0.25, 4.0)
+# A member may delay an admission, to admit several newcomers together. These checks outlast that: they take 36 s.
 ADMISSION_CHECKS: Final = 12
 # How long a node of this machine may take to answer.
 LOCAL_NODE_TIMEOUT_S: Final = 1.0
@@ -34,9 +34,10 @@ LOCAL_NODE_TIMEOUT_S: Final = 1.0
 class PeerFinder:
     """Finds other nodes, and has the control plane dial them. Used on the event loop's thread.
 
-    A node needs to reach only one member, which then names all others. There are four sources of addresses: the *seed
-    addresses* from the user or a join string; discovery by mDNS, DNS or a catalog; the *local nodes*, which run on this
-    machine and list themselves in the key directory; and the ``PeerCache`` with the members of the previous run.
+    A node needs to reach only one member, which *admits* it and names all others. There are four sources of addresses:
+    the *seed addresses* from the user or a join string; discovery by mDNS, DNS or a service catalog such as Consul; the
+    *local nodes*, which run on this machine and leave their addresses in its key directory (``home``); and the
+    ``PeerCache`` with the members of the previous run.
 
     These sources also determine how many nodes should answer soon after the start, which ``initial_sync`` waits for.
     """
@@ -56,10 +57,13 @@ class PeerFinder:
         self._config = config
         self._home = home
         self._environment = environment
+        # The control plane's ``awaited()`` returns the nodes that it has found, but that are not in the registry yet.
+        # Its statistic ``introductions`` counts the completed handshakes.
         self._control = environment.control
         self._runtime = runtime
         self._registry = registry
         self._own_record = own_record
+        # This knows the peers that stay out of the registry because a firewall or NAT blocks one direction.
         self._one_way_diagnosis = one_way_diagnosis
         self._discovery: DiscoveryService | None = None
         self._peer_cache: PeerCache | None = None
@@ -104,12 +108,14 @@ class PeerFinder:
             awaited=self._connecting_peers,
             has_bootstrap=bool(self.seed_addresses()),
             wakeup=self._runtime.timers.wake_event(),
+            # Nodes that start on this machine later will dial this one, unless it is a client.
             is_listed=not self._config.client,
             has_met_anybody=lambda: self._control.statistics().introductions > 0,
         )
         self._peer_cache.start()
 
     async def stop_peer_cache(self) -> None:
+        """Stop dialling the local nodes and the members of the previous run."""
         await self._tasks.close()
         if self._peer_cache is not None:
             await self._peer_cache.stop()
@@ -148,14 +154,14 @@ class PeerFinder:
 
     def _stalled_nodes(self) -> set[str]:
         """Return the local nodes that the registry lacks, and the seeds that accept connections but do not answer."""
-        listed = {record.node_id for record in self._registry.table.present_records()}
-        stalled = {node.node_id for node in self._local_peers()} - listed
+        in_registry = {record.node_id for record in self._registry.table.present_records()}
+        stalled = {node.node_id for node in self._local_peers()} - in_registry
         if self._registry.is_alone:
             stalled |= self._control.stalled_seeds()
         return stalled
 
     def _connecting_peers(self) -> set[str]:
-        """The peers that were found, but are not listed yet."""
+        """The peers that were found, but are not in the registry yet."""
         return self._control.awaited() | self._one_way_diagnosis.peers()
 
     # -- discovery -----------------------------------------------------------------------------------------------------
@@ -177,6 +183,7 @@ class PeerFinder:
 
     async def meet_local_nodes(self) -> None:
         """For a node that is alone: connect to a local node that has started since ``PeerCache`` last checked."""
+        # ``are_met`` means that the wait for other nodes at the start is over.
         if self.initial_sync.are_met() and self._home.local_nodes():
             self._dial_local_nodes()
             with suppress(RequestTimeout):
@@ -204,12 +211,12 @@ class PeerFinder:
         together would then form many small groups, whose membership views would have to be merged.
         """
         for attempt in range(1, ADMISSION_CHECKS + 1):
-            await asyncio.sleep(DIAL_OTHERS.pause_s(attempt))
+            await asyncio.sleep(ADMISSION_BACKOFF.pause_s(attempt))
             if not self._is_being_admitted():
                 break
         self._dials_first_only = False
-        listed = {record.node_id for record in self._registry.table.present_records()}
-        self._dial([node for node in others if node.node_id not in listed])
+        in_registry = {record.node_id for record in self._registry.table.present_records()}
+        self._dial([node for node in others if node.node_id not in in_registry])
 
     def _is_being_admitted(self) -> bool:
         """Whether this node is waiting for the list of members from a node that has answered or is sure to answer.

@@ -25,7 +25,9 @@ FLOAT_TOLERANCE: Final = 1e-9
 class _Rule(NamedTuple):
     # The rule applies only to instances of these classes.
     classes: tuple[type, ...]
+    # ``test(value, bound)`` is true for a valid value.
     test: Callable[[Any, Any], object]
+    # The error message includes this, with the bound filled in.
     wording: str
 
 
@@ -64,7 +66,7 @@ _RULES: Final = {
     "func": _Rule((object,), lambda value, predicate: predicate(value), "for which {} is true"),
 }
 # These classes of annotated-types constrain nothing.
-_NOTES: Final = frozenset({"Unit", "DocInfo", "Doc"})
+_DOCUMENTATION_CLASSES: Final = frozenset({"Unit", "DocInfo", "Doc"})
 
 
 class Constraint(NamedTuple):
@@ -94,6 +96,7 @@ class Constraint(NamedTuple):
             wording = "with a time zone" if self.bound else "without a time zone"
         else:
             wording = rule.wording.format(getattr(self.bound, "__name__", self.bound))
+        # The empty path means that the value as a whole is wrong, and not one of its fields.
         raise Mismatch("", f"expected `{type(value).__name__}` {wording}, got {shown(value)}")
 
 
@@ -101,7 +104,8 @@ def constraints_of(note: object) -> list[Constraint]:
     """The constraints of a ``Meta``, or of one piece of metadata of annotated-types or pydantic."""
     if type(note).__name__ == "Timezone":
         zone = note.tz  # type: ignore[attr-defined]  # annotated-types is optional
-        # ``Timezone(None)`` demands a naive time, and ``Timezone(...)`` any zone.
+        # ``Timezone(None)`` demands a naive time, and ``Timezone(...)`` any zone. msgspec writes these as False and
+        # True. A specific zone stays as it is.
         return [Constraint("tz", {None: False, ...: True}.get(zone, zone))]
     return [Constraint(name, getattr(note, name)) for name in _RULES if getattr(note, name, None) is not None]
 
@@ -133,7 +137,7 @@ def is_plain_constraint(note: object) -> bool:
             # The pattern uses syntax that only pydantic's regex engine knows.
             return False
         return all(name in _RULES or value is None for name, value in vars(note).items())
-    if type(note).__name__ in _NOTES:
+    if type(note).__name__ in _DOCUMENTATION_CLASSES:
         return True
     return not _has_core_schema(note) and bool(constraints_of(note))
 
@@ -148,4 +152,5 @@ def _is_group(note: object) -> bool:
 
 
 def _has_core_schema(note: object) -> bool:
+    """Whether the metadata brings its own validation, which only pydantic can run."""
     return hasattr(note, "__get_pydantic_core_schema__")

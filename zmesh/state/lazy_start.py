@@ -1,7 +1,8 @@
 """The lazy start of shared state.
 
-Importing its modules takes a sixth of a program's start time, and most short programs never use them. So a client loads
-them on first use: by its own program, by a peer, or after a delay. This module must not import the stores.
+Importing its modules takes a sixth of a program's start time, and most short programs never use them. So a client node,
+which serves nothing, starts without them. It loads them when its program uses shared state, when a peer sends it a
+record of shared state, or at the latest after ``DELAY_S``. This module must not import the stores.
 """
 
 from __future__ import annotations
@@ -36,9 +37,9 @@ class LazyStart:
         self._begin = begin
         plane.dispatcher.register(self._receive, Kind.STATE)
         self._dispatcher = plane.dispatcher
-        self._waiting = plane.runtime.tasks.spawn(self._wait(), "shared state startup")
+        self._waiting = plane.runtime.tasks.spawn(self._begin_after_delay(), "shared state startup")
 
-    async def _wait(self) -> None:
+    async def _begin_after_delay(self) -> None:
         await asyncio.sleep(DELAY_S)
         # On a busy machine, the imports would block the event loop for seconds.
         await in_thread(load_state)

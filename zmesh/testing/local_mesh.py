@@ -40,7 +40,7 @@ class LocalMesh(BlockingClient):
         with ExitStack() as stack:
             self._worker.start()
             stack.callback(leave, [self._worker], CLOSE_TIMEOUT_S)
-            stack.enter_context(self._entered(accepting_clients))
+            stack.enter_context(self._enter_on_worker(accepting_clients))
             self._cleanup = stack.pop_all()
 
     def serve(
@@ -53,12 +53,13 @@ class LocalMesh(BlockingClient):
             middleware: ``@zmesh.middleware`` functions that surround each call, job and step.
             lifespan: A ``@zmesh.lifespan``, whose startup code runs first. Its shutdown code runs at ``close``.
         """
+        # The import is deferred, because the core of zmesh must work without ``zmesh.functions``.
         from zmesh.functions.decorator import is_lifespan
 
         if lifespan is not None:
             if not is_lifespan(lifespan):
                 raise UsageError(f"lifespan={lifespan!r:.100} must be a function with @zmesh.lifespan")
-            self._cleanup.enter_context(self._entered(lifespan))
+            self._cleanup.enter_context(self._enter_on_worker(lifespan))
         for function in functions:
             self.run(AgentNetwork.serve, function, middleware=middleware)
 
@@ -72,14 +73,18 @@ class LocalMesh(BlockingClient):
             super().close()
 
     @contextmanager
-    def _entered(self, lifespan: Lifespan) -> Iterator[None]:
-        """Enter and leave an async context in one task of the worker, as a task group requires."""
+    def _enter_on_worker(self, lifespan: Lifespan) -> Iterator[None]:
+        """Keep an async context open on the worker's event loop, for the duration of a blocking ``with``.
+
+        One task both enters and leaves the context, because a task group inside it must end in the task that began it.
+        """
         entered: Future[None] = Future()
         released: Future[None] = Future()
 
         async def hold() -> None:
             async with lifespan(self._worker.network):
                 entered.set_result(None)
+                # Without the shield, cancelling this task would cancel ``released``, and ``set_result`` would fail.
                 await asyncio.shield(asyncio.wrap_future(released))
 
         loop = self.run(lambda _network: asyncio.get_running_loop())

@@ -44,10 +44,11 @@ FORMER_MODULES = {
 
 
 def former_names(module: str, home: str, only: str = "") -> Callable[[str], object]:
-    """The ``__getattr__`` by which a module finds its former names in their new home.
+    """Return the ``__getattr__`` by which a module finds its former names in their new home.
 
-    If a real package now has the name of a former module, it must list the former names in ``only``. Python also calls
-    its ``__getattr__`` to look for submodules, and may do so while ``home`` is still being imported.
+    ``only`` restricts the lookup to these names, separated by spaces. A real package that has the name of a former
+    module needs that. Python also calls a package's ``__getattr__`` to look for submodules, and such a call must not
+    reach ``home``, which may be only half imported at that time.
     """
 
     def find(name: str) -> object:
@@ -61,6 +62,7 @@ def former_names(module: str, home: str, only: str = "") -> Callable[[str], obje
 
 
 def add_former_modules() -> None:
+    """Put a stand-in for each former module into ``sys.modules``."""
     for home, names in FORMER_MODULES.items():
         for name in names.split():
             module = ModuleType(name if name.startswith("zmesh.") else f"{home}.{name}")

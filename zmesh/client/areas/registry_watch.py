@@ -24,11 +24,12 @@ from zmesh.registry.events import (
     absence_of,
 )
 
-NOT_LISTED: Final = "this client has reconnected, and its new node does not know the node"
+MISSING_NODE_REASON: Final = "this client has reconnected, and its new node does not know the node"
 AgentsById = dict[int, AgentNode]
 
 
 async def watch_registry(sender: RequestSender) -> AsyncGenerator[RegistryEvent]:
+    """Yield the registry's events. The stream continues after a reconnect, with a new snapshot."""
     seen = RegistryView()
     stream = sender.open(Request(Op.REGISTRY_WATCH))
     try:
@@ -67,7 +68,7 @@ def differences(before: RegistrySnapshot, after: RegistrySnapshot) -> Iterator[R
     for old in old_nodes.values():
         gone = replace(old, status=NodeStatus.DISCONNECTED, agents=(), is_self=False)
         if old.status is not NodeStatus.DISCONNECTED:
-            yield RegistryEvent(kind=RegistryEventKind.NODE_DIED, node=gone, reason=NOT_LISTED)
+            yield RegistryEvent(kind=RegistryEventKind.NODE_DIED, node=gone, reason=MISSING_NODE_REASON)
         yield from _agent_events(gone, old_agents[old.node_id], {})
         yield RegistryEvent(kind=RegistryEventKind.NODE_FORGOTTEN, node=gone)
 
@@ -96,6 +97,7 @@ def _change_of(old: NodeInfo | None, node: NodeInfo) -> RegistryEventKind | None
 
 
 def _agent_events(node: NodeInfo, before: AgentsById, after: AgentsById) -> Iterator[RegistryEvent]:
+    """Yield the changes of one node's agents. A new heartbeat, status or address alone is not a change."""
     for agent_id, agent in before.items():
         if agent_id not in after:
             yield RegistryEvent(kind=RegistryEventKind.AGENT_REMOVED, node=node, agent=agent)

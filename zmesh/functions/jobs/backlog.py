@@ -1,5 +1,7 @@
 """``JobBacklog``: limits the total size of one function's unfinished jobs, without a shared counter.
 
+These jobs are the function's *backlog*, which users know as its job queue.
+
 Job sizes are rounded up to *size classes* (see ``backlog_bytes``):
 
 - The ordinary classes double in size. Class 10 counts as 2**10 bytes, and class 20 (``MAX_SIZE_CLASS``) as 1 MiB.
@@ -44,6 +46,7 @@ class LargeSpawns:
         """Wait for a turn. If the store is unavailable, all waiting spawns fail together, after a single timeout."""
         failure_before_wait = self._failure
         async with self._window.reserve(size):
+            # A new failure means that another spawn has found the store unavailable while this one was waiting.
             if self._failure is not None and self._failure is not failure_before_wait:
                 raise type(self._failure)(str(self._failure))
             try:
@@ -61,13 +64,14 @@ class JobBacklog:
     are counters, and their difference is the number of unfinished jobs.
 
     A spawner reads the counters, and grants itself a part of the free space. For example, if "in" is 100 and 160 more
-    jobs would fit, its spawns are conditional on "in" being below 110. When that condition fails, the spawner reads the
-    counters again. This class only computes: ``JobStore`` does the I/O.
+    jobs would fit, it takes 160 / 16 = 10, and its spawns are conditional on "in" being below 110. When that condition
+    fails, the spawner reads the counters again. This class only computes: ``JobStore`` does the I/O.
     """
 
     def __init__(self, function: str, keys: JobKeys, limit_bytes: int, setting: str = "store_limit_bytes") -> None:
         self._function = function
         self._keys = keys
+        # Error messages tell the user to raise the setting with this name.
         self._setting = setting
         self._remedy = f"start more workers, cancel jobs, or raise {setting}"
         self.limit_bytes = limit_bytes
@@ -99,7 +103,7 @@ class JobBacklog:
         return bool(self._granted)
 
     def has_room(self, size_class: int) -> Compare:
-        """The condition under which a job of this size class may be stored."""
+        """Return the condition for a spawn's transaction, by which the store checks that the grant is not used up."""
         counter = self._keys.count("in", size_class)
         return Compare(counter, CompareTarget.VERSION, Relation.LESS, self._granted.get(size_class, 0))
 

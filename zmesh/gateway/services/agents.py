@@ -1,4 +1,9 @@
-"""Registers agents for gateway clients and sends their messages, after checking each client's rights."""
+"""Registers agents for gateway clients and sends their messages, after checking each client's rights.
+
+A right consists of an action and its target: ``SEND`` to an agent, ``ASK`` a capability, or ``OFFER`` (serve) one.
+``rights.decide`` raises ``Refused`` if the client lacks the right. ``rights.check`` does the same, and also aborts the
+current request if the client loses the right later.
+"""
 
 from __future__ import annotations
 
@@ -45,8 +50,8 @@ async def register_agent(
     """Create a client's own agent. Raises ``Refused``, ``AgentExists`` or ``UsageError``.
 
     The agent with an id gets all messages for that id, including durable ones that are already waiting. So choosing an
-    id needs the permission to offer it, and the id must be free in the whole mesh. The exception is an agent that was
-    registered as replaceable: while its client is unreachable, a new agent may take its id.
+    id needs the permission to offer it, and the id must be free in the whole mesh. The exception is an agent that
+    ``mark_unreachable`` has marked, because its client has lost the connection: a new agent may take its id.
     """
     claimed = [metadata[KEYED]] if KEYED in metadata else []
     for capability in (*capabilities, *claimed):
@@ -72,7 +77,7 @@ def mark_unreachable(agent: Agent, *, is_unreachable: bool) -> None:
     """Tell callers whether to prefer the other agents with the same capability."""
     is_marked = UNREACHABLE_KEY in agent.metadata
     if is_marked != is_unreachable:
-        with suppress(NetworkError):  # The client's own metadata may leave no room.
+        with suppress(NetworkError):  # The client's own metadata may have reached the size limit.
             if is_unreachable:
                 agent.metadata[UNREACHABLE_KEY] = "true"
             else:
@@ -115,22 +120,23 @@ async def send_message(
     to: int | Capability | None,
     payload: bytes,
     encoding: Encoding,
-    given: MessageFields,
+    fields: MessageFields,
     *,
     durable: bool,
 ) -> Receipt:
     """Send to a result of ``checked_destination``, or broadcast if ``to`` is None. Raises ``NetworkError``."""
+    # If the payload names Python classes, let the receiver build only the classes that it has declared.
     payload = for_message(payload)
-    kind = given.message_type
+    kind = fields.message_type
     if to is None:
         rights.check(SEND, EVERYONE)
-    elif given.message_id is None and given.timestamp is None:
+    elif fields.message_id is None and fields.timestamp is None:
         return await sender.send(
             to,
             payload,
             message_type=kind,
-            priority=given.priority,
-            ttl_ms=given.ttl_ms,
+            priority=fields.priority,
+            ttl_ms=fields.ttl_ms,
             durable=durable,
             encoding=encoding,
         )
@@ -139,12 +145,12 @@ async def send_message(
     if durable or isinstance(to, Capability):
         raise UsageError("a message that is durable or goes to a capability cannot set 'message_id' or 'timestamp'")
     message = AgentMessage(
-        sender.agent_id, to, payload, kind, ttl=given.ttl_ms, priority=given.priority, encoding=encoding
+        sender.agent_id, to, payload, kind, ttl=fields.ttl_ms, priority=fields.priority, encoding=encoding
     )
-    if given.message_id is not None:
-        message.message_id = given.message_id
-    if given.timestamp is not None:
-        message.timestamp = given.timestamp
+    if fields.message_id is not None:
+        message.message_id = fields.message_id
+    if fields.timestamp is not None:
+        message.timestamp = fields.timestamp
     return await rights.network.send_message(message)
 
 

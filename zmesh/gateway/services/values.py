@@ -1,7 +1,8 @@
 """Determines and converts the encodings of the payloads that gateway clients send and receive.
 
 A payload is opaque bytes, JSON, or *packed*, which means MessagePack. Packed values from Python can contain forms that
-are specific to zmesh, such as the names of classes. This module covers both messages and the values of shared state.
+are specific to zmesh, such as numpy arrays and class names. This module covers both messages and the values of
+shared state.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def json_of(message: AgentMessage) -> bytes:
 
 def value_fields(message: AgentMessage) -> dict[str, object]:
     """The fields ``format``, and ``value`` or ``value_error``. Opaque bytes have none of them."""
-    if not message.encoding:
+    if not message.encoding:  # ``Encoding.BYTES`` is 0.
         return {}
     name = message.encoding.name.lower()
     try:
@@ -76,9 +77,10 @@ def value_to_store(payload: bytes, encoding: Encoding) -> bytes:
         return payload
     try:
         text = as_json(payload, is_json=encoding is Encoding.JSON)
-        is_lossless = encoding is Encoding.JSON
-        if not is_lossless:
-            # The conversion has lost nothing if both forms encode to the same bytes again.
+        if encoding is Encoding.JSON:
+            is_lossless = True
+        else:
+            # The conversion has lost nothing if ``write`` encodes both values as the same MessagePack.
             is_lossless = write(msgspec.json.decode(text)) == write(msgspec.msgpack.decode(payload))
         if is_lossless:
             # Pad a single digit with a space, because ``zmesh.unpack`` would take one byte for MessagePack.
@@ -98,6 +100,7 @@ def value_to_send(data: bytes, *, reads_packed: bool) -> tuple[bytes, Encoding]:
     """
     if reads_packed and data.startswith(PACKED_MARK) and _is_plain(data[len(PACKED_MARK) :]):
         return data[len(PACKED_MARK) :], Encoding.PACKED
+    # A value with ``PACKED_MARK`` is converted to JSON if possible. Other bytes stay unchanged.
     data = readable_bytes(data)
     return data, Encoding.JSON if is_json(data) else Encoding.PACKED
 

@@ -4,8 +4,16 @@
 (``outbox/sender.py``) and ``DurableInbox`` (``receiver.py``).
 
 An *ephemeral* machine, such as a container, may vanish with its journal. It therefore forwards its outgoing messages to
-a permanent node, its *server*. Permanent nodes that send to it *keep* their messages until they are handled. The
-package's docstring defines the other terms.
+a permanent node, its *server*. Permanent nodes that send to it *keep* their messages until they are handled.
+
+- A *span* is consecutive messages that share a row of the journal. A *batch* is the spans that are sent together.
+- An *ack* carries reports and questions about spans, in either direction.
+- A *dead letter*, or *letter*, is a message whose delivery was given up. Callers name it by its number in the journal.
+- A *work item* may be handled by any of several agents. It is *reassignable*: its sender keeps it until it is handled.
+- A *backlog* is a queue group's messages that are not assigned to a member yet.
+- A message's id has the form ``PRODUCER:AGENT:PRIORITY:NUMBER``, in hexadecimal. The producer is the sending process.
+
+The class ``Outbox`` is not part of the journal: it is the send buffer of a link to another node.
 """
 
 from __future__ import annotations
@@ -83,8 +91,8 @@ INBOX_FULL: Final = "the durable inbox is full (durable_inbox_limit_bytes)"
 # The interval between attempts to open the journal.
 RETRY_S: Final = 5.0
 # The inbox is reported as full for this long after a batch had to wait, because a busy inbox refills immediately.
-FULL_S: Final = 5.0
-REMAINING: Final = (
+REPORT_FULL_FOR_S: Final = 5.0
+ONLY_HERE_WARNING: Final = (
     "this ephemeral machine's node stops with %d undelivered durable messages, %d that its agents have not handled, "
     "and %d dead letters. They exist only in %s, and are lost with it: start the node again while a permanent machine "
     "with zmesh 0.8 or later is up, and replay the dead letters with 'zmesh dead-letters replay --all --everywhere'"
@@ -110,6 +118,9 @@ class DurableMessages:
     The journal is opened at the start if it exists, and is otherwise created on first use: a node without durable
     messages has no file. Until then ``outbox`` and ``inbox`` are None. This class routes calls and records to these
     two, and applies backpressure: batches wait here, and hold their link's credit, while the inbox is full.
+
+    A node that shuts down calls ``begin_shutdown``, ``drain_and_transfer``, ``stop_delivering``, ``hand_over``,
+    ``leave`` and ``close``, in this order.
     """
 
     # ``AgentManager`` sets this. It is created after this object, but before ``start``.
@@ -140,14 +151,19 @@ class DurableMessages:
         self._mailboxes = plane.mailboxes
         self._storage = storage
         self._registry = registry
-        self._peers = peers
+        self._initial_sync = peers
         self._signer = signer
-        self._forwarder: Forwarder | None = None  # Only an ephemeral machine has one.
+        # These are the two sides of forwarding. Only an ephemeral machine has a forwarder.
+        self._forwarder: Forwarder | None = None
         self._server: ForwardingServer | None = None
-        self._copies: LetterCopies | None = None  # Only a permanent machine has them.
-        self._recovery: KeptRecovery | None = None  # Only a permanent machine has one.
+        # A permanent machine keeps copies of its messages that became dead letters on ephemeral machines. It learns of
+        # them from ``inbox.reporter``, which exists only on those machines.
+        self._copies: LetterCopies | None = None
+        # On a permanent machine, this resends the kept messages that their receiver has lost.
+        self._recovery: KeptRecovery | None = None
+        # A *bookmark* says which messages an ephemeral node had handled when it left, so that they are not resent.
         self._bookmarks: BookmarkExchange | None = None
-        self._logged_counts = (0, 0, 0)  # ``REMAINING`` was last logged with these numbers.
+        self._logged_counts = (0, 0, 0)  # ``ONLY_HERE_WARNING`` was last logged with these numbers.
         self._silence_s = silence_s
         self._takeover_s = takeover_s
         self._link_to = link_to
@@ -160,6 +176,7 @@ class DurableMessages:
         self.inbox: DurableInbox | None = None
         # Once the journal is open, ``_tick`` runs these periodic checks.
         self._watchers: tuple[OrphanedWork, WaitingMessages, StoredExpiries] | tuple[()] = ()
+        # Its ``correct`` updates the expiry times in the journal if the wall clock has been set.
         self._expiries: StoredExpiries | None = None
         # If batches have arrived but the journal cannot be opened, this says why.
         self._open_error = ""
@@ -169,7 +186,7 @@ class DurableMessages:
         self._agents: dict[int, None] = {}
         self._pending = PendingBatches()
         self._full_at = 0.0  # A batch last found the inbox full at this time.
-        self._is_taking_pending = False  # ``_take_pending`` is scheduled for the next tick.
+        self._is_taking_pending = False  # ``_take_pending`` is already scheduled.
         plane.dispatcher.register(self.receive, Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         plane.message_reports.sources.append(self.report_of)
 
@@ -212,7 +229,7 @@ class DurableMessages:
             if not on_ephemeral:
                 self._copies = LetterCopies(self._runtime, self._registry, outbox, inbox)
                 self._recovery = KeptRecovery(
-                    self._runtime, self._peers, self.locator, self._bookmarks, outbox.kept, self._copies
+                    self._runtime, self._initial_sync, self.locator, self._bookmarks, outbox.kept, self._copies
                 )
             self.outbox = outbox
             self.inbox = inbox
@@ -239,7 +256,7 @@ class DurableMessages:
         outbox.start()
         if on_ephemeral:
             self._forwarder = Forwarder(
-                self._runtime, self._registry, self._peers, self._signer, outbox, self.locator, self._link_to
+                self._runtime, self._registry, self._initial_sync, self._signer, outbox, self.locator, self._link_to
             )
             outbox.divert = self._forwarder.take
         self._take_pending()
@@ -331,6 +348,7 @@ class DurableMessages:
         reporter = self.inbox.reporter
         received = filter(self._may_be_only_copy, self.inbox.spans.by_row.values())
         undelivered = self.outbox.count_unstored()
+        # ``senders`` has one entry per message. ``ended_behind`` counts those that are done, but still in the span.
         unhandled = sum(len(span.senders) - span.ended_behind for span in received)
         dead_letters = 0
         with suppress(JournalError):
@@ -341,7 +359,7 @@ class DurableMessages:
         if counts != self._logged_counts:
             self._logged_counts = counts
             if any(counts):
-                logger.warning(REMAINING, *counts, self._storage)
+                logger.warning(ONLY_HERE_WARNING, *counts, self._storage)
             else:
                 logger.warning("the durable messages that existed only on this machine are safe now")
 
@@ -350,6 +368,7 @@ class DurableMessages:
 
     def _is_kept(self, received: StoredSpan) -> bool:
         """Whether the sender keeps a usable copy. A sealed copy is useless, since only this machine can read it."""
+        # A *sealed* message is encrypted for its receiver, and has ``SEALED`` added to its type.
         return received.message_type < SEALED and self.locator.keeps_copies(received.from_node, self._runtime.node_id)
 
     def _log_absent_senders(self, inbox: DurableInbox) -> None:
@@ -411,7 +430,7 @@ class DurableMessages:
     def publish(
         self, from_agent: int, group: str, options: SendOptions, copy: MemberCopy, payload: bytes
     ) -> Awaitable[Receipt]:
-        """Store one copy of a message to a group. Call this in the same tick of the event loop as ``check_room``."""
+        """Store one copy of a message to a group. Call this in the same loop iteration as ``check_room``."""
         if self.outbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
         if copy.ttl_ms:
@@ -496,22 +515,23 @@ class DurableMessages:
                 self._forwarder.mesh_changed()
 
     def _tick(self, now: float) -> float:
+        """Handle the timeouts that are due. Returns when to call this again."""
         if self.outbox is None or self.inbox is None or self._is_closed:
             return inf
         due = min(self.outbox.handle_timeout(now), self.inbox.handle_timeout(now))
         if self._recovery is not None:
             self._recovery.start_due()
-        if self._pending or now < self._full_at + FULL_S:
-            due = min(due, max(now, self._full_at + FULL_S))
+        if self._pending or now < self._full_at + REPORT_FULL_FOR_S:
+            due = min(due, max(now, self._full_at + REPORT_FULL_FOR_S))
         else:
             self._incidents.end(IncidentKind.INBOX_FULL, source=str(self._storage))
         return min([due, *(watcher.handle_timeout(now) for watcher in self._watchers)])
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
-    def receive(self, outbox: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
+    def receive(self, link: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
         """Process another node's batches and acks. Returns how many records are held. Raises ``ProtocolViolation``."""
-        node_id = outbox.origin.node_id
+        node_id = link.origin.node_id
         if record_group.kind is Kind.DURABLE_ACK:
             for payload in record_group.payloads:
                 self._receive_ack(node_id, decode_durable_ack(payload))
@@ -519,15 +539,16 @@ class DurableMessages:
         batches = [decode_durable_batch(payload) for payload in record_group.payloads]
         for batch in batches:
             release = partial(credit_window.release, credit_bytes)
+            # Only the batches between an ephemeral machine and its server have the field ``recalled``, even if empty.
             is_forwarded = batch.recalled is not None
             if is_forwarded:
-                self._runtime.tasks.spawn(self._store_forwarded(outbox, batch, release))
+                self._runtime.tasks.spawn(self._store_forwarded(link, batch, release))
             else:
                 self._receive_batch(PendingBatch(node_id, batch, release, credit_window))
         return len(batches)
 
     async def _store_forwarded(self, link: Outbox, batch: ForwardedBatch, release: Callable[[], None]) -> None:
-        """Process a batch of forwarding: an ephemeral sender's, or this node's own spans that its server returns."""
+        """As a server, store an ephemeral sender's batch. As such a sender, take back spans that the server returns."""
         with suppress(JournalError, NotJoined):  # The batch is declined.
             await self._open()
         self._server = self._server or ForwardingServer(self._runtime, self._signer, self.locator)
@@ -545,6 +566,8 @@ class DurableMessages:
     def _receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process an ack about messages of this node's journal, or from a node that has sent messages here."""
         if self._journal is None or self.outbox is None or self.inbox is None:
+            # No journal is open. Create one only if the peer waits for an answer: it has ``asked`` for the status of
+            # messages, or has sent letters or bookmarks.
             has_letters_or_bookmarks = isinstance(ack, LetterAck) and (ack.letters or ack.bookmarks)
             is_question = ack.asked or has_letters_or_bookmarks
             if is_question and self._storage is not None and not self._storage.exists():
@@ -555,6 +578,7 @@ class DurableMessages:
         elif isinstance(ack, LetterAck) and ack.bookmarks is not None and self._bookmarks is not None:
             self._runtime.tasks.spawn(self._bookmarks.receive(node_id, ack.bookmarks))
         elif ack.journal_id == self._journal.journal_id:
+            # An ack names the journal of the messages' sender, so this one is about messages that this node has sent.
             if self._forwarder is not None:
                 self._forwarder.receive_outcomes(node_id, ack.handled)
             self.outbox.receive_ack(node_id, ack)
@@ -564,6 +588,7 @@ class DurableMessages:
             self.inbox.receive_ack(node_id, ack)
 
     def _receive_letters(self, node_id: str, ack: LetterAck, inbox: DurableInbox) -> None:
+        """On an ephemeral machine, process the answers to its reports of dead letters. Elsewhere, process reports."""
         if inbox.reporter is not None:
             obsolete = inbox.reporter.receive(node_id, ack.journal_id, ack.letters)
             if obsolete:
@@ -663,15 +688,19 @@ class DurableMessages:
         if to is None:
             return await inbox.replay(numbers) + await self._send_unsent(outbox, inbox, numbers)
         found = await inbox.letters(numbers)
-        sent = [self._resend_dead_letters(outbox, letter, to) for letter in found]
+        sent = [self._redirect_dead_letter(outbox, letter, to) for letter in found]
         await asyncio.gather(*sent)
+        # 0 means that the messages were passed on to another agent.
         inbox.record_outcome([letter.message_id for letter in found], handled_by=0)
         # After a crash before this purge, the other agent may get the messages twice, with the same ids.
         await self.purge(numbers)
         return len(found)
 
     async def _send_unsent(self, outbox: DurableOutbox, inbox: DurableInbox, letters: list[int]) -> int:
-        """Send the dead letters that belong in the outbox, unless the policy withholds them from a group's member."""
+        """Replay the dead letters that never left this node (see ``dead_letter_unsent``). Returns how many were sent.
+
+        A letter stays if the policy still forbids its receiver to get the group's messages.
+        """
         found = await asyncio.gather(*(inbox.letters([letter]) for letter in letters))
         allowed = {}
         for letter, spans in zip(letters, found, strict=True):
@@ -684,7 +713,7 @@ class DurableMessages:
         await asyncio.gather(*map(outbox.send_unsent, allowed.values()))
         return await self.purge(list(allowed)) if allowed else 0
 
-    def _resend_dead_letters(
+    def _redirect_dead_letter(
         self, outbox: DurableOutbox, letter: StoredSpan, to: int | Capability
     ) -> Awaitable[Receipt]:
         if not isinstance(to, Capability):
@@ -729,6 +758,7 @@ class DurableMessages:
         past = self._report_ended(inbox, message_id)  # Do this before awaiting, while no more messages can end.
         store_error = INBOX_FULL if self._pending else inbox.store_error
         # Wait for unwritten dead letters only if this message has ended, because a full disk can delay them for long.
+        # The loss log knows durable messages only by id, so their session and number are given as "" and 0.
         has_ended = past is not None or self._runtime.losses.log.find("", 0, message_id) is not None
         letters = await (inbox.dead_letters() if has_ended else inbox.written_dead_letters())
         return (

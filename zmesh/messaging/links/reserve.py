@@ -2,6 +2,9 @@
 
 Two limits apply to a link. The receiver's *credit* leaves ``room_bytes``, and the *congestion window* of the network
 path leaves ``path_room_bytes``. The *reserve* is the amount by which urgent records may exceed these limits.
+
+The credit may be exceeded by ``RESERVE_BYTES`` in total. The window may be exceeded by one chunk of a large payload
+(``chunk_bytes``, but at least ``INLINE_BYTES``) for each urgent priority.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ class UrgentReserve:
 
     def __init__(self, sending: SendSession) -> None:
         self._sending = sending
-        self.used_bytes: dict[int, int] = {}  # The key is the priority.
+        self.used_bytes: dict[int, int] = {}  # Each priority has exceeded the window by this much.
 
     def renew(self) -> None:
         self.used_bytes.clear()
@@ -39,7 +42,7 @@ class UrgentReserve:
         )
 
     def take_ignoring_credit(self, priority: int, size: int) -> bool:
-        """Like ``take``, but check only the congestion window. Answers use this, because they need no credit."""
+        """Like ``take``, but check only the congestion window. Replies to requests need no credit, and use this."""
         if priority < HIGH:
             return False
         if self._sending.path_room_bytes > 0:
@@ -51,10 +54,13 @@ class UrgentReserve:
         return True
 
     def bytes_left(self, priority: int, room: int) -> int:
-        """How many bytes this urgent priority may send, if pending records and woken senders leave ``room`` bytes."""
+        """How many bytes this urgent priority may send.
+
+        ``room`` is what an ordinary sender could still use: the tighter of the two limits, less the bytes that are
+        promised to unsent records and to senders that were just woken.
+        """
         credit = self._sending.room_bytes
         path_room = self._sending.path_room_bytes
-        # This many bytes are promised to the pending records and to the senders that were already woken.
         promised = min(credit, path_room) - room
         unused = max(INLINE_BYTES, self._sending.congestion.chunk_bytes) - self.used_bytes.get(priority, 0)
         # Each of the two limits allows what is not promised yet, plus its reserve. The tighter limit applies.

@@ -31,6 +31,8 @@ class JobOperations:
 
     An exception that a job raises is passed on as ``HandlerFailed``, because only the client knows the exception's
     original class.
+
+    The node's other classes of operations have the same signatures, which explains the unused parameters.
     """
 
     def __init__(self, _network: object, reference: NodeReference) -> None:
@@ -40,7 +42,7 @@ class JobOperations:
         if request.op is Op.JOB_RESULT:
             as_json = bool(request.arguments.get("as_json"))
             result = await self._job(request).result(request.arguments.get("timeout_s"), as_json=as_json)
-            # A JSON result is sent with a leading newline, which the client removes.
+            # In zmesh, a leading newline marks a value as JSON instead of MessagePack. The client removes it.
             return b"\n" + result if as_json else result
         if request.op is Op.SPAWN:
             return encode(await self._spawn(request))
@@ -63,16 +65,18 @@ class JobOperations:
 
     def _job(self, request: Request) -> LocalJob:
         function = check_durable_name(request.function)
-        return LocalJob(self._functions.job_store, function, checked_id(request.job_id or ""), ())
+        return LocalJob(self._functions.job_store, function, checked_id(request.job_id or ""), raises=())
 
     async def _spawn(self, request: Request) -> tuple[str, bool]:
-        """Spawn a job. Returns its id, and whether the job is new."""
+        """Spawn a job for ``remote(function).spawn``. Returns its id, and whether the job is new."""
         function = check_durable_name(request.function)
         options = _job_options(request)
         # A client that has the function has validated the arguments itself, so no worker is needed for that.
         if request.arguments.get("is_checked"):
             checked = checked_job_options(options) if options else NO_OPTIONS
-            return await self._functions.jobs.enqueue(function, request.payload, request.job_id, checked, "", {})
+            return await self._functions.jobs.enqueue(
+                function, request.payload, request.job_id, checked, owner="", tags={}
+            )
         calls = LocalCalls(self._functions, Callee(function), cast("CallOptions", options))
         return await calls.spawn(request.job_id, request.payload, partial(_spawn_as_step, calls, request.payload))
 
@@ -107,6 +111,7 @@ class JobOperations:
         arguments = request.arguments
         match request.op:
             case Op.JOBS_SPAWN:
+                # This serves ``jobs.spawn``. Unlike ``Op.SPAWN``, it accepts an owner and tags.
                 options = _select(arguments, "owner", "tags") | _job_options(request)
                 job = await jobs.api.spawn(request.function, request.payload, job_id=request.job_id, **options)
                 return job.id, job.is_new
@@ -118,7 +123,8 @@ class JobOperations:
                 change = jobs.retry_all if request.op is Op.JOBS_RETRY_ALL else jobs.cancel_all
                 wanted = JobFilter(**_select(arguments, *_FILTERS)).checked()
                 outcome = await change(wanted, dry_run=bool(arguments.get("dry_run")))
-                # The outcome is a count, or a warning. A client that has not asked for warnings gets 0 instead.
+                # The outcome is the number of affected jobs, or the text of a warning that the function is unknown. A
+                # client that has not asked for warnings gets 0 instead of the text.
                 return outcome if isinstance(outcome, int) or arguments.get("warn") else 0
             case Op.JOBS_SCHEDULES:
                 return await jobs.schedules()

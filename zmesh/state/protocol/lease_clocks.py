@@ -15,7 +15,7 @@ from typing import Final
 MAX_CLOCK_DRIFT: Final = 0.01
 # The leader stretches each ttl by this factor, which covers a fast clock here and a slow one at the holder.
 GRACE: Final = (1 + MAX_CLOCK_DRIFT) / (1 - MAX_CLOCK_DRIFT)
-# An ``ExpireLeases`` that is not applied within this time is proposed again.
+# The leader ends leases with the log entry ``ExpireLeases``. It proposes that again if it is not applied in this time.
 AGAIN_S: Final = 1.0
 # One ``ExpireLeases`` names at most this many leases.
 DUE_AT_ONCE: Final = 256
@@ -26,9 +26,11 @@ RENEWALS: Final = 3
 class LeaseTimers:
     """The leader's clock for leases: it decides which leases to end through the log. Times are in seconds.
 
-    A new leader knows the leases but not their last renewals, so each gets its full ttl again, unless ``KeyExpiry``
-    knows better. A lease may last longer than its ttl, but must never end earlier. The holder counts the ttl from
-    before it sent its request (Gray, Cheriton, "Leases", 1989).
+    A new leader knows the leases but not their last renewals, so each gets its full ttl again. The leases of expiring
+    keys are never renewed, so ``KeyExpiry`` records their ages, and shortens them with ``end_by``.
+
+    A lease may last longer than its ttl, but must never end earlier. The holder counts the ttl from before it
+    sent its request (Gray, Cheriton, "Leases", 1989).
 
     The driver has to follow three rules:
 
@@ -46,6 +48,8 @@ class LeaseTimers:
         self._due_at = {lease: now + ttl_s * GRACE for lease, ttl_s in self._ttl_s.items()}
         # The leader has proposed to end these leases, so they can no longer be renewed.
         self._ending: dict[int, None] = {}
+        # Each entry is (when to check the lease, its id).
+        self._heap: list[tuple[float, int]]
         self._rebuild_heap()
 
     def granted(self, now: float, lease: int, ttl_ms: int) -> None:
@@ -111,6 +115,9 @@ class HeldLease:
     """The holder's clock for a lease: how long the holder may rely on it. Times are in seconds.
 
     The holder counts from before it sent the request, the leader from the later moment at which it granted it.
+
+    The *ttl* is fixed when the lease is granted. The holder may choose to trust each renewal for a shorter time, the
+    *validity*, which it can adapt to how long renewals take.
     """
 
     __slots__ = ("_asked_at", "_promised_until", "is_queued", "lease_id", "ttl_s", "validity_s")
@@ -121,6 +128,7 @@ class HeldLease:
         self.ttl_s = self.validity_s = ttl_s
         self.is_queued = False  # The lease only keeps a place in the queue for a lock, so nothing relies on it yet.
         self._asked_at = asked_at
+        # Running work may rely on the lease until this time, even if the validity has been shortened since.
         self._promised_until = 0.0
 
     def set_validity(self, for_s: float, *, is_in_use: bool = False) -> None:

@@ -36,12 +36,13 @@ def check_linearizability(
     undecided: list[str] = []
     for part, (required, optional) in _parts(operations, model).items():
         search = OrderSearch(model, required, optional, limit)
-        found = search.run()
+        has_order = search.run()  # None means that the search has run out of steps.
+        # All parts share one budget of steps.
         limit = search.steps_left
-        if found is False and search.stuck_at is not None:
-            text, chosen = explain(model, part, required, optional, search.stuck_at)
-            return Verdict(Answer.VIOLATED, text, chosen)
-        if found is None:
+        if has_order is False and search.stuck_at is not None:
+            text, conflicting = explain(model, part, required, optional, search.stuck_at)
+            return Verdict(Answer.VIOLATED, text, conflicting)
+        if has_order is None:
             undecided.append(f"{part!r}")
             limit = 0
     if undecided:

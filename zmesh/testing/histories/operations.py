@@ -74,8 +74,9 @@ class History:
     """Records the calls of the clients in one process or one simulation. Events are numbered, so no two coincide."""
 
     def __init__(self) -> None:
-        self._events = count(1)
+        self._event_numbers = count(1)
         self._operations: list[Operation] = []
+        # This maps the start of each call in progress to (client, call).
         self._open: dict[int, tuple[str, Any]] = {}
 
     @contextmanager
@@ -85,7 +86,7 @@ class History:
         If the call certainly had no effect, call ``fail`` on the ``Recorded`` object that the block receives.
         """
         recorded = Recorded()
-        started_at = next(self._events)
+        started_at = next(self._event_numbers)
         self._open[started_at] = client, call
         try:
             yield recorded
@@ -95,7 +96,7 @@ class History:
             raise
         finally:
             del self._open[started_at]
-            self._operations.append(Operation(client, call, recorded.result, started_at, next(self._events)))
+            self._operations.append(Operation(client, call, recorded.result, started_at, next(self._event_numbers)))
 
     @property
     def operations(self) -> list[Operation]:
@@ -141,6 +142,8 @@ class Verdict(Struct, frozen=True):
 
 
 class PrintableCall:
+    """A mixin that prints a call without its field names, as in ``Put('x', 1)``."""
+
     __slots__: tuple[str, ...] = ()
 
     def __str__(self) -> str:
@@ -202,14 +205,17 @@ class Release(Struct, PrintableCall, frozen=True):
 
 @exported_from("zmesh.testing.histories")
 class Send(Struct, PrintableCall, frozen=True):
-    """Send a message to other clients. All that the sender has seen is a cause of what they do after receiving it."""
+    """Send a message to other clients.
+
+    Whatever the sender has seen so far causally precedes whatever they do after receiving the message.
+    """
 
     message: Hashable
 
 
 @exported_from("zmesh.testing.histories")
 class Receive(Struct, PrintableCall, frozen=True):
-    """Receive that message."""
+    """Receive the message of a ``Send``."""
 
     message: Hashable
 
@@ -245,6 +251,9 @@ class ReadVersion(Struct, PrintableCall, frozen=True):
 
 @exported_from("zmesh.testing.histories")
 class Transaction(Struct, PrintableCall, frozen=True):
-    """Steps that happen at once. The result is a tuple of theirs. A key is a list or has versions, never both."""
+    """Run several steps atomically. The result is a tuple with the result of each step.
+
+    Use each key either as a list or with versions, never in both ways.
+    """
 
     steps: tuple[Append | ReadList | WriteVersion | ReadVersion, ...]

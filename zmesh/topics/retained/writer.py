@@ -3,6 +3,9 @@
 The store has one *register* for each topic and key, and is written through *servers* (see ``channel.py``). A message is
 *pending* until a server has confirmed it. Clearing a value writes a *tombstone*: a value with an empty payload, which
 supersedes older values.
+
+*Memory* means the publisher's own copy of a topic's last messages, a ``RetainedStore``. A node keeps that for a limited
+number of topics (``MAX_GROUPS``), and makes room by *evicting* topics whose values are safely in the store.
 """
 
 from __future__ import annotations
@@ -69,13 +72,11 @@ class RetainedWriter:
         self._channel = channel
         # The retained topics, oldest first.
         self._topics: dict[str, None] = {}
-        # This counts the pins of each topic.
+        # This counts each topic's publications in progress, during which it must not be evicted (see ``pin``).
         self._pins: Counter[str] = Counter()
         self._pending: dict[RegisterId, RetainedMessage] = {}
-        # A message's timestamp has whole milliseconds, so this keeps the exact publication time of each pending
-        # message. A message that is rewritten later has no entry, and uses the start of its millisecond. So a rewrite
-        # cannot replace a value that has already superseded the message. The times exclude the wall clock's steps,
-        # because the clock may be set before the write.
+        # The store orders values by their time in microseconds, but a message's timestamp has only milliseconds. So
+        # this keeps the exact time of each newly published message until it is written.
         self._published_at_us: dict[RegisterId, int] = {}
         # The store has declined these values, because they are too large or their shard is full.
         self._declined: set[RegisterId] = set()
@@ -84,6 +85,7 @@ class RetainedWriter:
         self._writing = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         channel.receivers[ValuesSuperseded] = self._receive_superseded
+        # The publisher calls this hook when it has reached its limit of topics.
         self._groups.retained_admission.release_topics = self._store_and_evict
 
     def is_retaining(self, topic: str) -> bool:
@@ -91,6 +93,7 @@ class RetainedWriter:
         published = self._groups.publisher.published.get(topic)
         if topic not in self._topics or published is None:
             return False
+        # ``budget`` is the number of bytes that can be published without waiting.
         return published.retained is not None and published.budget > 0
 
     def pin(self, topic: str) -> None:
@@ -128,6 +131,7 @@ class RetainedWriter:
         return {topic for (topic, _), message in self._pending.items() if message.payload}
 
     def _declined_topics(self) -> set[str]:
+        """Forget the declined values that have left memory, and return the topics of the others."""
         self._declined = set(filter(self._is_in_memory, self._declined))
         return {topic for topic, _ in self._declined}
 
@@ -141,7 +145,10 @@ class RetainedWriter:
         return None if published is None else published.retained
 
     def _add_published(self, topic: str, messages: Iterable[RetainedMessage]) -> None:
+        """Make newly published messages pending, and note their exact time."""
         now_us = self._runtime.wall_ns() // 1000
+        # Someone may set the wall clock before the write. ``clock_steps`` sums up all such jumps. Subtracting the sum
+        # now, and adding the new sum in ``_value_of``, converts the time to the clock's new setting.
         steps_us = 1000 * self._runtime.clock_steps.offset_ms()
         for message in messages:
             end_of_millisecond_us = message.timestamp * 1000 + 999
@@ -180,8 +187,8 @@ class RetainedWriter:
         self._drop_from_memory(topic, key, ttl.number)
         message = self._pending.get((topic, key))
         if message is not None and message.number == ttl.number:
-            # The value has expired before it was stored. It is still written, for subscribers whose last event is
-            # older, so its ttl must be remembered for longer.
+            # The value has expired before it was stored. It must still be written, or subscribers would be left with
+            # the value before it. They get expired values for ``CORRECTION_MS``, so keep the ttl that long.
             timer = self._runtime.loop.call_later(CORRECTION_MS / 1000, self._expire, topic, key)
             self._ttls[topic, key] = replace(ttl, timer=timer)
 
@@ -195,6 +202,7 @@ class RetainedWriter:
         published = self._groups.publisher.published.get(topic)
         if published is not None:
             published.flush()
+        # The tombstone takes the number of the topic's latest message, so it covers all that were published so far.
         number = self._groups.publisher.next_number(topic) - 1
         self._drop_from_memory(topic, key, number)
         self._cancel_ttl((topic, key))
@@ -240,10 +248,11 @@ class RetainedWriter:
         for register, message in list(self._pending.items()):
             if not message.payload or self._is_in_memory(register):
                 continue
+            # The value has left memory. If it has expired, ``_expire`` has kept its ttl. Otherwise it is obsolete.
             if register not in self._ttls:
                 self._remove_pending(register)
             elif is_large:
-                # An expired value must still supersede the stored one.
+                # An expired value must still supersede the stored one. A tombstone does that with less memory.
                 self._pending[register] = replace(message, payload=b"")
         tombstones = [register for register, message in self._pending.items() if not message.payload]
         for register in tombstones[:-MAX_PENDING_TOMBSTONES]:
@@ -285,6 +294,7 @@ class RetainedWriter:
             if reply is None:
                 return False
 
+            # The reply lists the values that the server has declined.
             self._declined.difference_update(page)
             self._declined.update((value.topic, value.key) for value in reply.values)
             for register, message in page.items():
@@ -305,6 +315,8 @@ class RetainedWriter:
             runtime.incidents.report(IncidentKind.RETAINED_LIMIT, source=topic, reason=reason)
             payload = b""
         ttl = self._ttls.get(register)
+        # A periodic rewrite has no exact time, and uses the start of the message's millisecond. So it cannot replace a
+        # value that superseded the message within that millisecond.
         published_at_us = message.timestamp * 1000
         if register in self._published_at_us:
             published_at_us = self._published_at_us[register] + 1000 * runtime.clock_steps.offset_ms()
@@ -331,7 +343,7 @@ class RetainedWriter:
             self._task.cancel()
         # The other servers may be shutting down too, so the second attempt goes to this node's own disk. Each attempt
         # has its own time limit, because a server that is gone can use up all of it.
-        usual_servers = None
+        usual_servers = None  # Given None, ``flush`` chooses the server of each value's shard.
         fallback = own if may_serve else usual_servers
         for server in (usual_servers, fallback):
             with suppress(TimeoutError):

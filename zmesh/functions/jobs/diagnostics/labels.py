@@ -21,13 +21,15 @@ _label: Final = ContextVar("zmesh_job_label", default=LABEL_PREFIX)
 
 
 class Label(NamedTuple):
-    uid: str
-    policy: RetryPolicy  # A supervisor imports no user code, so it cannot look this up.
+    uid: str  # This identifies the job.
+    # The supervisor reports the retry policy with a hung job. It imports no user code, so it cannot look that up.
+    policy: RetryPolicy
     deadline: float  # The attempt reaches its time limit at this time of the node's clock.
     function: str
 
 
 def set_label(uid: str, policy: RetryPolicy, deadline: float, function: str) -> None:
+    """Set the name that ``labelled`` uses in the current task, and in the tasks that it starts."""
     backoff = policy.backoff
     _label.set(f"{LABEL_PREFIX}{uid} {policy.retries} {backoff.first_s} {backoff.longest_s} {deadline} {function}")
 
@@ -35,6 +37,7 @@ def set_label(uid: str, policy: RetryPolicy, deadline: float, function: str) -> 
 def read_label(name: str) -> Label | None:
     """Parse the name of a stack frame. Returns None if the name is not a label."""
     match name.split(maxsplit=6):
+        # The first word is ``LABEL_PREFIX``.
         case ["job", uid, retries, first_s, longest_s, deadline, function]:
             policy = RetryPolicy(int(retries), Backoff(float(first_s), float(longest_s)))
             return Label(uid, policy, float(deadline), function)

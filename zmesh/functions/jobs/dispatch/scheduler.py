@@ -35,14 +35,16 @@ class Scheduler:
     """
 
     def __init__(self, fingerprint: str, store: JobStore, cron: Cron | None, open_jobs: Container[str]) -> None:
-        # The scheduler next acts at this wall-clock time, unless the store changes.
+        # The scheduler next acts at this wall-clock time, unless the store changes. 0 means that it is busy now.
         self.next_ms = 0.0
+        # A fingerprint is the hash of a worker's job settings, which include the schedule.
         self._fingerprint = fingerprint.encode()
         self._store = store
         self._runtime = store.runtime
         self._cron = cron
+        # The dispatcher keeps this up to date with the ids of the function's unfinished jobs.
         self._open_jobs = open_jobs
-        # This maps each worker that has a schedule to (store revision of its registration, hash of its job settings).
+        # This maps each worker that has a schedule to (store revision of its registration, its fingerprint).
         self._candidates: dict[str, tuple[int, bytes]] = {}
         self._state: ScheduleState | None = None
         # The revision is 0 while the store has no state for the schedule.
@@ -51,6 +53,7 @@ class Scheduler:
 
     def update(self, entry: KeyValue) -> None:
         """Apply a changed store entry. The entry holds either the schedule's state or a worker's registration."""
+        # An entry with the version 0 has been deleted.
         if entry.key == self._store.keys.schedule:
             self._state_revision = entry.mod_revision if entry.version else 0
             self._state = decode_or_none(entry.value, ScheduleState) if entry.version else None
@@ -61,11 +64,12 @@ class Scheduler:
         self._wakeup.set()
 
     def note_end(self, job_id: str) -> None:
+        """Note that a job has ended. Runs never overlap, so the next one may have been waiting for that."""
         if self._state is not None and job_id == self._state.last_job_id:
             self._wakeup.set()
 
     async def run(self, loaded: asyncio.Event) -> NoReturn:
-        """Spawn scheduled jobs until cancelled.
+        """Spawn scheduled jobs until cancelled. ``loaded`` is set while the dispatcher's copy of the store is complete.
 
         Raises ``Refused`` if the store denies access, or ``PeerLost`` if this node leaves the mesh.
         """
@@ -77,8 +81,8 @@ class Scheduler:
                 delay_s: float | None = RETRY_S
                 try:
                     delay_s = await self._advance()
-                # The store is unavailable, so retry later. The store reports its own outages.
                 except MinorityPartition:
+                    # The store is unavailable, so retry later. The store reports its own outages.
                     pass
                 except BacklogFull as error:
                     self._set_overdue_reason(f"a scheduled run is overdue: {error}")
@@ -120,6 +124,7 @@ class Scheduler:
         if occurrence_ms > now_ms:
             self._set_overdue_reason("")
             self.next_ms = occurrence_ms
+            # ``timer_s`` caps the sleep, so that a change of the wall clock is noticed.
             return timer_s(occurrence_ms - now_ms)
         if state.last_job_id in self._open_jobs:
             self._set_overdue_reason(describe_overlap(self._store.function, state.last_job_id))

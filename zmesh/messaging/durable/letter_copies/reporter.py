@@ -1,8 +1,8 @@
 """``LetterReporter``: tells senders about the dead letters of an ephemeral machine, so that they keep copies.
 
 An ephemeral machine may vanish with its disk, and with the dead letters (failed messages) on it. A dead letter is
-*resolved* when it is purged, or has ended after a replay. The sender's copy is then deleted. ``copies.py`` is the
-sender's side.
+*resolved* when it is purged, or has *ended* after a replay: it needs no further delivery, for example because it was
+handled. The sender's copy is then deleted. ``copies.py`` is the sender's side.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from zmesh.messaging.runtime import NodeRuntime
 REPEAT_S: Final = 2.0  # A report that has not been answered is repeated at this interval.
 
 
-class ReportedLetters:
-    """The dead letters of the messages from one sender's journal.
+class LetterSender:
+    """One sender's dead letters on this machine, and what that sender has been told about them.
 
     A new letter is in ``unresolved`` and ``unanswered``. The sender's answer removes it from ``unanswered``, and puts
     it into ``copied`` if a copy was made. When the letter is resolved, it leaves ``unresolved`` and ``copied``,
@@ -56,16 +56,17 @@ class LetterReporter:
         self._runtime = runtime
         self._locator = locator
         self._acks = acks
+        # This tells senders which messages have ended. ``await_copy`` makes it withhold that news for one message.
         self._progress = progress
         # The key is the id of the sender's journal.
-        self._senders: dict[bytes, ReportedLetters] = {}
+        self._senders: dict[bytes, LetterSender] = {}
         self._answered = asyncio.Event()
 
     def add(self, stored: StoredSpan, numbers: Iterable[int], failure: FailedAttempts) -> None:
         """Record that these messages of a span are dead letters."""
         if self._keeps_no_copies(stored.from_node):
             return
-        sender = self._senders.setdefault(stored.journal_id, ReportedLetters(stored.from_node))
+        sender = self._senders.setdefault(stored.journal_id, LetterSender(stored.from_node))
         for number in numbers:
             key = key_in_span(stored, number)
             report = LetterReport(key, LetterState.FAILED, failure.error[:MAX_ERROR_CHARS], failure.attempts)
@@ -149,9 +150,10 @@ class LetterReporter:
         return due
 
     def _keeps_no_copies(self, node_id: str) -> bool:
+        """Whether it is certain that a sender keeps no copies. A node that is not known yet may keep them."""
         return self._locator.is_known(node_id) and not self._locator.keeps_copies(node_id, self._runtime.node_id)
 
-    def _send(self, journal_id: bytes, sender: ReportedLetters) -> None:
+    def _send(self, journal_id: bytes, sender: LetterSender) -> None:
         """Send the oldest unanswered reports, unless some are on their way."""
         if not self._locator.is_up(sender.node_id):
             return

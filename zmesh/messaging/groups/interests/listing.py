@@ -2,7 +2,7 @@
 
 The record has two such lists, ``subscriptions`` and ``publications``, which decide which nodes connect to each other.
 Each *entry* is a group name or a wildcard pattern. An entry *covers* every name that it matches: ``reply.*`` covers
-``reply.1`` and ``reply.2``.
+``reply.1`` and ``reply.2``. The wildcard ``*`` (``ONE``) matches one token, and ``>`` (``REST``) all remaining ones.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ class ListedGroups:
         self._used: dict[str, None] = {}
         self._announced: tuple[str, ...] = ()
         self._announced_at = -inf
+        # This counts the announcements since the last ``shrink``.
         self._changes = 0
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
@@ -55,7 +56,11 @@ class ListedGroups:
         return self._entries[entry]
 
     def shrink(self, groups: Iterable[str]) -> bool:
-        """Keep only ``groups`` and the entries that were used since the last call. Returns whether to call again."""
+        """Keep only ``groups`` and the entries that were used since the last call.
+
+        Returns whether a later call might shorten the list further: if entries were kept because of their recent use,
+        or if the list has changed.
+        """
         before = self._entries
         self._entries = {entry: at for entry, at in before.items() if entry in self._used}
         may_shrink_further = bool(self._entries)

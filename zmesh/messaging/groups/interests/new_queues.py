@@ -22,7 +22,7 @@ from zmesh.messaging.runtime import NodeRuntime
 QUERY_INTERVAL_S: Final = 0.05
 
 # A queue is identified by (group or pattern, queue name).
-Key = tuple[str, str]
+QueueId = tuple[str, str]
 
 
 class _ServedQueue(Struct):
@@ -42,7 +42,7 @@ class NewQueues:
     A publisher learns of a queue group only from the records of its members. Members on other nodes do not shorten the
     wait, because a deploy may close them right afterwards. Further members on this node share the first one's wait.
 
-    In a small mesh, this node asks each publisher to confirm the member. In a *wide* mesh (more than 32 members), this
+    In a small mesh, this node asks each publisher to confirm the member. In a *wide* mesh (more than 32 nodes), this
     node does not know who the publishers are, and publishers older than version 0.7 cannot be asked. In these two
     cases, it simply waits for ``spread_s``, the time in which a record spreads.
     """
@@ -50,18 +50,19 @@ class NewQueues:
     def __init__(
         self, runtime: NodeRuntime, unicast: UnicastChannel, queues: Queues, connections: PublisherConnections
     ) -> None:
+        # The owner of this object sets this time, which grows with the size of the mesh.
         self.spread_s = 0.0
         self._runtime = runtime
         self._unicast = unicast
         self._queues = queues
         self._connections = connections
-        self._served: dict[Key, _ServedQueue] = {}
+        self._served: dict[QueueId, _ServedQueue] = {}
         # These queue groups have recently lost their last member on this node, oldest first.
-        self._left_at: dict[Key, float] = {}
+        self._left_at: dict[QueueId, float] = {}
         unicast.register(QueueQuery, self._receive_query)
         unicast.register(QueueConfirmation, self._receive_confirmation)
 
-    async def wait(self, agent_id: int, key: Key, timeout_s: float, *, is_wide: bool) -> list[str]:
+    async def wait(self, agent_id: int, key: QueueId, timeout_s: float, *, is_wide: bool) -> list[str]:
         """Wait for the publishers of a local agent's queue group. Returns those that have not confirmed in time."""
         clock = self._runtime.clock
         if key not in self._served:
@@ -74,6 +75,7 @@ class NewQueues:
         queue = self._served[key]
         queue.members.add(agent_id)
 
+        # ``is_revision_7`` means that the publisher runs version 0.7 or later.
         can_ask_all = not is_wide and all(record.is_revision_7 for record in self._connections.live_publishers())
         if not can_ask_all:
             await asyncio.sleep(queue.since + self.spread_s - clock())
@@ -98,7 +100,7 @@ class NewQueues:
         publishers = (record.node_id for record in self._connections.live_publishers() if record.is_revision_7)
         return [node_id for node_id in publishers if node_id not in queue.confirmed_by]
 
-    def left(self, agent_id: int, key: Key) -> None:
+    def left(self, agent_id: int, key: QueueId) -> None:
         """Note that a local agent has left a queue group."""
         queue = self._served.get(key)
         if queue is None:

@@ -5,6 +5,8 @@ each ring, so the graph is connected, and the number of neighbours does not grow
 
 To find them, a node *walks* along each ring in both directions. It *greets* one member at a time with a HELLO message,
 until one answers. It sends a *Leave* message to a member that it no longer wants as a neighbour.
+
+A *try* is one greeting and the wait for its answer. ``try_s`` is the length of that wait.
 """
 
 from __future__ import annotations
@@ -70,10 +72,10 @@ TRY_S: Final = 0.5
 # The wait never exceeds this, however slowly other members have answered.
 LONGEST_TRY_S: Final = 10.0
 # The wait is this multiple of the time that the last answer took.
-TRY_ANSWERS: Final = 3.0
+ANSWER_TIME_FACTOR: Final = 3.0
 # Each quick answer shortens the wait to this fraction.
 TRY_DECAY: Final = 0.75
-# A member that did not answer is greeted again after this time, plus whatever its wait exceeded ``TRY_S``.
+# A silent member is greeted again this long after its last greeting. A try longer than ``TRY_S`` adds the difference.
 RETRY_S: Final = 5.0
 # A walk along a ring ends after this many members. With nine of ten members dead, one node in a million then finds no
 # neighbour.
@@ -84,7 +86,7 @@ class _Candidate(Struct):
     """A member that this node has greeted, or that has greeted this node."""
 
     greeted_at: float
-    try_s: float = 0.0  # The member has this long to answer.
+    try_s: float = 0.0  # The member has this long to answer. It is 0 if this node has not begun a try.
     is_neighbour: bool = True
     has_answered: bool = False
     we_want: bool = False  # This node has greeted the member, and has not sent a Leave since.
@@ -140,6 +142,7 @@ class Overlay:
         self._rings = rings
         self._is_eligible = is_eligible
         self._candidates: dict[str, _Candidate] = {}
+        # The caller must run ``reconcile`` at this time.
         self._due: float | None = None
 
     # -- events from other nodes ---------------------------------------------------------------------------------------
@@ -169,7 +172,7 @@ class Overlay:
     def _answered(self, now: float, candidate: _Candidate) -> None:
         """Mark a member as responsive, and adapt the wait for answers to the time that this member has taken."""
         if candidate.try_s and not candidate.has_answered:
-            needed_s = min(TRY_ANSWERS * (now - candidate.greeted_at), self._longest_try_s)
+            needed_s = min(ANSWER_TIME_FACTOR * (now - candidate.greeted_at), self._longest_try_s)
             self.try_s = max(needed_s, TRY_DECAY * self.try_s, self._min_try_s)
             # The members that were greeted at the same time are probably just as slow.
             for other in self._candidates.values():
@@ -200,6 +203,7 @@ class Overlay:
         return True
 
     def changed(self, now: float) -> None:
+        """Make ``reconcile`` due at once, for example because a member has joined or left."""
         self._due = now
 
     # -- choosing neighbours -------------------------------------------------------------------------------------------
@@ -219,7 +223,11 @@ class Overlay:
         return self._due
 
     def _walk(self, now: float, walk: Iterable[str], wanted: dict[str, None], changes: NeighbourChanges) -> None:
-        """Walk up to the first member that answers, trying one member at a time."""
+        """Walk up to the first member that has answered, and add it and those that are being tried to ``wanted``.
+
+        Only one member is tried at a time. The walk continues past it, so that a more distant neighbour is kept until
+        the nearer member answers.
+        """
         is_trying = False
         for name in walk:
             candidate = self._candidates.get(name)
@@ -262,4 +270,5 @@ class Overlay:
                 changes.drop.append(name)
 
     def wait_until(self, until: float) -> None:
+        """Make ``reconcile`` due at ``until``, unless it is due earlier."""
         self._due = until if self._due is None else min(self._due, until)

@@ -3,6 +3,9 @@
 A replay must recognize each task of an earlier attempt, and repeat the order in which timers and threads woke it. So
 each task gets a reproducible id (``ScopeTask``), and each timer or thread is reported to the ``ScopeClock``.
 
+A *scope* is a job or one of its steps. A *wakeup* is an expired timer or a finished thread. The scope's clock records
+the order of wakeups, and decides when the job's code sees each. A replay is *exact* while it can follow that order.
+
 A task factory intercepts new tasks. asyncio has no such hook for timers and threads, so ``PatchedLoop`` wraps some
 methods of the event loop while jobs run. Only calls from a job's code are intercepted, not zmesh's own calls.
 ``internals.asyncio_frames`` inspects the stack to tell them apart. Its result, always called ``frames``, is one of:
@@ -40,6 +43,8 @@ from zmesh.functions.thread_pool import raise_as_failure
 # This many low bits of a task's hash are reserved for a counter that numbers sibling tasks. The low bits are used
 # because they determine the order of tasks in a set.
 ORDINAL_BITS: Final = 20
+# A timer's delay may be infinite, but is recorded as an integer. So it is capped at about 300 years.
+MAX_DELAY_S: Final = 1e10
 
 
 class TaskTree:
@@ -53,6 +58,7 @@ class TaskTree:
         self.running: dict[bytes, ScopeTask] = {}
         # These are the paths of the tasks that have ended during the replay.
         self.ended: set[bytes] = set()
+        # This counts the child tasks that were ever created.
         self.created = 0
 
     @property
@@ -105,12 +111,14 @@ class ScopeTask:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the task waits only for something within the job, such as another task or a replayed result.
+        """Whether the task waits for nothing outside the job, such as I/O or a real timer.
 
-        A task that might be waiting for I/O is not idle.
+        A replay asks this when the job has not yet made the next recorded call: if all tasks are idle, waiting longer
+        is pointless. So "idle" includes a task that is ready to run, or awaits another task or a replayed result.
         """
         task = self.task
         if task is None:
+            # The asyncio task is not attached yet, or has ended, so it cannot be inspected.
             return self.awaited_operations > 0
 
         awaited = internals.awaited_future(task)
@@ -139,9 +147,9 @@ class ScopeTask:
     def child(self, name: str, ordinal: int) -> ScopeTask:
         """Register a task that this task has created for a coroutine called ``name``."""
         position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
-        # The first child task inherits its parent's ``position``, by which ``CallHistory`` finds a call whose task path
-        # has changed. So ``await step()`` and ``await wait_for(step(), 5)`` match the same recorded call, even if
-        # ``wait_for`` creates a task.
+        # A child with the ordinal 0 keeps its parent's position. Suppose that a deploy changes ``await step()`` to
+        # ``await wait_for(step(), 5)``, which may run the step in a new task. The step's path then differs from the
+        # recorded one, but the replay still finds its result by the position.
         if ordinal:
             position = zlib.crc32(b"%s%d" % (position, ordinal)).to_bytes(POSITION_BYTES)
         digest = hashlib.blake2b(self.path + f"{name} {ordinal}".encode(), digest_size=8).digest()
@@ -276,7 +284,8 @@ class LoopHooks:
             return self._plain_task(coroutine, options)
 
         # When ``as_completed`` asks for the task of any of its coroutines, create the tasks for all of them, in
-        # argument order. For any other caller, the loop has no items.
+        # argument order. Other callers have no siblings. Skip the coroutine in which asyncio wraps other awaitables,
+        # because it is not one of the arguments.
         is_asyncio_wrapper = coroutine.__name__ == internals.AWAITABLE_WRAPPER
         if coroutine not in self._created_early and not is_asyncio_wrapper:
             for sibling in internals.arguments_of_as_completed(frames):
@@ -289,6 +298,7 @@ class LoopHooks:
         """Create a task as the event loop would without these hooks."""
         if self._factory is not None:
             return self._factory(self._loop, coroutine, **options)
+        # Only the simulator's event loop has a ``task_class``.
         return getattr(self._loop, "task_class", asyncio.Task)(coroutine, loop=self._loop, **options)
 
     def _job_task(self, parent: ScopeTask, coroutine: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
@@ -310,8 +320,9 @@ class LoopHooks:
         frames = None if task is None else internals.asyncio_frames()
         if task is None or not frames:
             return self._create_future()
-        # Libraries use ``Event`` and ``Condition`` to wait for I/O, so these two get a plain future. With a
-        # ``_StableFuture``, ``ScopeTask.is_idle`` would wrongly report the waiting task as idle.
+        # This is the name of the asyncio function that wants the future, or "" for ``Event`` and ``Condition``.
+        # Libraries use those two to wait for I/O, so they get a plain future. With a ``_StableFuture``,
+        # ``ScopeTask.is_idle`` would wrongly report the waiting task as idle.
         function = internals.future_function(frames[-1])
         if not function:
             return self._create_future()
@@ -341,7 +352,7 @@ class LoopHooks:
         if clock.is_closed or (is_alone and not clock.is_replaying):
             return self._call_later(delay_s, call, context=context)
         in_context = partial((copy_context() if context is None else context).run, call)
-        delay_us = int(max(0.0, min(delay_s, 1e10)) * MICROSECONDS)  # Cap the delay, because it may be infinite.
+        delay_us = int(max(0.0, min(delay_s, MAX_DELAY_S)) * MICROSECONDS)
         wakeup = Wakeup(task.source(function), delay_us, in_context, is_alone=is_alone)
         wakeup.handle = self._call_later(delay_s, clock.on_due, wakeup)
         clock.add(wakeup)
@@ -356,8 +367,8 @@ class LoopHooks:
             return submit(executor, func, *args)
 
         if executor is None:
-            # Wrap ``func`` in a function that is named after the job, so that ``task_stack`` can recognize the job's
-            # thread by its stack. ``task_stack`` expects this to be the innermost wrapper.
+            # Wrap ``func`` in a function that is named after the job. ``task_stack``, which shows where a job is
+            # waiting, finds the job's thread by that name, and expects this to be the innermost wrapper.
             func = partial(labelled(run_call), func)
         if executor is None or type(executor) is ThreadPoolExecutor:
             func = partial(_call_with_output_source, OUTPUT_SOURCE.get(), func)
