@@ -1,4 +1,9 @@
-"""Clone's public classes, and the sockets on which they run the state machines."""
+"""Clone's public classes, and the sockets on which they run the state machines.
+
+``_CloneClient`` and ``_CloneServer`` have what the blocking and the asyncio classes share. Their constructors call
+``_drive``, which creates the ``_driver`` that runs a state machine on sockets. ``_driver.ask`` starts an operation of
+the machine, and waits for its result. The client's results are just True for "done", hence ``Handle[bool]``.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,8 @@ from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Options, S
 
 # The server queues at most this many updates per client. A client that loses updates loads a new snapshot.
 MAX_QUEUED_UPDATES: Final = 100_000
+# A server uses three ports in a row. The servers of a pair exchange their status on a fourth.
+STATUS_PORT_OFFSET: Final = 3
 
 
 class _CloneClient(Handle[bool]):
@@ -77,7 +84,7 @@ class _CloneClient(Handle[bool]):
         self._codec = codec_of(codec, max_frame_bytes)
         self._drive(self._machine, _client_sockets(servers, identity, subtree, max_frame_bytes, options), context)
 
-    def _update(self, key: bytes, value: bytes, lifetime_s: float | None) -> Update:
+    def _new_change(self, key: bytes, value: bytes, lifetime_s: float | None) -> Update:
         check_frames([key], self._codec.limit_bytes)
         if lifetime_s is not None:
             check_times(lifetime_s=lifetime_s)
@@ -127,11 +134,11 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
         Raises:
             RequestTimeout: No confirmation arrived. The change may or may not have been applied.
         """
-        self._driver.ask(self._machine.change, self._update(key, self._codec.encode_frame(value), lifetime_s))
+        self._driver.ask(self._machine.change, self._new_change(key, self._codec.encode_frame(value), lifetime_s))
 
     def delete(self, key: bytes) -> None:
         """Delete a key for all clients."""
-        self._driver.ask(self._machine.change, self._update(key, b"", None))
+        self._driver.ask(self._machine.change, self._new_change(key, b"", None))
 
     def receive(self, timeout_s: float | None = None) -> Changed | None:
         """Wait for a key to change, and return it with its value. Returns None after ``timeout_s`` or ``stop``."""
@@ -151,6 +158,7 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
     def _wait_until_complete(self) -> None:
         if not self._machine.is_complete:
             self._driver.ask(self._machine.wait_until_complete)
+        # Apply the updates that are waiting on the sockets.
         self._driver.catch_up()
 
 
@@ -174,11 +182,11 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
 
         Raises ``RequestTimeout`` if the server does not confirm the change.
         """
-        await self._driver.ask(self._machine.change, self._update(key, self._codec.encode_frame(value), lifetime_s))
+        await self._driver.ask(self._machine.change, self._new_change(key, self._codec.encode_frame(value), lifetime_s))
 
     async def delete(self, key: bytes) -> None:
         """Delete a key for all clients."""
-        await self._driver.ask(self._machine.change, self._update(key, b"", None))
+        await self._driver.ask(self._machine.change, self._new_change(key, b"", None))
 
     async def receive(self) -> Changed:
         """Wait for a key to change, and return it with its current value."""
@@ -235,7 +243,9 @@ class _CloneServer(Handle[Any]):
         configs |= _client_sockets([peer], identity, b"", max_frame_bytes, peer_options)
         # A standby server only reads its peer's map, so it needs no socket for sending changes.
         del configs[change_socket(0)]
-        configs |= status_sockets(_port_after(endpoint, 3), _port_after(peer, 3), options, peer_options)
+        configs |= status_sockets(
+            _port_after(endpoint, STATUS_PORT_OFFSET), _port_after(peer, STATUS_PORT_OFFSET), options, peer_options
+        )
         self._drive(ClonePairMachine(server, star, client), configs, context)
 
 
@@ -255,7 +265,7 @@ class AsyncCloneServer(_CloneServer, AsyncHandle[Any]):
 def _port_after(endpoint: str, steps: int) -> str:
     """Return the endpoint whose port is ``steps`` higher. There must be room for three further ports."""
     found = re.fullmatch(r"(tcp://.+:)(\d+)", str(endpoint))
-    if found is None or not 0 < int(found[2]) <= 65535 - 3:
+    if found is None or not 0 < int(found[2]) <= 65535 - STATUS_PORT_OFFSET:
         raise ConfigurationError(
             f"the endpoint {endpoint!r} must have the form tcp://HOST:PORT, because Clone also uses the ports that "
             "follow PORT"
@@ -297,6 +307,7 @@ def _client_sockets(
         configs[snapshot_socket(number)] = SocketConfig(
             zmq.DEALER, [snapshots], options=options, max_frame_bytes=max_frame_bytes
         )
+        # Unlike PUB, XPUB reports when the server subscribes. The client then resends its unconfirmed changes.
         configs[change_socket(number)] = SocketConfig(
             zmq.XPUB, [changes], options=options, defaults={zmq.TCP_MAXRT: STALL_TIMEOUT_MS}
         )

@@ -1,4 +1,8 @@
-"""What Clone's clients and servers share: the names of their sockets, and the format of their messages."""
+"""What Clone's clients and servers share: the names of their sockets, and the format of their messages.
+
+A client first loads a *snapshot* of the server's map. To write, it sends a *change*. The server numbers the change, and
+publishes it to all clients as an *update*.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,6 @@ CHANGES: Final = "changes"
 
 
 # A client has three sockets per server. Their names include the server's index.
-
-
 def snapshot_socket(server: int) -> str:
     return f"snapshots {server}"
 
@@ -40,7 +42,7 @@ PRIVATE: Final = b"\xff"
 IDENTITY_BYTES: Final = 16
 _NUMBER: Final = struct.Struct(">Q")
 # A valid update has a sequence number below this limit.
-HIGHEST: Final = 2**62
+SEQUENCE_LIMIT: Final = 2**62
 
 
 class Update(NamedTuple):
@@ -48,7 +50,9 @@ class Update(NamedTuple):
 
     key: bytes
     number: int = 0
+    # An update repeats the UUID of its change, which confirms the change to its sender.
     uuid: bytes = b""
+    # The properties are lines of the form ``name=value``, such as ``ttl=30``.
     properties: bytes = b""
     value: bytes = b""
 
@@ -62,7 +66,7 @@ def decode_update(frames: Frames) -> Update | None:
     if len(frames) != 5 or len(frames[1]) != _NUMBER.size or not frames[0]:
         return None
     (number,) = _NUMBER.unpack(frames[1])
-    return Update(frames[0], number, *frames[2:]) if number < HIGHEST else None
+    return Update(frames[0], number, *frames[2:]) if number < SEQUENCE_LIMIT else None
 
 
 def encode_lifetime(seconds: float | None) -> bytes:

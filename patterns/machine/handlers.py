@@ -42,6 +42,7 @@ class ErrorReply(NamedTuple):
 
     @classmethod
     def of(cls, error_type: str, error_text: str, limit_bytes: float = MAX_ERROR_BYTES) -> ErrorReply:
+        # ``limit_bytes`` is the size limit of a frame. It is a float because it may be infinite.
         max_bytes = int(min(MAX_ERROR_BYTES, limit_bytes))
         return cls(ERROR_MARKER, *(text.encode(errors="replace")[:max_bytes] for text in (error_type, error_text)))
 
@@ -78,6 +79,7 @@ def check_blocking(handle: object, result: object) -> None:
 
 
 def check_handler(handle: object) -> None:
+    """Raise ``UsageError`` unless ``handle``, the user's handler, can be called."""
     if not callable(handle):
         raise UsageError(f"the handler must be a function, not {type(handle).__name__}")
 
@@ -96,22 +98,23 @@ class RequestHandler:
 
     def __init__(self, handle: Callable[..., Any], codec: FrameCodec, raise_errors: bool) -> None:
         check_handler(handle)
-        self._handle = handle
+        self._function = handle
         self._codec = codec
         self._raise_errors = raise_errors
 
     def call(self, frames: Frames, *arguments: object) -> Frames:
+        """Run a blocking handler. It gets the decoded request, followed by any ``arguments`` that the pattern adds."""
         try:
             request = self._codec.decode(frames)
         except PeerError as error:
             return self._reject(error)
         result = None
         try:
-            result = self._handle(request, *arguments)
+            result = self._function(request, *arguments)
             return self._codec.encode_body(result)
         except BLOCKING_FAILURES as error:
             # An async handler ends up here too, because its coroutine cannot be encoded as a reply.
-            check_blocking(self._handle, result)
+            check_blocking(self._function, result)
             if self._raise_errors:
                 raise
             return self._fail(error)
@@ -122,7 +125,7 @@ class RequestHandler:
         except PeerError as error:
             return self._reject(error)
         try:
-            result = self._handle(request, *arguments)
+            result = self._function(request, *arguments)
             return self._codec.encode_body(await result if inspect.isawaitable(result) else result)
         except BaseException as error:
             if self._raise_errors or not is_failure(error):
@@ -130,11 +133,11 @@ class RequestHandler:
             return self._fail(error)
 
     def _reject(self, error: PeerError) -> ErrorReply:
-        logger.warning("a request for the handler %s was rejected: %r", name_of(self._handle), str(error))
+        logger.warning("a request for the handler %s was rejected: %r", name_of(self._function), str(error))
         return self._reply_with(InvalidArguments(str(error)))
 
     def _fail(self, error: BaseException) -> ErrorReply:
-        logger.error("the handler %s failed, and so did its request", name_of(self._handle), exc_info=error)
+        logger.error("the handler %s failed, and so did its request", name_of(self._function), exc_info=error)
         return self._reply_with(error)
 
     def _reply_with(self, error: BaseException) -> ErrorReply:

@@ -17,7 +17,7 @@ from zmesh.tools.framework.output import MAX_LISTED, clock_time, summarized
 if TYPE_CHECKING:
     from zmesh import Incident, NodeActivity
 
-# A long list of nodes is cut to this many names.
+# A list of more than ``MAX_LISTED`` nodes is cut to this many names.
 NAMED_NODES: Final = 8
 # A summary quotes this many of the findings that it merges.
 EXAMPLES: Final = 3
@@ -80,6 +80,7 @@ def summary_reports(findings: Sequence[Finding]) -> Iterable[Report]:
     reports = [finding.report() for finding in findings]
     if len(shown) == len(findings):
         return reports
+    # People see only the merged findings, while ``--json`` still gets every report.
     return summarized(reports, [line for finding in shown for line in finding.report().lines], "doctor")
 
 
@@ -94,8 +95,8 @@ def name_list(names: Sequence[str]) -> str:
 
 def problem_finding(activity: NodeActivity, problem: Incident) -> Finding:
     """Turn a node's problem into a finding. The finding of a failing agent includes the agent's last error."""
-    is_named = problem.source == activity.node_id or problem.source in problem.reason
-    what = problem.reason if is_named else f"{problem.source}: {problem.reason}"
+    is_source_obvious = problem.source == activity.node_id or problem.source in problem.reason
+    what = problem.reason if is_source_obvious else f"{problem.source}: {problem.reason}"
     errors = [text for agent_id, _, text in activity.errors if problem.source == f"agent {agent_id}"]
     advice = f"its last error: {errors[0]}" if errors and problem.kind == zmesh.IncidentKind.AGENT_FAILING else ""
     text = f"{activity.node_id}, since {clock_time(problem.at_ms)}: {what}"
@@ -124,7 +125,8 @@ def latest_incidents(incidents: Iterable[Incident], configured: Container[str] |
             machine = incident.source
             latest = {key: earlier for key, earlier in latest.items() if not _is_about_revocation(earlier, machine)}
             continue
-        # A lasting fault has either ended, or is reported as a problem.
+        # A lasting fault has either ended, or is reported as a problem. AUDIT_RESTORED is no fault: it says that the
+        # audit log works again.
         if incident.is_lasting or incident.kind == kinds.AUDIT_RESTORED:
             continue
         is_unneeded_address = configured is not None and incident.source not in configured

@@ -25,14 +25,18 @@ class Stub:
     def __init__(self, callee: Callee, options: CallOptions) -> None:
         """Validate the options, and convert them for requests. Raises ``UsageError``."""
         given = checked_call_options(callee.name, options)
+        # The callee describes the function. Its ``marks`` are the options of its ``@zmesh.function`` decorator.
         self.callee = callee
         self.name = callee.name
+        # This decodes a result, or one item of a stream.
         self.read: Callable[[bytes], Any] = callee.read
+        # ``given`` has the options as the user passed them. ``options`` has the form that is sent to the node.
         self.given = dict(given)
         # If the options suit only jobs, this is the error message for an ordinary call.
         self._call_refusal = call_refusal(self.name, given)
         self.on_progress = given.pop("on_progress", None)
         self.options = plain_options(given)
+        # An older node would ignore ``Capability.node``, and call any machine. So such a request demands a newer node.
         self._min_version = 0
         if isinstance(self.options.to, Capability) and self.options.to.node is not None:
             self._min_version = NAMED_NODES_VERSION
@@ -66,6 +70,8 @@ class Stub:
         try:
             signature.read_arguments(payload)
         except InvalidArguments as error:
+            # If the caller is a handler, the error is its own bug, and must not be blamed on the request that it
+            # serves.
             error.is_of_call = True
             raise
         return self.request(Op.SPAWN, payload, job_id, is_checked=True)

@@ -15,6 +15,8 @@ import msgspec
 
 from zmesh.serialization.json_syntax import describe_json_error
 
+T = TypeVar("T")
+
 # A value is shown down to this depth. Each level takes one of the 1,000 nested calls that Python allows.
 MAX_LEVELS: Final = 500
 TOO_DEEP: Final = "nested too deeply"
@@ -26,7 +28,7 @@ _TOKENS: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?|[\[{]|[\]}]|[^"\[\]{}]+', re.D
 
 
 def for_json(value: object) -> Any:
-    """Convert a shared value for JSON. Each part below ``MAX_LEVELS`` is replaced by a string that says so."""
+    """Convert a value of the shared state for JSON. A note replaces each part nested deeper than ``MAX_LEVELS``."""
     # A stack replaces recursion. Each entry names a part by its container and key, so that the part can be replaced by
     # its copy. The list ``top`` gives the value itself such a container.
     top: list[Any] = [value]
@@ -72,10 +74,9 @@ def outline(text: str | bytes) -> dict[str, Any]:
     return {}
 
 
-T = TypeVar("T")
-
 # This matches a complete surrogate pair, a lone surrogate, or any other escape. Other escapes must be matched too, so
 # that the second character of an escaped backslash is not mistaken for the start of an escape.
+# A pair is an escape from D800 to DBFF, followed by one from DC00 to DFFF.
 _ESCAPES: Final = re.compile(r"\\(?:u[dD][89abAB]..\\u[dD][c-fC-F]..|(?P<lone>u[dD][89a-fA-F]..)|.)")
 
 

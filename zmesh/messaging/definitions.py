@@ -68,7 +68,8 @@ class Definitions:
     def __init__(self, mailboxes: Mapping[int, Mailbox]) -> None:
         self._mailboxes = mailboxes
         self._latest_code: dict[FunctionOrigin, object] = {}
-        # Maps an agent's mailbox to the names that it serves under, and to its function's code object.
+        # Maps an agent's mailbox to (identity, code object). The identity consists of the function's origin, and the
+        # agent's name and capabilities.
         self._definitions: WeakKeyDictionary[Mailbox, tuple[object, object]] = WeakKeyDictionary()
 
     def note(self, function: object, agent: Agent) -> Agent:
@@ -76,17 +77,18 @@ class Definitions:
         *_, innermost = layers_of(function)
         origin = origin_of(innermost)
         code = getattr(innermost, "__code__", None)
-        names = (origin, agent.metadata.get("name"), agent.capabilities)
+        identity = (origin, agent.metadata.get("name"), agent.capabilities)
         # A different code object under the same name means that the function was defined again. Lambdas are exempt,
         # because different lambdas can have the same name.
         is_redefined = self._latest_code.get(origin, code) is not code
         if is_redefined and not origin.qualified_name.endswith("<lambda>"):
-            for mailbox, (other_names, other_code) in self._definitions.items():
-                if other_names == names and other_code is not code and not mailbox.closed:
+            for mailbox, (other_identity, other_code) in self._definitions.items():
+                if other_identity == identity and other_code is not code and not mailbox.closed:
                     advice = f"to stop it, await network.unregister_agent({mailbox.agent_id})"
+                    # ``load`` imports the module only now that it is needed.
                     logger = load("logging").getLogger("zmesh.handlers")
                     logger.warning("an earlier definition of %s is still served beside the new: %s", origin, advice)
         self._latest_code[origin] = code
         if (own_mailbox := self._mailboxes.get(agent.agent_id)) is not None:
-            self._definitions[own_mailbox] = names, code
+            self._definitions[own_mailbox] = identity, code
         return agent

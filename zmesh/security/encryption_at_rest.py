@@ -3,6 +3,9 @@
 ``encrypt_mesh`` first writes a *mark file*, which declares the directory encrypted and identifies the key. From then
 on, any process that opens an unencrypted file encrypts it first. So if this process is killed half-way, all files can
 still be read. ``zmesh/base/sqlite/encryption.py`` finds the key.
+
+Within the mesh's directory, ``MARK`` names the mark file, ``KEY`` the default key file, and ``DIRECTORY`` the folder of
+the audit log. The *driver* is SQLCipher, which encrypts SQLite files and may not be installed.
 """
 
 from __future__ import annotations
@@ -81,6 +84,7 @@ def _load_or_create_key(directory: Path) -> StorageKey:
     """Return the key to encrypt with. A new key is created only if nothing is encrypted yet."""
     key = read_key(directory)
     file = key_file(directory)
+    # If the environment variable names another key file, the user must provide that file.
     if key is None and file != directory / KEY:
         raise UsageError(
             f"there is no key in {file} ({KEY_VARIABLE}): generate one with `openssl rand -hex {KEY_BYTES}`"
@@ -89,6 +93,7 @@ def _load_or_create_key(directory: Path) -> StorageKey:
     # key must be able to decrypt that line.
     line = encrypted_line(directory)
     if key is not None:
+        # ``open`` returns b"" for a line that it cannot decrypt.
         is_wrong_key = line and LineBox(key).open([line]) == [b""]
         # If the mark file exists, ``check_key`` reports a wrong key.
         if is_wrong_key and not (directory / MARK).exists():
@@ -109,6 +114,7 @@ def _load_or_create_key(directory: Path) -> StorageKey:
 def check_key(directory: Path) -> None:
     """Raise ``KeystoreError`` if a mesh's files are encrypted, and this process lacks the right key or the driver."""
     try:
+        # ``find_key`` takes any path inside the mesh's directory, and returns None if there is no mark file.
         if find_key(directory / DIRECTORY) is not None:
             check_driver()
         check_mark(directory)
@@ -117,5 +123,5 @@ def check_key(directory: Path) -> None:
 
 
 def _plain_files(directory: Path) -> Iterator[Path]:
-    """All files that are not encrypted yet, including those that were set aside."""
+    """All files that are not encrypted yet, including unreadable ones that were renamed and replaced."""
     return (path for path in sorted((directory / "nodes").glob("*/*.sqlite*")) if is_plain(path))

@@ -2,6 +2,9 @@
 
 The file ``HOME/MESH/tokens.msgpack`` stores only hashes, so reading the file does not reveal any token. A gateway
 checks the file whenever a token is used, so creating or revoking a token takes effect at once.
+
+A *bearer token* is a random string that the client sends. A *CURVE token* is a key pair for the ZeroMQ gateway, of
+which only the public key is stored. Keys are written in Z85, ZeroMQ's text encoding.
 """
 
 from __future__ import annotations
@@ -43,6 +46,8 @@ MAX_TOKENS: Final = 10_000
 MAX_VALID_S: Final = 10 * 366 * 86_400.0
 # An expired token stays in the file for as long as it was valid, and at least this long, so that it can be renewed.
 MIN_RETENTION_MS: Final = 3_600_000
+# An error message lists at most this many tokens.
+MAX_NAMED: Final = 20
 LOCK_TIMEOUT_S: Final = 10.0
 # Readers cache the token file for this long. A writer sleeps equally long after saving, so that every reader sees the
 # change by the time the writer returns.
@@ -153,7 +158,7 @@ def _named(tokens: Sequence[Token], name: str) -> list[Token]:
     """Return the records of a token, the latest renewal last. Raises ``UsageError`` if there are none."""
     found = [token for token in tokens if token.name == name]
     if not found:
-        names = ", ".join(dict.fromkeys(token.name for token in tokens[:20]))
+        names = ", ".join(dict.fromkeys(token.name for token in tokens[:MAX_NAMED]))
         raise UsageError(f"there is no token {name!r}" + (f"; existing tokens: {names}" if names else ""))
     return found
 
@@ -172,6 +177,7 @@ def _limit_overlap(tokens: list[Token], previous: Token, now_ms: int, end_ms: in
 
 def _append(tokens: list[Token], token: Token) -> None:
     """Add a new record. It replaces an earlier record of the same key."""
+    # The new token was made just now, so these are the other tokens that are still valid.
     others = [other for other in tokens if token.made_ms < other.expires_ms and other.name != token.name]
     for other in others:
         if other.digest == token.digest:
@@ -194,7 +200,7 @@ class Tokens:
         self._path = directory / "tokens.msgpack"
         self._lock = FileLock(directory / "tokens.lock")
         # These are the file's inode, mtime and size at the last read, which are used to detect changes.
-        self._seen: tuple[int, int, int] | None = None
+        self._file_version: tuple[int, int, int] | None = None
         self._known: dict[bytes, Token] = {}
         self._fresh_until = 0.0
 
@@ -221,11 +227,12 @@ class Tokens:
         except FileNotFoundError:
             state = None
         except OSError:
+            # ``explained`` turns the error into a ``KeystoreError`` with advice.
             with explained("read", self._path):
                 raise
-        if state != self._seen:
+        if state != self._file_version:
             self._known = {token.digest: token for token in self._load()}
-            self._seen = state
+            self._file_version = state
         self._fresh_until = now + FRESH_S
         return self._known
 
@@ -393,6 +400,7 @@ class Tokens:
         self._lock.acquire(LOCK_TIMEOUT_S)
         try:
             tokens = [token for token in self._load() if now_ms < _retained_until_ms(token)]
+            # Keep at most ``MAX_TOKENS`` expired tokens: those that can be renewed for the longest time.
             expired = sorted((token for token in tokens if token.expires_ms <= now_ms), key=_retained_until_ms)
             surplus = set(expired[:-MAX_TOKENS])
             tokens = [token for token in tokens if token not in surplus]
@@ -400,4 +408,5 @@ class Tokens:
             save(self._path, TokenFile(tuple(tokens)))
         finally:
             self._lock.release()
+        # Wait until the caches of all readers have expired.
         time.sleep(FRESH_S)

@@ -71,6 +71,7 @@ class AttachedJob:
         data = await self._ask(
             Op.JOB_RESULT, timeout_s=None if timeout_s is None else float(timeout_s), as_json=as_json
         )
+        # The node sends a JSON result with a leading newline.
         return data.removeprefix(b"\n") if as_json else data
 
     async def steps(self) -> list[JobStep]:
@@ -120,10 +121,12 @@ class AttachedJobs:
     async def find(self, job_id: str) -> str:
         return decode(await self._sender.perform(Request(Op.JOBS_FIND, job_id=job_id)), type=str)
 
+    # This method hides the built-in ``list`` in the class body, so annotations here say ``builtins.list``.
     async def list(self, wanted: JobFilter, limit: int, before: str) -> builtins.list[JobStatus]:
         return await self._ask(Op.JOBS_LIST, list[JobStatus], **wanted._asdict(), limit=limit, before=before)
 
     async def retry_all(self, wanted: JobFilter, *, dry_run: bool) -> Any:
+        # The reply is a count. ``warn`` allows the node to reply with a warning instead.
         return await self._ask(Op.JOBS_RETRY_ALL, object, **wanted._asdict(), dry_run=dry_run, warn=True)
 
     async def cancel_all(self, wanted: JobFilter, *, dry_run: bool) -> Any:
@@ -142,6 +145,7 @@ def attached_job(sender: RequestSender, callee: Callee, job_id: str) -> Job[Any]
 
 def attached_jobs(sender: RequestSender) -> Jobs:
     backend = AttachedJobs(sender)
+    # ``Jobs`` takes one backend that changes jobs and one that lists them. Here, the same object does both.
     return Jobs(backend, backend, partial(AttachedJob, sender))
 
 
@@ -150,7 +154,8 @@ async def spawn_job(sender: RequestSender, request: Request) -> tuple[str, bool]
 
     If the caller is itself a job, the child's id is derived in this process, because the parent runs here.
     """
-    # A blocking client within a job uses that job's node, which derives the id.
+    # If the job service was never imported, no job runs in this process, and the import can be saved. A blocking client
+    # within a job uses that job's node, which derives the id itself.
     if "zmesh.functions.jobs.service" in sys.modules and not isinstance(sender, BlockingSender):
         from zmesh.functions.jobs.service import choose_job_id
 

@@ -2,6 +2,8 @@
 
 A state that is too large for one value of the Raft store is split into *chunks*, which have keys of their own. The
 state's key then holds only a reference to the chunks.
+
+A *host* is a node that runs keyed agents of one name. The ``SlotTable`` lists those hosts.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ class KeyedStates:
     """
 
     def __init__(self, store: StrongStore, table: SlotTable) -> None:
+        # Only writes need special handling, so these three parts of the backend come straight from the store.
         self.clock = store.clock
         self.value = store.value
         self.watch_value = store.watch_value
@@ -70,11 +73,13 @@ class KeyedStates:
             async with aclosing(ChunkWriter(self._store, _wrap_reference)) as writer:
                 done = await commit(writer)
         finally:
+            # Even a failed write may have left chunks behind.
             if is_large and write.key not in self._large_keys:
                 self._large_keys.add(write.key)
                 self.collection_due.set()
         if write.key in self._large_keys:
             with suppress(NetworkError):
+                # The trailing space selects exactly this key, and not all keys that begin with it.
                 await collect_chunks(self._store, f"{write.key} ")
         return done
 
@@ -104,4 +109,5 @@ class KeyedStates:
 
 def _wrap_reference(write: Put, reference: bytes) -> bytes:
     """Mark the reference to a sealed value as sealed too, so that it satisfies a policy that requires sealing."""
+    # A *sealed* value is encrypted end to end, and is recognized by the prefix ``MAGIC``.
     return MAGIC + reference if is_sealed(write.value) else reference

@@ -34,7 +34,7 @@ from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 MIN_READ_TIMEOUT_S: Final = 1.0
 
 T = TypeVar("T")
-W = TypeVar("W")
+QueryT = TypeVar("QueryT")
 
 
 class _TimeLimit:
@@ -104,17 +104,17 @@ class LocalJob:
         limit = _TimeLimit(timeout_s, store.strong.clock)
         record, packed = await self._wait_for_success(store, limit)
         reads = Get(store.keys.status + self.id), Get(store.keys.data(record) + RESULT_JSON)
-        done = await self._fetch(limit, store.strong.read, reads)
-        status = item_at(done, 0)
-        json = item_at(done, 1)
-        current = None if status is None else read_record(status.value)
+        replies = await self._fetch(limit, store.strong.read, reads)
+        record_entry = item_at(replies, 0)
+        json_entry = item_at(replies, 1)
+        current = None if record_entry is None else read_record(record_entry.value)
         # The job may have been deleted since it finished, or replaced by a new job with the same id.
         if current is None or current.uid != record.uid:
             raise self._expired()
         # The JSON is stored only if it differs from the converted MessagePack.
-        if json is None:
+        if json_entry is None:
             return untyped_json(await self._load(store, packed, limit))
-        return json_of(StoredResult(b"", await self._load(store, json, limit)))
+        return json_of(StoredResult(packed=b"", json=await self._load(store, json_entry, limit)))
 
     async def _result_as_msgpack(self, timeout_s: float | None) -> bytes:
         store = await self._store_of(self.function)
@@ -122,7 +122,7 @@ class LocalJob:
         _, packed = await self._wait_for_success(store, limit)
         return await self._load(store, packed, limit)
 
-    async def _fetch(self, limit: _TimeLimit, read: Callable[[W, float], Awaitable[T]], what: W) -> T:
+    async def _fetch(self, limit: _TimeLimit, read: Callable[[QueryT, float], Awaitable[T]], what: QueryT) -> T:
         """Read a part of the result, and retry during an outage until the timeout.
 
         A read that makes progress is not cut off, so a finished job returns its result even with a very short timeout.
@@ -132,6 +132,7 @@ class LocalJob:
             try:
                 return await read(what, STORE_TIMEOUT_S)
             except MinorityPartition as error:
+                # While time is left, or if there is no limit, ``retry_until_available`` catches the error and retries.
                 if limit.left_s != 0:
                     raise
                 raise RequestTimeout(
@@ -142,6 +143,7 @@ class LocalJob:
         return await retry_until_available(read_in_time)
 
     async def _load(self, store: JobStore, result: KeyValue, limit: _TimeLimit) -> bytes:
+        """Return the whole value of a result's entry. The entry of a large result only refers to its chunks."""
         whole = await self._fetch(limit, store.strong.load, result)
         if whole is None:
             raise self._expired()
@@ -151,6 +153,7 @@ class LocalJob:
         """Wait for the job to end, and return its record and its result's entry. Raises unless the job succeeded."""
         timeout_s = limit.timeout_s
         if timeout_s is None or timeout_s >= MIN_READ_TIMEOUT_S:
+            # Give a new job a moment to finish, because an immediate read would only show that it is queued.
             await store.wait_if_just_spawned(self.id)
         seen = None
         # Read the job once before waiting, so that a finished job returns its result even with a very short timeout.
@@ -200,6 +203,7 @@ class LocalJob:
             if scope is not None:
                 scope.execution.set_obstacle(wait, "")
 
+        # ``absence`` says why the Raft store is unavailable, or is "".
         why = store.strong.absence or _why_unfinished(record, blocked_reason)
         raise RequestTimeout(f"job {self.id!r} of {self.function} did not finish within {limit.timeout_s:g} s: {why}")
 
@@ -230,6 +234,7 @@ class LocalJob:
         _, arguments = caller_of(stored)
         # To convert the arguments by their types, a worker must run the user's validators. Avoid that if this job has
         # hung or crashed workers, because the validators may be the cause.
+        # ``SLOW_KEY`` means that computing the job's concurrency key, which also runs them, has not finished.
         is_suspect = record.error_type in ("WorkerHung", "NodesLost") or record.obstacle == SLOW_KEY
         is_untyped = is_suspect or is_json(arguments)
         typed = None if is_untyped else await store.catalog.arguments_json(self.function, arguments)

@@ -2,6 +2,8 @@
 
 An *operation* is one HTTP method on one path. Decorating a handler with ``@operation`` adds it to ``OPERATIONS``, from
 which both the routes and the OpenAPI document are built.
+
+``Problem`` is the JSON body of every error response.
 """
 
 from __future__ import annotations
@@ -25,6 +27,9 @@ Handler = Callable[[Request, Any], Awaitable[Response]]
 HandlerT = TypeVar("HandlerT", bound=Handler)
 ParamsT = TypeVar("ParamsT", bound="QueryParams")
 
+# A JSON schema refers to a named type by this path.
+_REF_TEMPLATE: Final = "#/components/schemas/{name}"
+
 
 class QueryParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The query parameters of an operation. The ``Meta`` of each field describes it."""
@@ -37,7 +42,7 @@ def parse_params(request: Request, kind: type[ParamsT]) -> ParamsT:
         return msgspec.convert(given, kind, strict=False)
     except msgspec.ValidationError:
         # Find the parameter at fault, so that the error can name it and its valid values.
-        _, components = msgspec.json.schema_components((kind,), ref_template=_COMPONENTS)
+        _, components = msgspec.json.schema_components((kind,), ref_template=_REF_TEMPLATE)
         schemas = components[kind.__name__]["properties"]
         for name, value in given.items():
             if name not in schemas:
@@ -105,7 +110,7 @@ def operation(
 ) -> Callable[[HandlerT], HandlerT]:
     """Register the decorated function as an operation. Its docstring is the description in OpenAPI.
 
-    ``body`` is ``has_body`` or ``takes_json`` of ``Operation``.
+    If the request has a body, pass ``has_body=True`` for arbitrary bytes, or ``takes_json=True`` for a JSON value.
     """
 
     def add(handler: HandlerT) -> HandlerT:
@@ -117,14 +122,15 @@ def operation(
 
 # -- OpenAPI -----------------------------------------------------------------------------------------------------------
 
-# Generators of clients skip the media type */*, and take the first one that they know.
+# A payload can have any media type, but tools that generate client code ignore */*. They use the first type that they
+# know, so the types are listed one by one, with raw bytes first.
 _BYTES: Final[Mapping[str, object]] = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
 _PAYLOAD: Final = {**_BYTES, "text/plain": {"schema": {"type": "string"}}, "application/json": {"schema": {}}}
-_COMPONENTS: Final = "#/components/schemas/{name}"
 
 
 def openapi_document(operations: Iterable[Operation]) -> dict[str, Any]:
     """Describe the operations in OpenAPI 3.1."""
+    # Each ``Operation`` is called ``route`` below, because ``operation`` is the decorator.
     operations = list(operations)
 
     # Generate the schemas of all types together, so that they share their components.
@@ -132,7 +138,7 @@ def openapi_document(operations: Iterable[Operation]) -> dict[str, Any]:
     for route in operations:
         answer_types = route.answer.values() if isinstance(route.answer, Mapping) else [route.answer]
         types |= dict.fromkeys(answer_types)
-    schemas, components = msgspec.json.schema_components(tuple(types), ref_template=_COMPONENTS)
+    schemas, components = msgspec.json.schema_components(tuple(types), ref_template=_REF_TEMPLATE)
     _loosen_tuples([schemas, components])
     schema_of = dict(zip(types, schemas, strict=True))
 

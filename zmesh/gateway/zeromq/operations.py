@@ -5,6 +5,12 @@ same encoding. ``_SERVICES`` has the services, each with the class of its argume
 
 Three services are not in that table, because they never finish: ``zmesh.subscribe``, ``zmesh.register`` and
 ``zmesh.watch``. They send each event, message or change as a partial reply, until the connection closes.
+
+Clients speak *Majordomo*, the ZeroMQ Guide's protocol for requests to named services. A *lane* is a series of writes
+that run in order, independently of the client's other lanes.
+
+MessagePack from Python callers can name classes for the receiver to build. A gateway client must not choose classes, so
+its payloads pass through ``for_request`` or ``for_message``, which make the receiver ignore such names.
 """
 
 from __future__ import annotations
@@ -68,8 +74,8 @@ if TYPE_CHECKING:
     from zmesh.gateway.services.gateway import Gateway
 
 ACK: Final = b"zmesh.ack"
-LANES: Final = b"zmesh.lanes"
-ABANDON: Final = b"zmesh.abandon"
+LANES: Final = b"zmesh.lanes"  # This asks the session to turn lanes on.
+ABANDON: Final = b"zmesh.abandon"  # This tells the session that the client no longer waits for a reply.
 SUBSCRIBE: Final = b"zmesh.subscribe"
 REGISTER: Final = b"zmesh.register"
 WATCH: Final = b"zmesh.watch"
@@ -77,8 +83,16 @@ SUBSCRIPTIONS: Final = frozenset({SUBSCRIBE, REGISTER, WATCH})  # These requests
 # These requests are the writes. They run in order within a connection, or within a lane (see ``MajordomoSession``).
 # They still run after the connection has closed.
 WRITES: Final = frozenset(
-    {b"zmesh.publish", b"zmesh.send", b"zmesh.broadcast", b"zmesh.put", b"zmesh.add", b"zmesh.delete", b"zmesh.spawn"}
-    | {b"zmesh.clear_retained"}
+    {
+        b"zmesh.publish",
+        b"zmesh.send",
+        b"zmesh.broadcast",
+        b"zmesh.put",
+        b"zmesh.add",
+        b"zmesh.delete",
+        b"zmesh.spawn",
+        b"zmesh.clear_retained",
+    }
 )
 # An acknowledgement also runs after its connection has closed. It is not ordered with the writes, because a write may
 # be waiting for that very acknowledgement.
@@ -89,6 +103,12 @@ LAST_WRITES_S: Final = 5.0  # An agent outlasts its connection by at most this t
 
 
 # -- the arguments of the built-in services ----------------------------------------------------------------------------
+#
+# These fields have the same meaning wherever they occur:
+# - ``reply``: if false, a successful request gets no reply.
+# - ``raw``: return the content as opaque ``data``, and not as a decoded ``value``.
+# - ``details``: also return a key's details, such as the values that were written concurrently.
+# - ``seen``: the vector clock of the version that the client has read.
 
 
 class _Arguments(Struct, forbid_unknown_fields=True):
@@ -238,6 +258,7 @@ class MajordomoOperations:
         self._network = gateway.network
         self._caller = caller
         self._jobs = ClientJobs(caller)
+        # ``keeps_packed`` returns stored MessagePack as it is, instead of converting it to JSON.
         self._state = ClientState(caller, keeps_packed=True)
         # This agent sends for a client that has registered none. It is fetched on first use.
         self._token_agent: Agent | None = None
@@ -357,6 +378,7 @@ class MajordomoOperations:
             if request.has_parts and (await functions.function_named(self._caller, name)).stream:
                 async with sender.stream(to, payload, timeout_s=timeout_s, idempotent=options.idempotent) as items:
                     async for item in items:
+                        # Trailing whitespace means nothing in JSON, but in MessagePack the same bytes are data.
                         await send_part(item.rstrip() if is_json(payload) else item)
                 return b""
             if not request.options:  # This takes the fast path of requests.
@@ -499,7 +521,7 @@ class MajordomoOperations:
                     del self._subscriptions[request]
 
     def repeat(self, request: MajordomoRequest) -> None:
-        """Handle a request that is identical to a running one."""
+        """Handle a repeated request. By repeating a subscription, a client confirms that it has read all events."""
         if request in self._subscriptions:
             self._subscriptions[request].confirm()
 
@@ -537,6 +559,7 @@ class MajordomoOperations:
         return {"id": job.id, "is_new": job.is_new}
 
     async def _status(self, given: _JobId, _: Encoding) -> object:
+        # ``found`` is the job's status at the time of the lookup.
         return (await self._jobs.job(given.id, given.function)).found
 
     async def _result(self, given: _JobResult, encoding: Encoding) -> object:
@@ -559,6 +582,7 @@ class MajordomoOperations:
         async with aclosing(self._state.watch_values(given.prefix, given.consistency, with_conflicts=True)) as changes:
             async for found in changes:
                 item = {"key": found.key, **_key_fields(found, encoding, is_raw=given.raw)}
+                # ``other`` has the CRDTs under the same key, such as a counter.
                 if found.other:
                     item["other"] = found.other
                 await send_part(write(item, encoding is Encoding.JSON))

@@ -14,6 +14,10 @@ Absent receivers need their copies too. The publisher knows them from two source
 
 A *work item* is a message that any of several agents may handle. An agent is *lasting* if it keeps its id after a
 restart.
+
+A *durable group* is a queue in the directory, identified by (pattern, queue name). When a deploy changes its pattern,
+the groups that take over its stored events are its *heirs*. A ``StoredSpan`` is a run of consecutive messages in the
+journal. *Earlier* and *older* nodes both run a previous version of zmesh: ``is_revision_8`` means 0.8 or later.
 """
 
 from __future__ import annotations
@@ -69,7 +73,7 @@ TRANSIENT_S: Final = 3600.0
 # A reported member has this long to appear in its node's record.
 ANNOUNCING_S: Final = 30.0
 PLAN_MS: Final = 250  # A plan is renewed this often, because members expire and sessions end without any notice.
-# A group or queue has at most this many stored members, since each gets a copy.
+# A group or queue has at most this many stored members, since each gets a copy. The caches have the same limit.
 MAX_MEMBERS: Final = 10_000
 # An agent remembers this many groups that it has left, which bounds the memory of one that keeps changing groups.
 MAX_LEFT_GROUPS: Final = 100
@@ -108,6 +112,12 @@ class Recipients:
     Ordinary group messages reach only the members that are present. A durable publisher must also know the absent ones,
     so it keeps a list of members of its own, in the journal. Each copy is then an ordinary durable message to one
     agent. Used on the loop's thread.
+
+    The class has three roles, in this order below:
+
+    1. As the ``AgentLocator``, it tells the delivery code where agents are, and what they may receive.
+    2. As a publisher, it stores the copies and keeps the list of members. Start reading at ``publish``.
+    3. As a subscriber's node, it reports its own agents' memberships to the publishers.
     """
 
     def __init__(
@@ -129,6 +139,8 @@ class Recipients:
         self._groups = groups
         self._durable = durable
         self._directory = directory
+        # In a partition, durable groups may exist that this node cannot know. An extra copy of each event is *held* for
+        # them, and waits in the outbox under the pseudo agent id ``HELD``.
         self._held = HeldEvents(plane.runtime, directory, durable)
         self._agents = agents
         self._absence_s = absence_s
@@ -174,6 +186,7 @@ class Recipients:
                 self._held.release_later()
 
     def prepare_delivery(self) -> None:
+        """Learn the durable groups, because the outbox has received events that another node has published."""
         if not self._is_preparing:
             self._is_preparing = True
             self._runtime.tasks.supervise("learning the durable groups", self._learn_groups)
@@ -184,9 +197,10 @@ class Recipients:
         await self._load()
         await self._directory.learn()
 
-    # -- ``AgentLocator``, whose methods are documented in ``locator.py`` ----------------------------------------------
+    # -- ``AgentLocator`` ---------------------------------------------------------------------------------------------
 
     def home_of(self, agent_id: int) -> str | None:
+        """Return the node of an agent, or None if it is unknown."""
         return self._runtime.node_id if agent_id in self._agents else self._registry.home_of(agent_id)
 
     def reachability(self, agent_id: int) -> Reachability:
@@ -196,10 +210,12 @@ class Recipients:
         return Reachability.PRESENT if self._registry.is_alive(node_id) else Reachability.SILENT
 
     def may_serve(self, node_id: str) -> bool:
+        """Whether a node is trusted to store and deliver the outgoing messages of ephemeral machines."""
         is_permanent = not is_ephemeral(self._registry.certificate_of(node_id))
         return is_permanent and self._runtime.access.may_replicate_state(node_id)
 
     def keeps_copies(self, sender: str, receiver: str) -> bool:
+        """Whether a node keeps its messages until the receiver, which may vanish with its disk, has handled them."""
         nodes = self._registry.table.nodes
         are_both_known = sender in nodes and receiver in nodes
         if not are_both_known or not is_ephemeral(nodes[receiver].record.certificate):
@@ -217,6 +233,7 @@ class Recipients:
         return bool(self._registry.incarnation_of(node_id)) and self._registry.is_alive(node_id)
 
     def supports_reassignment(self, node_id: str) -> bool:
+        """Whether a node accepts work items that their sender keeps too, and may give to another agent."""
         # A record has no flag for this feature, so the flag for policies stands in for it.
         return self._registry.table.supports_policies(node_id)
 
@@ -225,10 +242,12 @@ class Recipients:
         return node is not None and node.record.supports_durable_spans
 
     def supports_proofs(self, node_id: str) -> bool:
+        """Whether a node reads *proofs*: signatures that show the real sender of a forwarded message."""
         node = self._registry.table.nodes.get(node_id)
         return node is not None and node.record.is_revision_8
 
     def lacks_producer_ids(self, agent_id: int) -> bool:
+        """Whether an agent's last known node is too old to tell a sender's processes apart."""
         # Versions up to 0.3.0 have no producer ids. They are recognized by a field that their records lack.
         node_id = self.home_of(agent_id) or self._registry.table.last_home_of(agent_id)
         return node_id is not None and self._registry.table.lacks_voter_preference(node_id)
@@ -256,6 +275,7 @@ class Recipients:
         )
 
     def is_for_earlier_group(self, work: StoredSpan) -> bool:
+        """Whether these are events of a durable group whose last recorded member ran a version before 0.8."""
         target = decode_target(work.target) if work.target else None
         if not isinstance(target, GroupQueue):
             return False
@@ -301,23 +321,28 @@ class Recipients:
         return [member for member in heir.members if member != from_agent] if heir else []
 
     def allowed(self, work: StoredSpan, members: Iterable[int]) -> list[int]:
+        """Return those members of a queue that may get these events. The sender never gets its own."""
         others = [member for member in members if member != work.senders[0]]
+        # ``origin`` is set only if this node has taken the work over from another node.
         if not work.origin:
             return others
         return [member for member in others if self.may_forward(work, member)]
 
     def has_other_pattern(self, received: StoredSpan) -> bool:
+        """Whether these are a queue's events for a local typed subscriber whose pattern does not match their topic."""
         typed = self._typed_subscribers.get(received.to_agent)
         if typed is None or not is_queue(received.target):
             return False
         return not matches(typed.group, received.group)
 
     def ending_of(self, target: Target, topic: str = "") -> GroupState | None:
+        """Return DELETED or REPLACED if the target is a durable group that needs no more copies, and otherwise None."""
         if not isinstance(target, GroupQueue) or self._refreshed_members((target.pattern, target.name)):
             return None
         return self._directory.table.ending_of(target, topic)
 
     def workers(self, work: StoredSpan) -> list[int]:
+        """Return the present agents that can take these work items: a queue's members, or those with a capability."""
         target = decode_target(work.target)
         if isinstance(target, GroupQueue):
             members = self._available_members(target, work.group, work.timestamp_ms, work.senders[0])
@@ -335,6 +360,7 @@ class Recipients:
     def may_send(
         self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool, certificate: bytes = b""
     ) -> bool | None:
+        """Whether the policy allows a message to an agent, directly or through ``group``. None means not known yet."""
         access = self._runtime.access
         if not group:
             return access.may_deliver(node_id, from_agent, to_agent, group, certificate)
@@ -361,6 +387,7 @@ class Recipients:
 
         Raises ``JournalError``, ``UnknownAgent``, ``UsageError``.
         """
+        # A durable message must fit into one chunk of a link, which has ``ATTACHMENT_BYTES``.
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
         if not options.is_sealed:
             self._runtime.access.check_publish_unsealed(group)
@@ -506,7 +533,9 @@ class Recipients:
     def may_hear(self, agent_id: int, group: str, queue: str) -> bool:
         """Whether the policy lets an agent receive this group. An absent agent may, as it was checked on joining."""
         node_id = self.home_of(agent_id)
+        # It only matters whether ``queue`` is empty, so callers may pass a queue's name or its encoded target.
         act = subscription_act(queue)
+        # ``may`` returns None if it cannot decide yet, which is not a refusal.
         return node_id is None or self._runtime.access.may(node_id, act, group, agent_id) is not False
 
     def _ready_members(self, key: tuple[str, str]) -> list[int]:
@@ -596,6 +625,8 @@ class Recipients:
     def _is_gone_for_good(self, member: StoredGroupMember, absent_ms: int, group_ended_ms: int) -> bool:
         """Whether an absent member needs no more copies. ``group_ended_ms`` is 0 if its group has not ended."""
         limit_ms = self._absence_s * MS_PER_S
+        # Time that a forward step of the clock has skipped is no absence. ``SEEN_MS`` is added because a present
+        # member's ``seen_ms`` is renewed only that often.
         if absent_ms - self._runtime.clock_steps.skipped_ms(limit_ms) > limit_ms + SEEN_MS:
             return True
         if member.seen_ms < group_ended_ms:
@@ -727,6 +758,7 @@ class Recipients:
         self._listening_publishers = {asker: None for asker in self._listening_publishers if asker.closed is None}
         self._listening_publishers[outbox] = None
         members = list(self._own_members())
+        # Send one report even if there are no members, because the publisher waits for ``is_last``.
         for at in range(0, max(1, len(members)), MAX_REPORTED_MEMBERS):
             end = at + MAX_REPORTED_MEMBERS
             outbox.send_control(MembersReport(members[at:end], is_last=end >= len(members)))
@@ -813,7 +845,10 @@ class Recipients:
 
 
 class GroupDelivery:
-    """The delivery of all copies of a message to a group, for its receipt."""
+    """The delivery of all copies of a message to a group, for its receipt.
+
+    A ``Receipt`` passes its message's number to each method. This object tracks only one message, and ignores it.
+    """
 
     def __init__(self, copies: Sequence[Receipt]) -> None:
         self.receipt_prefix = ""

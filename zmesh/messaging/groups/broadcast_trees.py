@@ -17,6 +17,13 @@ of a ``Positions`` message says which case applies:
     sender         greeting    reply     a new receiver
     established    HELLO       ANSWER    skips the earlier broadcasts
     new            STRANGER    UPDATE    skips nothing
+
+``BroadcastTrees`` is the entry point. The classes after it provide its flow control:
+
+- ``SharedCredit`` returns a frame's credit to the sender when the last user of the frame has finished.
+- ``DeliveredFrame`` holds that credit for the local agents.
+- ``OwnFrame`` and ``OwnBroadcasts`` track this node's frames until its neighbours acknowledge them.
+- ``NeighbourLink`` queues the messages to one neighbour.
 """
 
 from __future__ import annotations
@@ -72,6 +79,8 @@ FIRST_TRY_S: Final = 3.0
 # A new node waits this long to hear from a neighbour. Nodes contact their neighbours only when broadcasts are in use.
 # If none makes contact in time, the new node assumes that nothing has been broadcast yet.
 GREETED_S: Final = 10.0
+# An agent is treated as a slow consumer only if its backlog is at least the flow control window divided by this number.
+HELD_WINDOW_DIVISOR: Final = 8
 
 
 class _Member(Struct):
@@ -101,11 +110,13 @@ class BroadcastTrees:
         self.is_on = False
         self._runtime = runtime
         self._links = links
+        # The *local members* are this node's agents. All other members in this class are nodes of the mesh.
         self._local_members = members
         self.signer = signer
 
         # -- the choice of neighbours
         self._members: dict[str, _Member] = {}
+        # The rings order the members by their names, alike on every node. The overlay picks neighbours from them.
         self._rings = Rings((runtime.node_id,))
         # Scale the timeouts below if the node's timers are configured to run less often than the default.
         self._timeout_scale = runtime.timeout_scale
@@ -120,6 +131,8 @@ class BroadcastTrees:
 
         # -- when the trees begin to be used
         self._is_dormant = True
+        # While the trees are off, only rare events, such as a change of members, wake ``tick`` early. ``turn_on`` and
+        # ``turn_off`` add the same timer again, which replaces this setting.
         runtime.timers.add(self.tick, groups=TimerGroup.RARE)
         self._is_client = False
         # These nodes were members when the mesh's first broadcast was sent, so they must receive every broadcast. A
@@ -129,6 +142,7 @@ class BroadcastTrees:
         self._new_until = 0.0
 
         # -- sending, verifying and forwarding frames
+        # This postpones the frames of agents that are not in the registry yet, which the policy cannot authorize.
         self._newcomers = Newcomers(runtime)
         self.machine = Plumtree(runtime.node_id, runtime.incarnation)
         self._neighbours: dict[str, NeighbourLink] = {}
@@ -138,8 +152,9 @@ class BroadcastTrees:
         # This maps a publisher whose certificate is missing to the neighbour that forwarded the publisher's broadcast.
         # When the certificate arrives, ``add_member`` requests the broadcast again, so that it can be verified.
         self._unverified: dict[str, str] = {}
-        # While a frame is being received or published, its flow control credit is kept here.
-        self._credit: SharedCredit | None = None
+        # ``receive`` and ``publish`` put their frame's credit here while the state machine runs. The machine's effects
+        # carry no credit, so ``_apply`` and ``_send`` take it from here.
+        self._current_credit: SharedCredit | None = None
         # The latest frame is encoded only once for all neighbours.
         self._last_gossip: Gossip | None = None
         self._last_gossip_bytes = b""
@@ -250,11 +265,11 @@ class BroadcastTrees:
                 self._activate(self._runtime.clock())
             first_number = machine.own.expected
             self._own_broadcasts.add(first_number)
-        credit = self._credit = self._own_broadcasts.credit_for(len(data))
-        # ``_send`` signs the frame when it first goes to a neighbour.
+        credit = self._current_credit = self._own_broadcasts.credit_for(len(data))
+        # The signature stays empty until ``_send`` first sends the frame. An own frame needs no decoded form.
         unsigned = SignedFrame(data, b"", None)
         self._apply(machine.publish(self._runtime.clock(), count, len(data), unsigned))
-        self._credit = None
+        self._current_credit = None
         credit.release()
 
     @property
@@ -284,10 +299,10 @@ class BroadcastTrees:
             except ProtocolViolation as violation:
                 self._runtime.refuse(sender, violation)
                 continue
-            credit = self._credit = SharedCredit(credit_bytes, credit_window.release)
+            credit = self._current_credit = SharedCredit(credit_bytes, credit_window.release)
             if self.is_on and sender in self._members:
                 self._receive(self._runtime.clock(), sender, message)
-            self._credit = None
+            self._current_credit = None
             is_still_held = credit.drop_first_reference()
             if is_still_held:
                 held += 1
@@ -453,9 +468,9 @@ class BroadcastTrees:
             if isinstance(effect, SendTo):
                 self._send(effect.neighbour, effect.message)
             elif isinstance(effect, DeliverBroadcast):
-                # ``receive`` or ``publish`` has set ``_credit`` to the flow control credit of the current frame.
-                if self._credit is not None:
-                    self._deliver(effect.frame, self._credit)
+                # ``receive`` or ``publish`` has stored this frame's credit.
+                if self._current_credit is not None:
+                    self._deliver(effect.frame, self._current_credit)
             else:
                 self._report_lost(effect)
 
@@ -474,7 +489,7 @@ class BroadcastTrees:
             self._last_gossip = message
         is_own = message.frame.origin == self._runtime.node_id
         own = self._own_broadcasts.get(message.frame.first) if is_own else None
-        neighbour.push(self._last_gossip_bytes, self._credit, own)
+        neighbour.push(self._last_gossip_bytes, self._current_credit, own)
 
     def _deliver(self, frame: BroadcastFrame, credit: SharedCredit) -> None:
         """Deliver a frame to the local agents, and hold ``credit`` until they have handled the frame."""
@@ -508,6 +523,7 @@ class BroadcastTrees:
             known_incarnation, origin = self._origins[node_id]
             if known_incarnation == incarnation:
                 return origin
+        # The ids of the node's broadcasts begin with this prefix. The slice removes the topic's final zero byte.
         prefix = f"{node_id}:{incarnation:x}:{BROADCAST_TOPIC[:-1].decode()}:"
         origin = Origin(node_id, prefix, None)
         self._origins[node_id] = incarnation, origin
@@ -549,14 +565,11 @@ class SharedCredit:
         return self._holders > 0
 
 
-# An agent is treated as a slow consumer only if its backlog is at least the flow control window divided by this number.
-HELD_WINDOW_DIVISOR: Final = 8
-
-
 class DeliveredFrame:
     """Withholds a frame's flow control credit from the sender until all local agents have handled the frame."""
 
     __slots__ = ("_credit", "_held_bytes", "_is_held", "_max_bytes", "origin")
+    # This tells the detector of slow consumers that withholding this credit stalls other nodes too.
     serves_other_nodes = True
 
     def __init__(self, origin: Origin, credit: SharedCredit, max_bytes: int) -> None:
@@ -727,9 +740,9 @@ class NeighbourLink:
         # Sending is paused while the neighbour accepts no messages.
         self.is_held_back = False
         self._runtime = runtime
-        self._route = Route(link, Kind.TREE, 0, 0, 0, 0, 0)
+        self._route = Route(link, Kind.TREE, to_agent=0, from_agent=0, message_type=0, priority=0, ttl_ms=0)
         self._queue: deque[_QueuedPayload] = deque()
-        self._is_busy = False
+        self._is_sending_queue = False
         self._progress_at = runtime.clock()
         self._outage_began_at: float | None = None
 
@@ -741,7 +754,7 @@ class NeighbourLink:
         if own is not None:
             own.on_queued()
         link = self.link
-        is_idle = not self._queue and not self._is_busy
+        is_idle = not self._queue and not self._is_sending_queue
         if is_idle and len(payload) <= INLINE_BYTES and link.budget > 0:
             number = link.append(self._route, payload)
             if own is not None:
@@ -752,8 +765,8 @@ class NeighbourLink:
         if credit is not None:
             credit.hold()
         self._queue.append(_QueuedPayload(payload, credit, own))
-        if not self._is_busy:
-            self._is_busy = True
+        if not self._is_sending_queue:
+            self._is_sending_queue = True
             self._runtime.tasks.spawn(self._send_queue())
 
     async def _send_queue(self) -> None:
@@ -765,12 +778,12 @@ class NeighbourLink:
                 # The queue may have been cleared during the send.
                 if self._queue and self._queue[0] is waiting:
                     self._queue.popleft()
-                    _finish(waiting, sent)
+                    _release_queued(waiting, sent)
         except PeerLost:
             # The session has ended. ``BroadcastTrees`` notices that through ``is_closed``.
             self.clear()
         finally:
-            self._is_busy = False
+            self._is_sending_queue = False
 
     async def _send(self, payload: bytes) -> int:
         if len(payload) > INLINE_BYTES:
@@ -783,7 +796,7 @@ class NeighbourLink:
         queue = self._queue
         self._queue = deque()
         for waiting in queue:
-            _finish(waiting, None)
+            _release_queued(waiting, None)
 
     @property
     def is_closed(self) -> bool:
@@ -793,17 +806,17 @@ class NeighbourLink:
     @property
     def needs_checks(self) -> bool:
         """Whether the neighbour needs periodic checks, because it may be lagging or unreachable."""
-        return self._is_busy or self.is_held_back or self.link.connection.is_reconnecting
+        return self._is_sending_queue or self.is_held_back or self.link.connection.is_reconnecting
 
     def is_lagging(self, now: float) -> bool:
         """Whether the queued messages have made no progress for ``LAG_LIMIT_S``."""
-        is_waiting = self._is_busy and not self.is_held_back
+        is_waiting = self._is_sending_queue and not self.is_held_back
         return is_waiting and now - self._progress_at > self._runtime.with_min_wait(LAG_LIMIT_S)
 
     @property
     def has_room(self) -> bool:
         """Whether a message can be sent immediately, without being queued."""
-        return not self._is_busy and self.link.budget > 0
+        return not self._is_sending_queue and self.link.budget > 0
 
     def measure_outage_s(self, now: float) -> float:
         """Return how many seconds the link has spent reconnecting, or 0 if the link is not reconnecting."""
@@ -814,7 +827,8 @@ class NeighbourLink:
         return 0.0 if self._outage_began_at is None else now - self._outage_began_at
 
 
-def _finish(waiting: _QueuedPayload, sent: tuple[Outbox, int] | None) -> None:
+def _release_queued(waiting: _QueuedPayload, sent: tuple[Outbox, int] | None) -> None:
+    """Release what a message held while it was queued. ``sent`` is (link, record number), or None if it was dropped."""
     if waiting.credit is not None:
         waiting.credit.release()
     if waiting.own is not None:

@@ -29,13 +29,11 @@ from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, Unic
 from zmesh.messaging.protocol.topics import ROOM_WINDOWS, LargeFrame
 from zmesh.messaging.runtime import NodeRuntime
 
-# A large message is sent as two records: first the payload, then a header that describes it. The header always has
-# normal priority, because a high-priority header could overtake the payload.
 NORMAL: Final = int(MessagePriority.NORMAL)
 HIGH: Final = int(MessagePriority.HIGH)
 # A published frame starts with its topic name. The name and this many further bytes identify the frame, so they are
 # used to detect duplicate retransmissions.
-HEADER_BYTES: Final = 40
+FRAME_ID_BYTES: Final = 40
 
 
 class UnicastChannel:
@@ -56,7 +54,8 @@ class UnicastChannel:
         self.limits: dict[str, int] = {}
         # These peers run a version that accepts a retransmitted frame as the body of a unicast message.
         self.taking_repairs: dict[str, None] = {}
-        # These nodes, which include this one, run version 0.9 or later.
+        # These nodes, which include this one, run version 0.9 or later. They support *throttles*, by which a slow
+        # subscriber makes a publisher slow down to its pace.
         self.supporting_throttles: dict[str, None] = {runtime.node_id: None}
         links.dispatcher.register(self._receive, Kind.UNICAST)
         links.on_link.append(self._drop_body)
@@ -92,11 +91,13 @@ class UnicastChannel:
             self._runtime.loop.call_soon(self._receivers[type(header)], node_id, header, None)
         else:
             link = self._links.link_to_node(node_id)
+            # The zeros in this module's routes mean: no receiving agent, no sending agent, and no time to live.
             link.append(Route(link, Kind.UNICAST, 0, 0, HEADER, NORMAL, 0), encode(header))
 
     async def send(self, link: Link, header: UnicastMessage, body: bytes, priority: int) -> int:
         """Send a large payload and then its header. Returns the header's record number. Raises ``PeerLost``."""
         await link.send_large(Route(link, Kind.UNICAST, 0, 0, BODY, priority, 0), body)
+        # The header always has normal priority, because a high-priority header could overtake the body.
         number = link.append(Route(link, Kind.UNICAST, 0, 0, HEADER, NORMAL, 0), encode(header))
         link.flush()
         return number
@@ -143,6 +144,7 @@ class LargeMessages:
         self._runtime = runtime
         self._links = links
         self._unicast = unicast
+        # These peers are dead or have left the mesh. The caller keeps the collection up to date.
         self._away = away
         # This maps (node, topic) to ``{frame id: size}`` for the unacknowledged frames. The frame id serves to detect
         # duplicates, and is one of these:
@@ -171,21 +173,22 @@ class LargeMessages:
         takes_body = node_id in self._unicast.taking_repairs and not self._unicast.is_too_large(node_id, len(data))
         can_wait = takes_body and node_id not in self._away
         if should_wait and can_wait:
-            frame_id = data[: len(topic) + HEADER_BYTES]
+            frame_id = data[: len(topic) + FRAME_ID_BYTES]
             # An empty head tells the receiver that the body is the whole frame.
             self._start(node_id, topic, frame_id, LargeFrame(0, priority, head=b"", body=data))
         else:
             link.add_repairs([data])
 
-    def _start(self, node_id: str, topic: bytes, key: int | bytes, frame: LargeFrame) -> None:
+    def _start(self, node_id: str, topic: bytes, frame_id: int | bytes, frame: LargeFrame) -> None:
         """Send a frame in the background, unless it is a duplicate or too many bytes are in flight."""
         sizes = self._in_flight.setdefault((node_id, topic), {})
+        # A subscriber buffers only ``ROOM_WINDOWS`` flow control windows, and drops further frames.
         is_full = sum(sizes.values()) >= ROOM_WINDOWS * self._runtime.window_bytes
-        if key not in sizes and not is_full:
-            sizes[key] = len(frame)
-            self._runtime.tasks.spawn(self._send(node_id, topic, key, frame))
+        if frame_id not in sizes and not is_full:
+            sizes[frame_id] = len(frame)
+            self._runtime.tasks.spawn(self._send(node_id, topic, frame_id, frame))
 
-    async def _send(self, node_id: str, topic: bytes, key: int | bytes, frame: LargeFrame) -> None:
+    async def _send(self, node_id: str, topic: bytes, frame_id: int | bytes, frame: LargeFrame) -> None:
         try:
             with suppress(PeerLost):
                 link = self._links.link_to_node(node_id)
@@ -193,7 +196,7 @@ class LargeMessages:
                 await link.acknowledged(number)
         finally:
             sizes = self._in_flight[node_id, topic]
-            del sizes[key]
+            del sizes[frame_id]
             if not sizes:
                 del self._in_flight[node_id, topic]
 

@@ -12,7 +12,8 @@ from zmesh.node.clients.messages import Request
 from zmesh.node.network import AgentNetwork
 from zmesh.node_interface import NodeReference
 
-# The ``Area`` class in each module of this package that ``OpRules.area`` can name. A module is loaded on first use.
+# Each operation names its area in ``op.rules.area``. That is also the name of a module in this package, which is loaded
+# on first use. This table gives the module's ``Area`` class.
 AREA_CLASSES: Final = {
     "functions": "FunctionOperations",
     "jobs": "JobOperations",
@@ -30,7 +31,7 @@ class Area(Protocol):
     """
 
     def perform(self, request: Request, on_progress: OnProgress | None, /) -> Awaitable[bytes]:
-        """Return the encoded result of a request that is not answered with items."""
+        """Return the encoded result of a request that has a single reply, and not a stream."""
 
     def items(self, request: Request, on_progress: OnProgress | None, /) -> AsyncGenerator[bytes]:
         """Yield the encoded items of a stream. The generator is closed when the client cancels or disconnects.
@@ -42,7 +43,8 @@ class Area(Protocol):
 class Operations:
     """Carries out requests on the node's event loop.
 
-    Attached clients and clients with a node of their own both use this class, so they behave alike.
+    A client either attaches to a node in another process, or starts a node of its own. Both kinds use this class, so
+    they behave alike.
     """
 
     def __init__(self, network: AgentNetwork, reference: NodeReference) -> None:

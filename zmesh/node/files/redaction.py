@@ -45,7 +45,7 @@ from zmesh.state.weak.tables import SHARDS_FILE, Shards
 SCAN_INTERVAL_S: Final = 5.0
 # How often to check whether other nodes have the data that is to be removed.
 POLL_INTERVAL_S: Final = 0.5
-# Together, these checks take longer than the interval between two digests of a replica.
+# Give up after this many checks. They span more than the interval between a replica's digests, so one should arrive.
 MAX_POLLS: Final = 5
 RAFT_STATUS_TIMEOUT_S: Final = 3.0
 # A starting program waits while a file of up to this size is cleaned. A larger file could outlast its timeout.
@@ -68,10 +68,11 @@ class StoppedNode(NamedTuple):
 class Forbidden(Struct):
     """The data in the files of a stopped node that its machine may not read."""
 
-    # The forbidden writes to the weak store, by shard, and the number of their keys.
+    # The forbidden writes to the weak store, by shard.
     dots: dict[int, list[Dot]] = field(default_factory=dict)
+    # The number of keys that those writes belong to.
     keys: int = 0
-    # Whether the node has a replica of the Raft store.
+    # Whether the node has a replica of the Raft store, which is also called the *strong* store.
     has_strong: bool = False
 
 
@@ -121,8 +122,8 @@ class StoppedFiles:
     def _locked(self, name: str) -> Iterator[bool]:
         """Try to lock a node's files, and yield whether that succeeded.
 
-        The directory's guard is held too, unless the file is large. A program that starts meanwhile waits for the
-        guard, instead of finding its name taken.
+        The *guard*, a lock on the directory of all nodes, is held too, unless the file is large. A program that starts
+        meanwhile waits for the guard, instead of finding its name taken.
         """
         weak = self._files(name).weak
         with ExitStack() as guard, explained("clean", self._nodes.path(name)):
@@ -180,6 +181,7 @@ def _clean_shard(
     keys = set()
     for row_key, blob in stored.items.items():
         key = key_of_row(row_key)
+        # A row without a key holds a part of the shard's context, and no value.
         if not key or may_read(key):
             continue
         items = decode_items(blob)
@@ -195,7 +197,9 @@ def _clean_shard(
     # Store the changed rows together with the reduced context.
     if rows:
         context, last_counter, is_split = read_context(stored.context, stored.items)
+        # A *split* shard stores its context in one row per writer, so the commit must name the affected writers.
         writers = {dot.replica_id: None for dot in removed} if is_split else None
+        # Encode a commit that has only the new context, and then add the rows, which are already encoded.
         (change,) = changes_of({number: Commit((), context.without(removed), last_counter, writers)})
         change = change._replace(items={**change.items, **rows})
         wait_for(partial(shards.store, [change]))
@@ -293,7 +297,8 @@ class StoppedNodeCleaner:
 
     async def _right_of(self, node: StoppedNode, policy: Policy) -> MayRead | None:
         machine = machine_of(node.name)
-        # The founding machine can have several names.
+        # On the machine that created the mesh, the directory can hold nodes under several machine names. A stopped node
+        # may therefore have other roles than this one.
         is_own = machine == machine_of(self._own)
         roles = self._access.actor_of(self._own).roles if is_own else self._roles_of(machine, node.certificate)
         if (machine, roles) not in self._rights:
@@ -340,6 +345,7 @@ class StoppedNodeCleaner:
             return False
         # A change of the members shows in the status before it is committed. So check that the commit index reaches the
         # end of the log that the first status reported, within the same term.
+        # If the first status does not show that, ask once more after a pause.
         first = None
         with suppress(NetworkError):
             for _ in range(2):

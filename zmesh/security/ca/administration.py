@@ -13,6 +13,12 @@ Each decision is signed on this machine, and stored beside its keys. The nodes t
 - An *order* (``PolicyOrder``) is a policy's text with a number. Nodes enforce the order with the highest number.
 - A policy's number is ``term * TERM_SIZE + position``. The *position* orders the policies within a *term*. The root CA
   begins a new term when it ends a delegation, so that the former delegate's policies become void.
+
+A machine's first node has the machine's name, such as ``desk``. Its further nodes have names such as ``desk/2``. So a
+name with a slash is never a machine's, and the part before the slash always is.
+
+The ``Authority`` signs, ``Rulings`` stores the book and the policy, and the ``Inventory`` lists the mesh's machines and
+invitations. An invitation's *label* is the id that users see.
 """
 
 from __future__ import annotations
@@ -99,7 +105,7 @@ class Outcome(Struct, frozen=True):
     reach: Reach = Reach()
     """The nodes on which the change has taken effect. Only a running node can report this."""
     policy: PolicyOrder | None = None
-    """The enforced policy that the root CA has signed again to void a delegate's policies, as it was signed before."""
+    """Ending a delegation makes the root CA sign the enforced policy again. This is that policy before the change."""
 
     def concerns(self, machine: str) -> bool:
         """Return whether this machine must receive the change before the change counts as complete."""
@@ -272,6 +278,7 @@ class Administration:
         if self._inventory is not None:
             # The ruling takes effect even if pruning fails, and a running node prunes again later.
             with suppress(KeystoreError):
+                # With ``gone_before_ms=0``, no other machine is forgotten for having been away too long.
                 self._inventory.prune(present=(), gone_before_ms=0, now_ms=now_ms)
         return Outcome((ruling,), warnings=(*self._warnings_about_name(name), *self._warnings_about_vote(name)))
 
@@ -299,6 +306,7 @@ class Administration:
                 until_ms = max(until_ms, earlier.until_ms)
         else:
             until_ms = now_ms + NODE_LIFE_MS
+        # Like every amendment, the release is carried in ``certificate``, and the standing is only a placeholder.
         ruling = Ruling(
             mesh_id=self._authority.mesh_id,
             subject=release.subject,
@@ -332,6 +340,7 @@ class Administration:
 
     def withdraw(self, which: str, now_ms: int) -> Outcome:
         """Withdraw an invitation of any holder of the authority, by its id or its join string."""
+        # ``PREFIX`` is the text with which every join string begins.
         label = parse_join_string(which).label if PREFIX in which else which.strip().lower()
         listed = self._invitations(self._records(now_ms), now_ms)
         found = next((invitation for invitation in listed if invitation.id == label), None)
@@ -435,6 +444,9 @@ class Administration:
         """Sign an amendment, and store it as a ruling.
 
         Its number is a timestamp, so that the later decision wins if two CAs decide during a partition.
+
+        A ruling has no field for an amendment, so the encoded amendment goes into ``certificate``. The standing MEMBER
+        is only a placeholder.
         """
         content = msgspec.msgpack.encode(amendment)
         number = max(now_ms, self._rulings.next_number(amendment.subject))
@@ -548,6 +560,7 @@ class Administration:
         current_number = current.order.number if current is not None else 0
         term_start = self._start_of_next_term(current_number)
         self._begin_term(term_start, delegate.holder, now_ms)
+        # A policy with the highest possible number cannot be signed again with a higher one.
         if current is None or current_number == MAX_NUMBER:
             return None
 
@@ -595,6 +608,7 @@ class Administration:
     def _members_certified_only_by(self, signer: KeyNames, members: Mapping[str, _Member]) -> tuple[str, ...]:
         """The members whose only certificate depends on this delegated CA."""
         certified = self._authority.certified()
+        # A chain begins with the member's own keys. If a delegate has certified it, the delegate's keys come last.
         admitted = [
             (name, member)
             for name, member in members.items()
@@ -626,7 +640,8 @@ class Administration:
         elif current is not None:
             in_force = self._text_to_keep_enforcing(current, book)
             if in_force:
-                # The order enforces the present policy, and carries the observed one as a comment (``dry_run.py``).
+                # One order must hold both policies. Its text is the present policy, with the observed one as a comment
+                # (``dry_run.py``). Nodes must enforce that text, so the order itself is not marked as observed.
                 text = join_texts(in_force, text) if text else in_force
                 is_observed = False
         order = PolicyOrder(self._authority.mesh_id, number, text, is_observed and bool(text), self._name, now_ms)
@@ -685,6 +700,7 @@ class Administration:
         _, signer = signer_of(own_certificate, *self._rulings.mesh)
         book = self._rulings.book()
         past = self._rulings.past_policies()
+        # Find this machine's policies that are newer than the current one by position, but belong to an earlier term.
         own = {policy.order.number for policy in past if policy.signer == signer and is_valid(policy, book)}
         term, position = divmod(current.order.number, TERM_SIZE)
         for order in changes_among(policy.order for policy in past):
@@ -703,7 +719,7 @@ class Administration:
         if self._is_delegate:
             # A delegated CA cannot check this, because it does not know all machines that other CAs have admitted.
             return
-        known = self._authority.names() | self._verified_members({}).keys() | set(present)
+        known = self._authority.names() | self._verified_members(certificates={}).keys() | set(present)
         unknown = [(party, node) for party in policy.parties.values() for node in party.nodes if node not in known]
         problems = [
             PolicyProblem(
@@ -750,6 +766,7 @@ class Administration:
                 name=name,
                 by=self._name,
                 at_ms=now_ms,
+                # The ruling must outlast any certificate for these keys, even one from the last day of a delegation.
                 until_ms=now_ms + DELEGATION_LIFE_MS + NODE_LIFE_MS,
                 certificate=certificate,
             )

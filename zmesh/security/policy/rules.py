@@ -5,6 +5,8 @@ their order does not matter, and a further line never takes anything away. What 
 
 The subject of a decision is an ``Actor``: a node with the name and roles of its certificate, and one of its agents with
 its capabilities. Any agent can claim a capability, so it counts only if the agent's node may offer it.
+
+A policy's file may also have *examples*: statements of what it should allow or refuse, which are checked on reading.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from zmesh.base.public import exported_from
 from zmesh.base.wildcards import ONE, REST
 
 EVERYONE: Final = "everyone"  # the party of all nodes and agents of the mesh
+# ``ONE`` is the wildcard ``*``, and ``REST`` is the wildcard ``>``, which by itself matches every name.
 ANYTHING: Final = REST
 
 
@@ -55,6 +58,7 @@ GROUP_ACTS: Final = (Act.PUBLISH, Act.SUBSCRIBE, Act.WATCH)
 STATE_ACTS: Final = (Act.READ, Act.WRITE, Act.LOCK)
 # These acts are granted only to nodes, because an agent's capabilities themselves depend on OFFER.
 NODE_ACTS: Final = (Act.OFFER, Act.ADMINISTER)
+# Together, these (act, target) pairs allow everything. WATCH is left out, because SUBSCRIBE includes it.
 EVERYTHING: Final = tuple((act, EVERYONE if act is Act.SEND else ANYTHING) for act in Act if act is not Act.WATCH)
 
 
@@ -101,7 +105,7 @@ class Grant(Struct, frozen=True):
 
 @exported_from("zmesh.security")
 class Party(Struct, frozen=True):
-    """A named set of nodes and agents: all that one of its lists names."""
+    """A named set of nodes and agents, selected by machine name, role or capability. One match is enough."""
 
     name: str
     """The party's name, as in the header of its section in the policy's file."""
@@ -189,10 +193,10 @@ class PatternIndex:
     def __init__(self, patterns: Iterable[Words]) -> None:
         self._patterns = list(patterns)
         # This maps a position and a word to the numbers of the patterns that have the word there.
-        self._with: dict[tuple[int, str], list[int]] = {}
+        self._numbers_by_word: dict[tuple[int, str], list[int]] = {}
         for number, words in enumerate(self._patterns):
             for at in range(0, len(words), 2):
-                self._with.setdefault((at, words[at]), []).append(number)
+                self._numbers_by_word.setdefault((at, words[at]), []).append(number)
 
     def covering(self, wanted: Words) -> int | None:
         """The number of a pattern that matches all that ``wanted`` matches."""
@@ -212,12 +216,12 @@ class PatternIndex:
         # These patterns have ended with ``>`` at or before the current position, so they fit every later word.
         ended: list[Sequence[int]] = []
         for position in range(0, len(wanted), 2):
-            if ending_here := self._with.get((position, REST)):
+            if ending_here := self._numbers_by_word.get((position, REST)):
                 ended.append(ending_here)
             if wanted[position] not in (ONE, REST):
                 fitting = (
-                    self._with.get((position, wanted[position]), ()),
-                    self._with.get((position, ONE), ()),
+                    self._numbers_by_word.get((position, wanted[position]), ()),
+                    self._numbers_by_word.get((position, ONE), ()),
                     *ended,
                 )
                 fewest = min(fitting, fewest, key=lambda lists: sum(map(len, lists)))
@@ -308,12 +312,12 @@ class Policy:
         for grant in self.grants:
             granted.setdefault((grant.party, grant.act), []).append(grant)
         self._granted = {(name, act): Grants(act, found) for (name, act), found in granted.items()}
-        self._listing = self._index_selectors()
+        self._parties_by_selector = self._index_selectors()
 
         # These caches hold the results of ``_rights_of``, ``find`` and ``find_for_message``.
         self._rights: dict[tuple[Actor, Act], list[Grants]] = {}
         self._decisions: dict[tuple[Actor, Act, str], Grant | None] = {}
-        self._messages: dict[tuple[Actor, Actor], Grant | None] = {}
+        self._message_decisions: dict[tuple[Actor, Actor], Grant | None] = {}
 
     def _index_selectors(self) -> dict[tuple[str, str], list[tuple[int, Party]]]:
         """Map each selector, such as ("role", "family"), to the parties that list it, with their order in the file."""
@@ -386,6 +390,7 @@ class Policy:
     @cached_property
     def has_keeper(self) -> bool:
         """Whether any machine may hold shared state."""
+        # Try each machine and each role that the policy names. ``Actor("")`` stands for any other machine.
         named = [Actor(node) for party in self.parties.values() for node in party.nodes]
         named += [Actor("", (role,)) for party in self.parties.values() for role in party.roles]
         return any(map(self.keeps_state, dict.fromkeys((Actor(""), *named))))
@@ -399,10 +404,10 @@ class Policy:
         """The grant by which one agent may send to another: for a capability of the receiver, or for its party."""
         key = (sender, receiver)
         try:
-            return self._messages[key]
+            return self._message_decisions[key]
         except KeyError:
             found = self._find_for_message(sender, receiver)
-            _remember(self._messages, key, found)
+            _remember(self._message_decisions, key, found)
             return found
 
     def _find_for_message(self, sender: Actor, receiver: Actor) -> Grant | None:
@@ -417,13 +422,13 @@ class Policy:
     @property
     def remembered(self) -> int:
         """The number of cached actors and decisions."""
-        return len(self._rights) + len(self._decisions) + len(self._messages)
+        return len(self._rights) + len(self._decisions) + len(self._message_decisions)
 
     def parties_of(self, actor: Actor) -> list[Party]:
         """The parties that the actor belongs to, in the order of the file, and everyone last."""
         selectors = [("party", actor.party), ("node", actor.node.partition("/")[0])]
         selectors += [("role", role) for role in actor.roles] + [("capability", name) for name in actor.capabilities]
-        by_position = dict(chain(*(self._listing.get(name, ()) for name in selectors)))
+        by_position = dict(chain(*(self._parties_by_selector.get(name, ()) for name in selectors)))
         return [*(by_position[position] for position in sorted(by_position)), self.parties[EVERYONE]]
 
     def _rights_of(self, actor: Actor, act: Act) -> list[Grants]:

@@ -25,11 +25,12 @@ TTL_S: Final = 10.0
 IN_USE: Final = "this lock object is already held or being acquired: create a separate object for each holder"
 # This limit keeps a lock's whole key within the store's 512 characters.
 NAME_CHARS: Final = 100
+# The keys of users' locks and elections begin with these words.
 LOCK: Final = "~lock"
 LEADER: Final = "~leader"
 # A lock's keys share a prefix, ``KIND/NAME/`` or ``KIND/NAME/PART/``, such as ``~lock/door/``. This table maps ``(KIND,
 # PART)`` to the words that describe such a lock in messages.
-HELD: Final = {
+LOCK_DESCRIPTIONS: Final = {
     (LOCK, ""): "the lock",
     (LEADER, ""): "the leadership of",
     ("~work", "queue"): "the singleton",
@@ -41,9 +42,9 @@ def describe_lock(prefix: str) -> str:
     """What the lock with this prefix is called in messages, or "" if users do not know of it."""
     # The appended slashes ensure that there are at least three parts.
     kind, name, part, *_ = f"{prefix}//".split("/")
-    if (kind, part) not in HELD:
+    if (kind, part) not in LOCK_DESCRIPTIONS:
         return ""
-    return f"{HELD[kind, part]} {name!r}"
+    return f"{LOCK_DESCRIPTIONS[kind, part]} {name!r}"
 
 
 def process_label(node_id: str, pid: int) -> str:
@@ -74,11 +75,15 @@ def checked_lock_ttl(ttl_s: object) -> float:
 class LockSettings(NamedTuple):
     """The arguments of a ``Lock``."""
 
+    # The keys of all candidates begin with this prefix.
     prefix: str
     ttl_s: float
     timeout_s: float | None
+    # This is stored in the candidate's key.
     value: bytes
+    # This is called with the candidate's predecessor in the queue, or None.
     queued: Callable[[KeyValue | None], object]
+    # The holder relies on the lock for at most this long after each renewal. ``Lock`` calls it ``trust_s``.
     validity_s: float
     label: str
 
@@ -207,7 +212,9 @@ class Lock:
         return await self.acquire()
 
     async def __aexit__(self, *error: object) -> None:
-        await self._release(may_raise=not any(error))  # The block's own exception is not replaced.
+        # ``LockLost`` must not replace the block's own exception.
+        has_block_raised = any(error)
+        await self._release(may_raise=not has_block_raised)
 
 
 @exported_from("zmesh")

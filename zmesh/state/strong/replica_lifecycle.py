@@ -7,6 +7,12 @@ and is then *readmitted* with an empty file.
 
 A replica that begins with an empty log has a *floor*: the end of the leader's log when the replica was admitted. The
 replica votes only for candidates whose logs reach that floor.
+
+A member's history says how far its disk had got in each of its last runs. A ``table`` maps members to their histories.
+
+If a majority is lost for good, an operator starts a *recovery*: one replica continues as a new group, whose id
+*supersedes* the old one. The *founder marker* is a file on the machine that created the group. It outlasts the
+replica's files, so that a founder that has lost them does not create a second group.
 """
 
 from __future__ import annotations
@@ -58,11 +64,11 @@ from zmesh.state.strong.server import StrongServer
 logger = logging.getLogger("zmesh.strong")
 
 # A starting member waits this long for the running members to say what they remember of its disk.
-CHECK_S: Final = 1.5
+START_CHECK_S: Final = 1.5
 # A damaged member repeats its request for readmission at this interval.
-ASK_S: Final = 1.0
+READMISSION_RETRY_S: Final = 1.0
 # A node without a log reports itself as a missing voter for this long after the group last asked for it.
-MISSED_S: Final = 10.0
+REPORT_MISSING_S: Final = 10.0
 # No candidate's log reaches this floor, so a node with it grants no vote.
 NO_VOTE: Final = RaftLogEnd(UNKNOWN, UNKNOWN)
 REMEDY: Final = (
@@ -127,12 +133,16 @@ class ReplicaLifecycle:
         self._settings = settings
         self._own = settings.own
         self._storage = storage
+        # The arguments are the member, the service, the data and a stream. Urgent messages may overtake others, except
+        # within the same nonzero stream.
         self._send_to_member = send
         self._source = source
         self._server = server
         self._clock = clock
         self._incidents = incidents
         self._is_up = is_up
+        # This tells whether the node has met the peers that it expects, or has waited long enough for them. Until then,
+        # ``members_up`` may be incomplete.
         self._has_met = has_met
         self._members_up = members_up
         self._changed = changed
@@ -151,7 +161,7 @@ class ReplicaLifecycle:
         self._is_readmitted = False
         self._ask_readmission_at = 0.0
         # The node reports itself as a missing voter until this time.
-        self._missed_until = 0.0
+        self._missing_until = 0.0
 
     @property
     def group_id(self) -> bytes:
@@ -206,7 +216,7 @@ class ReplicaLifecycle:
     async def _open(self) -> ReplicaDisk:
         if self._file is None:
             call = self._tasks.caller(self._loop, "journal of the Raft store")
-            self._file = await in_thread(self._storage.open, self._own, call, self._written, self._report_damage)
+            self._file = await in_thread(self._storage.open, self._own, call, self._written, self._report_journal_loss)
         if self._file.damage and not self._damage:
             self._damage = self._file.damage
             self._update_incident()
@@ -216,7 +226,7 @@ class ReplicaLifecycle:
         if self.replica is not None:
             self.replica.written(token, error)
 
-    def _report_damage(self, loss: JournalLoss) -> None:
+    def _report_journal_loss(self, loss: JournalLoss) -> None:
         self._incidents.report(IncidentKind(loss.cause), source=str(self._storage), reason=loss.detail)
 
     async def _resume(self) -> None:
@@ -249,7 +259,9 @@ class ReplicaLifecycle:
         self.replica = RaftReplica(
             self._loop, self._clock, file, self._send, self._server, settings.raft, settings.rng, Tasks(self._incidents)
         )
-        self._histories.start(StoredHistories(1, file.group_id, floor, dict(table)), self.replica)
+        self._histories.start(
+            StoredHistories(format=1, group_id=file.group_id, floor=floor, table=dict(table)), self.replica
+        )
         self._server.serve(self.replica)
         self._set_floor(floor)
         self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
@@ -268,7 +280,7 @@ class ReplicaLifecycle:
         if self.replica is not None or self._damage:
             return self.replica is not None
         if self._members_up() or await in_thread(self._storage.read_founder_marker) == group_id:
-            self._missed_until = self._clock() + MISSED_S
+            self._missing_until = self._clock() + REPORT_MISSING_S
             return False
         file = await self._open()
         if not file.group_id:
@@ -303,7 +315,7 @@ class ReplicaLifecycle:
         await file.reset(group_id, self._own, term, leader)
         self._damage = ""
         self._is_readmitted = True
-        self._missed_until = self._clock() + MISSED_S
+        self._missing_until = self._clock() + REPORT_MISSING_S
         self._start_replica(file, {}, floor)
         # This start is recorded at once, because it is later than all that others remember.
         self._histories.record_start()
@@ -355,7 +367,7 @@ class ReplicaLifecycle:
         self._file = None
         self._damage = ""
         self._is_readmitted = False
-        self._missed_until = 0.0
+        self._missing_until = 0.0
         self._changed()
 
     # -- recovery ------------------------------------------------------------------------------------------------------
@@ -417,6 +429,7 @@ class ReplicaLifecycle:
             term = stored.batches[-1].term if stored.batches else stored.point.term
             await file.change_group(group_id)
             point = SnapshotPoint(end, term, *Configuration((self._own,)))
+            # ``leaped`` raises the revision and the lease counter, so that no fencing token is issued twice.
             await file.contents.save(file, point, leaped(file.contents.store.freeze(), now_ms))
         finally:
             await self._close_file()
@@ -455,9 +468,10 @@ class ReplicaLifecycle:
 
         # After a recovery, the old and the new group may both send. That is expected, and is no split brain.
         is_own_group_replaced = not is_of_own_group and self.retire_if_superseded(group_id)
+        # Ignore the message if the sender's group has replaced this one, or this one has replaced the sender's.
         if is_own_group_replaced or (not is_of_own_group and supersedes(self.group_id, group_id)):
             return True
-        # The members of a superseded group may still send, and this node must not rejoin it.
+        # A node that has set its file aside has no group. It must not rejoin the old one, whose members may still send.
         if self._superseded_by and supersedes(self._superseded_by, group_id):
             return True
 
@@ -498,7 +512,7 @@ class ReplicaLifecycle:
             histories.change_floor(_floor_of(message))
             self._set_floor(histories.floor)
         if self._is_readmitted:
-            self._missed_until = self._clock() + MISSED_S
+            self._missing_until = self._clock() + REPORT_MISSING_S
         if not histories.detector.has_begun:
             histories.record_start()
         replica.receive(node_id, message)
@@ -520,7 +534,7 @@ class ReplicaLifecycle:
             self.begin(self._resume())
         elif isinstance(message, VoteRequest | TimeoutNow) and not self._is_busy:
             # The group counts this node as a voter, so the node must have lost its file.
-            self._missed_until = self._clock() + MISSED_S
+            self._missing_until = self._clock() + REPORT_MISSING_S
 
     def _ask_for_readmission(self, node_id: str, group_id: bytes) -> None:
         self._send_to_member(node_id, Service.STRONG, encode_strong(MemberDamaged(group_id)), 0)
@@ -549,9 +563,9 @@ class ReplicaLifecycle:
         # Only a sole voter may continue without any answer.
         has_enough_answers = bool(check.heard) or is_only_voter
         if has_enough_answers:
-            check.until = min(check.until, now + CHECK_S)
+            check.until = min(check.until, now + START_CHECK_S)
 
-        # The check ends when all running members have answered, or ``CHECK_S`` after the first answer.
+        # The check ends when all running members have answered, or ``START_CHECK_S`` after the first answer.
         have_all_answered = has_enough_answers and not unheard
         if now >= check.until or (have_all_answered and self._has_met()):
             self._start_check = None
@@ -577,14 +591,14 @@ class ReplicaLifecycle:
             self._histories.save_if_due(now, replica)
         elif self._damage and now >= self._ask_readmission_at:
             # The node must ask on its own, because the group may have removed it, and no longer write to it.
-            self._ask_readmission_at = now + ASK_S
+            self._ask_readmission_at = now + READMISSION_RETRY_S
             for name in self._members_up():
                 self._ask_for_readmission(name, self.group_id)
 
         # A readmitted replica is no longer reported as missing once it has caught up.
         if replica is not None and self._is_readmitted and replica.machine.has_reached(self._histories.floor):
             self._is_readmitted = False
-            self._missed_until = 0.0
+            self._missing_until = 0.0
 
         if replica is not None and replica.failure:
             reason = f"this node cannot write its replica of the Raft store: {replica.failure}"
@@ -594,16 +608,16 @@ class ReplicaLifecycle:
         self._update_incident()
 
     def _update_incident(self) -> None:
-        is_missed = self._clock() < self._missed_until
+        is_missing = self._clock() < self._missing_until
         if self._damage:
             reason = f"this node will not vote until the Raft leader adds it again: {self._damage}. {REMEDY}"
-        elif is_missed and self.replica is None:
+        elif is_missing and self.replica is None:
             reason = (
                 "this node has lost its replica of the mesh's Raft store. It will not vote, and will not create a "
                 f"second store. {REMEDY}. If no node has a replica, restore a backup, or remove "
                 f"{self._storage.founder_marker_path}"
             )
-        elif is_missed and self._is_readmitted:
+        elif is_missing and self._is_readmitted:
             reason = "this node has lost its replica of the Raft store, and will not vote until it has a new one"
         else:
             self._incidents.end(IncidentKind.STRONG_DAMAGED, source=self._source)

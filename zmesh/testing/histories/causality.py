@@ -9,7 +9,8 @@ verifying causal consistency", 2017). A read must not return a value that it has
 that one of the read's causes has overwritten. Nor may it find nothing when a write is among its causes. If all replicas
 of the store converge, readers must also agree on the order of writes.
 
-Below, operations are identified by their indexes in ``CausalGraph.operations``.
+Below, an operation is identified by its *number*, its index in ``CausalGraph.operations``. The graph has two kinds of
+edges: "cause" leads from a cause to its effect, and "order" from a write to one that a reader saw win over it.
 """
 
 from __future__ import annotations
@@ -84,18 +85,18 @@ def _check_empty_read(causes: CausalGraph, read: int, key: Any) -> Verdict | Non
     known = causes.known_writes(read, key)
     puts = [write for write in known if isinstance(causes.operations[write].call, Put)]
     for put in puts:
-        if not any(_may_explain(causes, deletion, put, read, known) for deletion in causes.writes_of(key)):
+        if not any(_may_explain(causes, candidate, put, read, known) for candidate in causes.writes_of(key)):
             return _violation(
                 causes, causes.path(put, read), "a read returned nothing, although a write causally precedes it"
             )
     return None
 
 
-def _may_explain(causes: CausalGraph, deletion: int, put: int, read: int, known: list[int]) -> bool:
-    """Whether this deletion may be the last change that the read has seen."""
-    if not isinstance(causes.operations[deletion].call, Delete) or causes.is_before(read, deletion):
+def _may_explain(causes: CausalGraph, candidate: int, put: int, read: int, known: list[int]) -> bool:
+    """Whether the write ``candidate`` is a deletion, and may be the last change that the read has seen."""
+    if not isinstance(causes.operations[candidate].call, Delete) or causes.is_before(read, candidate):
         return False
-    return not any(write != deletion and causes.is_before(deletion, write) for write in (put, *known))
+    return not any(write != candidate and causes.is_before(candidate, write) for write in (put, *known))
 
 
 def _order_writes(causes: CausalGraph, read: int) -> None:
@@ -140,6 +141,7 @@ class CausalGraph:
         self._positions: list[int] = []
         # The writes are indexed by key, and then by timeline.
         self._writes: dict[Any, dict[int, list[int]]] = {}
+        # This maps each read to the write that it returned, and each receive to its send.
         self._sources: dict[int, int] = {}
         self._assign_timelines()
         self._find_sources([operation for operation in everything if operation.result is FAILED])
@@ -154,7 +156,7 @@ class CausalGraph:
         return [write for writes in self._writes.get(key, {}).values() for write in writes]
 
     def known_writes(self, reader: int, key: Any) -> list[int]:
-        """The last write of this key on each timeline that is a cause of ``reader``."""
+        """Of this key's writes that are causes of ``reader``, return the last one on each timeline."""
         clock = self._clocks[reader]
         known = []
         for timeline, writes in self._writes.get(key, {}).items():
@@ -189,7 +191,8 @@ class CausalGraph:
                 self._timelines.append(timeline_by_client.setdefault(client, len(timeline_by_client)))
                 self._positions.append(number)
                 latest[client] = number
-            if not isinstance(operation.call, Get | Send | Receive):
+            is_write = not isinstance(operation.call, Get | Send | Receive)
+            if is_write:
                 self._writes.setdefault(operation.call.key, {}).setdefault(self._timelines[number], []).append(number)
 
     def _find_sources(self, failed: list[Operation]) -> None:

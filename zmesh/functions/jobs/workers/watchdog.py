@@ -24,6 +24,7 @@ MIN_STALL_S: Final = 25.0
 STALL_FACTOR: Final = 2
 # That interval is capped, so that a job that has hung for a day and then continued does not hide the next stall.
 MAX_INTERVAL_S: Final = 3600.0
+# A learned interval is ignored after this time, and the limit returns to ``MIN_STALL_S``.
 INTERVAL_LIFETIME_MS: Final = 7 * 24 * 3600 * 1000
 # A new interval is stored only if it raises the limit by this factor.
 SIGNIFICANT_GROWTH: Final = 1.25
@@ -124,6 +125,7 @@ class QueueWatchdog:
         self._wakeup = asyncio.Event()
 
     def note_registrations(self) -> None:
+        """Schedule a new report, because the workers' registrations have changed."""
         self._is_outdated = True
         self._wakeup.set()
 
@@ -134,6 +136,7 @@ class QueueWatchdog:
         self._wakeup.set()
 
     def update_interval(self, stored: bytes) -> None:
+        """Adopt the encoded ``LongestInterval`` that a worker has written to the store."""
         self._detector.receive(stored)
         self._stored_interval = self._detector.longest
 
@@ -204,9 +207,11 @@ class QueueWatchdog:
     def _report(self) -> None:
         self._is_outdated = False
         stall_reasons = (stall_reason_of(entry.value) for entry in self._workers.values())
-        # The minimum is the empty string unless every worker is stalled.
+        # A worker that makes progress has the reason "", which sorts first. So ``min`` yields a reason, and the
+        # incident begins, only if every worker is stalled.
         self._set_incident(IncidentKind.QUEUE_STALLED, min(stall_reasons, default=""))
         stuck = [job_id for job_id, job in self._declined.items() if set(job.declined_by).issuperset(self._workers)]
+        # A stuck job is *blocked* if its code no longer matches its recorded steps. Otherwise it cannot be decoded.
         for kind, is_blocked in ((IncidentKind.JOBS_BLOCKED, True), (IncidentKind.JOBS_UNDECODABLE, False)):
             ids = [job_id for job_id in stuck if self._declined[job_id].is_blocked == is_blocked]
             reason = ""

@@ -31,7 +31,7 @@ class PublisherAnnouncement:
         # The first publication, and each broadcast in a small mesh, waits for these nodes.
         self.awaited: dict[str, None] = {}
         # These older nodes joined while this node was publishing unannounced, so they could not subscribe in time.
-        # Until they answer, their subscriptions start at the time at which they joined.
+        # Each maps to the time at which it joined. Until it answers, its subscriptions start at that time.
         self.late: dict[str, float] = {}
         self._announce = announce
         self._hears_broadcasts = hears_broadcasts
@@ -94,9 +94,9 @@ class PublisherAnnouncement:
     def _update(self, node_id: str) -> None:
         """Add a node to ``awaited`` if it still has to answer the announcement, and otherwise remove it."""
         # Every live peer must answer, except that in a wide mesh, peers that accept invitations need not.
-        must_answer = node_id in self._accepts_invitations and not (
-            self._is_wide and self._accepts_invitations[node_id]
-        )
+        is_live = node_id in self._accepts_invitations
+        is_invited_instead = is_live and self._is_wide and self._accepts_invitations[node_id]
+        must_answer = is_live and not is_invited_instead
         if must_answer and node_id not in self._declined and not self._hears_broadcasts(node_id):
             self.awaited[node_id] = None
         else:

@@ -4,7 +4,10 @@ In a large mesh, a publisher learns of a subscription by gossip, some time after
 therefore keeps a *history* of its latest frames, from which a late subscriber catches up.
 
 The history consists of two *segments*. Frames are added to the newer one. A *rotation* drops the older segment, and
-starts an empty newer one. Each dropped frame is replaced by a small *mark*: (time, first message number, group).
+starts an empty newer one. Each dropped frame is replaced by a small *mark*, from which a subscriber can count what it
+has missed.
+
+A publisher can also list its groups in the ``publications`` of its membership record, so that subscribers know of it.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ _mark_of = attrgetter("at", "first", "group")
 
 
 def matching(pattern: str, groups: Collection[str | None]) -> list[str]:
-    """Return the groups that a name or pattern matches. Only a pattern needs a scan."""
+    """Return the groups that a name or pattern matches. The group None stands for broadcasts, and is skipped."""
     if not is_pattern(pattern):
         return [pattern] if pattern in groups else []
     return [group for group in groups if group is not None and matches(pattern, group)]
@@ -72,8 +75,6 @@ class FrameHistory:
     fills a segment in less time than that. It then lists its groups in the ``publications`` of its membership record,
     and drops nothing until that list has reached all members. From then on, subscribers connect before their
     subscription begins, and need no history.
-
-    A dropped frame leaves a *mark*, with its time and number, so that a subscriber can count what it has missed.
     """
 
     def __init__(self, runtime: NodeRuntime, announce: Callable[[tuple[str, ...]], None]) -> None:
@@ -111,6 +112,7 @@ class FrameHistory:
             # The segment has filled faster than a subscription spreads. List all groups of the history, and keep their
             # frames until the latest of those entries has reached all members.
             groups = dict.fromkeys(map(_group_of, self._older.frames + self._newer.frames))
+            # ``add`` returns the time at which a group was listed, which may be long ago.
             listing_times = [self.publications.add(group) for group in groups]
             self._keep_until = max(listing_times) + self.spread_s
         if self._keep_until is None or now >= self._keep_until:

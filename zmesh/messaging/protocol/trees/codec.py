@@ -31,9 +31,6 @@ from zmesh.messaging.protocol.trees.plumtree import (
 
 _encode = msgspec.msgpack.Encoder().encode
 
-
-# -- broadcast trees: the payloads of TREE records (docs/spec/08-broadcast-trees.md) -----------------------------------
-
 SIGNATURE_BYTES: Final = 64
 # All messages in broadcast trees have this topic.
 TREE_TOPIC: Final = b"*\0"
@@ -56,12 +53,15 @@ class SignedFrame(Struct):
 
 
 class _Gossip(Struct, array_like=True, frozen=True, tag=0):
+    """The wire form of ``Gossip``. The frame's other fields are read from ``published``."""
+
     hops: Annotated[int, Meta(ge=0, le=MAX_SENT_HOPS)]
     origin: Name
     signature: Annotated[bytes, Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
     published: bytes
 
 
+# The decoder is built on first use. It tells the messages apart by their ``tag``; ``plumtree.py`` has the other tags.
 _tree_decoder = LateDecoder(_Gossip | Positions | Graft | Prune | Gone | LeaveTree)
 
 

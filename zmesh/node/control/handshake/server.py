@@ -3,6 +3,9 @@
 In a *handshake*, two nodes exchange their certificates and addresses. In an *enrolment*, a new machine redeems an
 invitation for its first certificate, which only a machine with a certificate authority (CA) can issue. An answer may
 carry *rulings*, the CA's signed decisions such as revocations, if the digest in the request differs from this node's.
+
+In a request, the field ``rulings`` holds only that digest. A handshake may also carry a *question* about relays, such
+as whether this node can dial the client, or will relay for it.
 """
 
 from __future__ import annotations
@@ -67,6 +70,7 @@ REVOKED_KEYS: Final = "this machine's keys were revoked: it must join again with
 RETRY_WAITING_S: Final = 0.05
 # The server yields the thread after this time, so that a burst of enrolments or renewals does not stop the heartbeats.
 HANDLE_S: Final = 0.1
+# At most this many requests wait for a retry. Further ones get no answer.
 MAX_WAITING: Final = 256
 # A member may renew its certificate once per interval, because each renewal blocks this thread on the disk.
 RENEW_INTERVAL_S: Final = 10.0
@@ -75,6 +79,7 @@ SAME_ENROLMENT_S: Final = 15.0
 # The server tracks this many ephemeral machines, to free their names as soon as they leave. Any others keep their names
 # until they are forgotten.
 MAX_EPHEMERAL: Final = 1024
+# The times of the last renewals are forgotten when this many are stored.
 MAX_RENEWED: Final = 4096
 
 
@@ -97,8 +102,8 @@ class _CachedEnrolment(Struct, frozen=True):
 class HandshakeServer:
     """Answers requests on the introduction port: handshakes, enrolments and renewals of certificates.
 
-    Anybody who knows the mesh's gate key can connect to this port, so nothing is trusted until the request's
-    certificate or invitation has been verified. The server keeps no data about a client after the answer.
+    Anybody who knows the public *gate key*, the CURVE key that all members use on this port, can connect. So nothing is
+    trusted until the request's certificate or invitation has been verified. Each request stands alone, with no session.
     """
 
     def __init__(
@@ -143,7 +148,7 @@ class HandshakeServer:
         self.enrolments = 0
 
     def handle(self, limit_s: float = HANDLE_S) -> None:
-        """Answer the waiting messages. The reactor calls this again if some are left after ``limit_s``."""
+        """Answer the messages on the socket. The reactor calls this again if some are left after ``limit_s``."""
         until = time.monotonic() + limit_s
         while has_input(self._router):
             frames = self._router.recv_multipart(copy=False)
@@ -234,6 +239,7 @@ class HandshakeServer:
 
         if is_ephemeral(request.certificate):
             self._note_ephemeral(request)
+        # Tell the client from which address its request came.
         welcome = replace(answer, seen_at=source)
         if request.rulings:
             welcome = replace(welcome, digest=self._rulings.digest, rulings=self._missing_rulings(request.rulings))
@@ -301,6 +307,7 @@ class HandshakeServer:
 
     def _note_ephemeral(self, request: HandshakeRequest) -> None:
         machine, certificate = machine_certificate((request.contact.node_id, request.certificate))
+        # ``prove`` verifies a chain and lists its keys, here the machine's first. ``holder`` is the hash of those keys.
         _, _, keys = prove(certificate, self._identity.mesh_id, self._identity.authority_public)
         self._ephemeral.pop(machine, None)
         self._ephemeral[machine] = keys.public_keys[0].holder, request.contact
@@ -354,6 +361,7 @@ class HandshakeServer:
             certificate = authority.renew(
                 verified,
                 self._now_ms(),
+                # ``KeyNames`` takes a hash and a fingerprint, but only the hash is known here.
                 is_revoked=lambda holder: self._is_revoked(KeyNames(holder, holder)),
                 roles=self._rulings.role_changes().given.get(holder_of(verified.curve_public, verified.signing_public)),
             )
