@@ -12,7 +12,7 @@ import pytest
 from tests.support.real_meshes import until
 from zmesh.messaging.mailboxes.full_mailboxes import FullMailboxes
 from zmesh.messaging.protocol.backpressure import PriorityQueue
-from zmesh.messaging.protocol.control import AllowanceUpdate
+from zmesh.messaging.protocol.control_codec import AllowanceUpdate
 from zmesh.messaging.waiters import PriorityLock, SendQueue
 
 

@@ -27,7 +27,7 @@ from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.loopback import LocalOutbox
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, AskDrain, DrainReport
+from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, AskDrain, DrainReport
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import explain_refusal
 from zmesh.security.policy.rules import ANYTHING, Act

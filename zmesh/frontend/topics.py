@@ -19,7 +19,7 @@ from zmesh.errors import HandledElsewhere, JournalError, UsageError
 from zmesh.frontend.authorization import WATCH, ClientRights
 from zmesh.frontend.durable_groups import DurableGroupSummary, list_durable_groups
 from zmesh.frontend.events import BufferedMessage, BurstPool, EventBuffer
-from zmesh.messaging.protocol.control import ReportedPublisher
+from zmesh.messaging.protocol.control_codec import ReportedPublisher
 from zmesh.messaging.validation import checked_last
 from zmesh.node.network import node_of
 from zmesh.security import Unreached

@@ -66,7 +66,7 @@ from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.groups.groups import Groups
 from zmesh.messaging.groups.publisher import PublishedRecord
-from zmesh.messaging.groups.queue_groups import Queues
+from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.cycles import CycleLimiter

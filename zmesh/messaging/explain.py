@@ -23,7 +23,7 @@ from zmesh.messaging.durable.stopped_node import report_from_journal
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.links.status_reports import UNKNOWN, is_durable_id, parse_message_id
-from zmesh.messaging.protocol.control import AskMessageReport, MessageReport
+from zmesh.messaging.protocol.control_codec import AskMessageReport, MessageReport
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import is_text
 from zmesh.registry.registry import Registry

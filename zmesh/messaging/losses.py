@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from zmesh.base.statistics import Counters
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
 from zmesh.messaging.pending_requests import UNKNOWN_AGENT
-from zmesh.messaging.protocol.control import RefusalReport
+from zmesh.messaging.protocol.control_codec import RefusalReport
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, encode_failure, record_count, split_interleaved
 from zmesh.messaging.protocol.loss_log import Loss, LossCause, LossLog, shortened
 

@@ -34,7 +34,7 @@ from zmesh.base.model import AgentMessage, Encoding, MessagePriority, MessageTyp
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import MessageTooLarge
 from zmesh.messaging.protocol.backpressure import FullMailbox
-from zmesh.messaging.protocol.control import ControlMessage, encode_control
+from zmesh.messaging.protocol.control_codec import ControlMessage, encode_control
 from zmesh.messaging.protocol.frames import (
     ADDRESS_FIELDS,
     SEALED,

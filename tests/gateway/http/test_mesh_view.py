@@ -14,7 +14,7 @@ from tests.gateway.support.office import double, plain
 from tests.support.real_meshes import Mesh, in_loop, node_of, until
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.gateway.services.mesh_view import MeshSampler
-from zmesh.messaging.protocol.control import HistoryReport
+from zmesh.messaging.protocol.control_codec import HistoryReport
 
 
 @in_loop

@@ -17,7 +17,7 @@ from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.pending_requests import OpenRequests
-from zmesh.messaging.protocol.control import RefusalReport
+from zmesh.messaging.protocol.control_codec import RefusalReport
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, decode_failure
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security import read_policy

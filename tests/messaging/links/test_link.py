@@ -15,7 +15,7 @@ from zmesh.errors import PeerLost
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Route
-from zmesh.messaging.protocol.control import OutcomeReport
+from zmesh.messaging.protocol.control_codec import OutcomeReport
 from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, decode_frame, encode
 from zmesh.transport.interfaces import PeerAddress
 

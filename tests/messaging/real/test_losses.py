@@ -11,7 +11,7 @@ from tests.support.real_meshes import PATIENCE_S, Mesh, agents, always_batch, gi
 from zmesh import LossCause
 from zmesh.base.limits import ATTACHMENT_BYTES, LAST_CHUNK_BYTES
 from zmesh.messaging.outbox import Route
-from zmesh.messaging.protocol.control import AskOutcome
+from zmesh.messaging.protocol.control_codec import AskOutcome
 from zmesh.messaging.protocol.frames import Kind
 
 ROOT = Path(__file__).parents[3]

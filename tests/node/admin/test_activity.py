@@ -11,7 +11,7 @@ import zmesh.security
 from tests.support.real_meshes import Mesh, agents, in_loop, link_of, node_of, until
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import ActivityReport, AskActivity
+from zmesh.messaging.protocol.control_codec import ActivityReport, AskActivity
 from zmesh.node.admin.activity import read_report
 
 

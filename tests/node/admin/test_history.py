@@ -8,7 +8,7 @@ import pytest
 import zmesh
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
-from zmesh.messaging.protocol.control import ActivityReport, AskActivity
+from zmesh.messaging.protocol.control_codec import ActivityReport, AskActivity
 
 pytestmark = pytest.mark.computes
 

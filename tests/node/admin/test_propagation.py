@@ -7,7 +7,7 @@ import pytest
 import zmesh
 from tests.security.real.test_revoked import machines
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, node_of
-from zmesh.messaging.protocol.control import AskRulings
+from zmesh.messaging.protocol.control_codec import AskRulings
 
 
 @pytest.mark.parametrize(("leaving", "unreached"), [("desk/worker", []), ("lamp", [("lamp", "off")])])

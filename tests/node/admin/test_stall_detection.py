@@ -15,7 +15,7 @@ from tests.support.real_meshes import agents, link_of, node_of, until
 from zmesh import IncidentKind
 from zmesh.base.incidents import Shortage
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.messaging.protocol.control import ActivityReport, AskActivity, decode_control, encode_control
+from zmesh.messaging.protocol.control_codec import ActivityReport, AskActivity, decode_control, encode_control
 from zmesh.testing.environment.data_plane import DataFrame, PublishedFrame, Subscribe
 from zmesh.tools.commands.doctor import check_problems
 from zmesh.tools.commands.findings import latest_incidents

@@ -12,7 +12,7 @@ import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, link_of, node_of, until
 from zmesh import Capability, Refused
 from zmesh.errors import MessageRefused
-from zmesh.messaging.protocol.control import RefusalsLeft
+from zmesh.messaging.protocol.control_codec import RefusalsLeft
 from zmesh.node.admin.policy import MAX_INHERITED
 from zmesh.security import Keystore, PolicyError
 from zmesh.security.policy.enforcer import Refusal

@@ -17,7 +17,7 @@ from zmesh.frontend.authorization import ClientRights, Frontend
 from zmesh.frontend.durable_groups import delete_durable_group, list_durable_groups
 from zmesh.messaging.durable.groups import directory, held, table
 from zmesh.messaging.durable.locator import HELD
-from zmesh.messaging.protocol.control import DurableGroup, GroupState
+from zmesh.messaging.protocol.control_codec import DurableGroup, GroupState
 
 TOPICS_ONLY = b'[everyone]\nmay.publish-to = ["orders.>"]\nmay.subscribe-to = ["orders.>"]\n'
 

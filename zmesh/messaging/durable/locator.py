@@ -22,7 +22,7 @@ from msgspec import Struct
 from zmesh.base.model import Capability
 from zmesh.base.wildcards import matches
 from zmesh.messaging.durable.storage.rows import StoredSpan
-from zmesh.messaging.protocol.control import GroupState
+from zmesh.messaging.protocol.control_codec import GroupState
 from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.messaging.routes.router import KEYED
 

@@ -56,7 +56,13 @@ from zmesh.messaging.groups.memberships import GROUP_TIMEOUT_S
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import MAX_REPORTED_MEMBERS, AskMembers, GroupState, MembersReport, ReportedMember
+from zmesh.messaging.protocol.control_codec import (
+    MAX_REPORTED_MEMBERS,
+    AskMembers,
+    GroupState,
+    MembersReport,
+    ReportedMember,
+)
 from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.routes.router import Router

@@ -66,7 +66,7 @@ from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.links.status_reports import is_durable_id, report_with
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import DurableGroup, MessageReport
+from zmesh.messaging.protocol.control_codec import DurableGroup, MessageReport
 from zmesh.messaging.protocol.durable.codec import (
     DurableBatch,
     DurableBatchAck,

@@ -27,7 +27,7 @@ from zmesh.messaging.durable.outbox.submission import resent_span, unsent_span
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.tables import MESSAGES_FILE, DeadLetter, InboxTable, OutboxTable
 from zmesh.messaging.links.status_reports import report_with
-from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, MessageReport
+from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, MessageReport
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import check_agent_id, checked_letters
 from zmesh.security.auditing.log import AuditEvent, record_file_change

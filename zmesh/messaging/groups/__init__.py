@@ -17,8 +17,7 @@ By default, each member of a group gets every message. In a *queue group*, each 
 - ``interests``: which nodes connect to which publishers, and how a late subscriber catches up.
 - ``local_members``: which local agents receive which topic, and delivery to their mailboxes.
 - ``backpressure``: when a publisher waits for its subscribers, and when it continues without them.
-- ``queue_groups``: publishing to queue groups.
-- ``queues``: load balancing, redelivery and deferred messages within a queue group.
+- ``queues``: publishing to queue groups, with load balancing, redelivery and deferred messages.
 - ``conflating_publisher``, ``conflating_subscriber``: the two sides of ``newest=True``.
 - ``observer_feeds``, ``observers``: the two sides of watching a group without slowing its publishers.
 - ``retention``: which messages are retained for late joiners.

@@ -34,7 +34,7 @@ from zmesh.messaging.groups.local_members import (
 from zmesh.messaging.groups.observers import Observer, Observers
 from zmesh.messaging.groups.peer_subscription import RetainedReplay
 from zmesh.messaging.groups.publisher import PublishedRecord, Publisher
-from zmesh.messaging.groups.queue_groups import Queues
+from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.groups.subscriber import Subscriptions
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.data_plane import DataPlane

@@ -47,7 +47,7 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.status_reports import report_with
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.outbox import ReceivedMessage
-from zmesh.messaging.protocol.control import MessageReport
+from zmesh.messaging.protocol.control_codec import MessageReport
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind, TopicRecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import BusyNotice, RetainedRequest, Withdrawal

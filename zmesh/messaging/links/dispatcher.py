@@ -29,7 +29,7 @@ from zmesh.messaging.mailboxes.interleaved import InterleavedDelivery
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.pending_requests import REFUSED, OpenRequests
-from zmesh.messaging.protocol.control import (
+from zmesh.messaging.protocol.control_codec import (
     AllowanceUpdate,
     AskOutcome,
     ControlMessage,

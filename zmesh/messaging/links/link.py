@@ -43,7 +43,7 @@ from zmesh.messaging.links.reserve import UrgentReserve
 from zmesh.messaging.losses import messages_among
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.pacing import QueuePace, SendPacer
-from zmesh.messaging.protocol.control import AskOutcome
+from zmesh.messaging.protocol.control_codec import AskOutcome
 from zmesh.messaging.protocol.frames import (
     FLAG_ACK_NOW,
     FLAG_PROBE,

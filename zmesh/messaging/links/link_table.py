@@ -29,7 +29,7 @@ from zmesh.messaging.links.link import NO_RECORD, Link
 from zmesh.messaging.links.peer_clocks import PeerClocks
 from zmesh.messaging.links.receipts import EndedSessions
 from zmesh.messaging.pacing import SendPacer
-from zmesh.messaging.protocol.control import AskOutcome
+from zmesh.messaging.protocol.control_codec import AskOutcome
 from zmesh.messaging.protocol.frames import FLAG_RESET, Frame, decode_frame
 from zmesh.messaging.protocol.session import SessionMatch, match_session
 from zmesh.messaging.runtime import NodeRuntime

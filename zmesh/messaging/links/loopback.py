@@ -25,7 +25,7 @@ from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.receipts import check_refused
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 from zmesh.messaging.outbox import Label, Origin, Outbox, Route
-from zmesh.messaging.protocol.control import ControlMessage, OutcomeReport
+from zmesh.messaging.protocol.control_codec import ControlMessage, OutcomeReport
 from zmesh.messaging.protocol.frames import RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime

@@ -13,7 +13,7 @@ from zmesh.errors import NetworkError, PeerLost
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import (
+from zmesh.messaging.protocol.control_codec import (
     ActivityReport,
     AuditReport,
     CheckpointReport,

@@ -8,7 +8,7 @@ from typing import Final
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.messaging.links.link import NO_RECORD, Link
-from zmesh.messaging.protocol.control import AskOutcome
+from zmesh.messaging.protocol.control_codec import AskOutcome
 from zmesh.messaging.protocol.frames import Frame, ReceivedFrame
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.protocol.chains import show_span

@@ -30,7 +30,7 @@ from zmesh.messaging.links.access_check import MessageAccessCheck
 from zmesh.messaging.losses import HANDLED, OnOutcome
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Origin, Outbox
-from zmesh.messaging.protocol.control import MAX_ASKED, AskOutcome, OutcomeReport, RefusalReport
+from zmesh.messaging.protocol.control_codec import MAX_ASKED, AskOutcome, OutcomeReport, RefusalReport
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 

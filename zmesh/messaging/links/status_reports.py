@@ -20,7 +20,7 @@ from zmesh.errors import JournalError
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, AskMessageReport, MessageReport
+from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, AskMessageReport, MessageReport
 from zmesh.messaging.protocol.loss_log import Loss
 from zmesh.messaging.runtime import NodeRuntime
 

@@ -27,7 +27,7 @@ from zmesh.messaging.mailboxes.batches import Batch, CreditWindow, WaitingBatche
 from zmesh.messaging.mailboxes.handlers import FailureReporter
 from zmesh.messaging.outbox import Outbox, ReceivedMessage
 from zmesh.messaging.protocol.backpressure import MailboxBackpressure, PriorityQueue, SenderAllowance
-from zmesh.messaging.protocol.control import AllowanceUpdate
+from zmesh.messaging.protocol.control_codec import AllowanceUpdate
 
 # Each link may buffer this many credit windows, because several agents can be slow while more data is in flight.
 BUFFERED_WINDOWS: Final = 4

@@ -12,7 +12,7 @@ from typing import Final
 from zmesh.errors import NetworkError
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.backpressure import FullMailbox
-from zmesh.messaging.protocol.control import AllowanceUpdate
+from zmesh.messaging.protocol.control_codec import AllowanceUpdate
 from zmesh.messaging.waiters import WaitingSender, wake_all
 
 # A peer can report this many full mailboxes, which is as many agents as a node may have.

@@ -37,7 +37,7 @@ from zmesh.messaging.losses import Losses
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.outbox import BYTES, Origin, Outbox, ReceivedMessage, Route, StreamState, answer_route
 from zmesh.messaging.pending_requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, REFUSED, UNKNOWN_AGENT
-from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, RefusalReport
+from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, RefusalReport
 from zmesh.messaging.protocol.frames import Kind, encodable, encode_failure
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.tracing import Tracing

@@ -5,7 +5,7 @@ returns *effects* that its driver, in a sibling package, carries out. So the sam
 in the simulator. docs/spec/ specifies the formats.
 
 - ``frames``: the frames of links and topics.
-- ``control``: the control messages between nodes.
+- ``control_codec``: the control messages between nodes.
 - ``progress``: the progress report of a handler.
 - ``session``: ordered delivery between two nodes: numbers, acknowledgements, credit and reassembly.
 - ``congestion``: how many bytes a link may have in flight, so that urgent messages pass on slow paths.

@@ -27,7 +27,7 @@ from zmesh.errors import NetworkError, RequestTimeout, UnknownAgent
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.pending_requests import DEADLINE
-from zmesh.messaging.protocol.control import SlotGrant, SlotRequest
+from zmesh.messaging.protocol.control_codec import SlotGrant, SlotRequest
 from zmesh.messaging.routes.router import Destination, Router
 from zmesh.registry.registry import Registry
 

@@ -18,7 +18,7 @@ from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, AskAudit, AuditReport
+from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, AskAudit, AuditReport
 from zmesh.node.admin.propagation import PropagationCheck
 from zmesh.registry.registry import Registry
 from zmesh.security.auditing.log import AuditEntry, AuditFiles, AuditFindings, AuditQuery, decode_entry, encode_json

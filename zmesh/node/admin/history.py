@@ -23,7 +23,13 @@ from zmesh.errors import NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import SUPPORTS_HISTORY, ActivityReport, AskActivity, AskHistory, HistoryReport
+from zmesh.messaging.protocol.control_codec import (
+    SUPPORTS_HISTORY,
+    ActivityReport,
+    AskActivity,
+    AskHistory,
+    HistoryReport,
+)
 from zmesh.node.admin.activity import REPORT_BYTES
 from zmesh.registry.registry import Registry
 

@@ -27,7 +27,7 @@ from zmesh.errors import KeystoreError, NetworkError, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, AskInventory, InventoryChanged, InventoryPage
+from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, AskInventory, InventoryChanged, InventoryPage
 from zmesh.node.environment import NodeHome
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice
 from zmesh.registry.registry import Registry

@@ -26,7 +26,7 @@ from zmesh.messaging.agent_manager import AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, MAX_REFUSALS, AskPolicy, PolicyReport, RefusalsLeft
+from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, MAX_REFUSALS, AskPolicy, PolicyReport, RefusalsLeft
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.dry_run import texts_of
 from zmesh.security.policy.enforcer import (

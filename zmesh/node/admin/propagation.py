@@ -22,7 +22,7 @@ from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import AskRulings, RulingsReport
+from zmesh.messaging.protocol.control_codec import AskRulings, RulingsReport
 from zmesh.node.environment import ControlPlaneApi, NodeHome
 from zmesh.registry.registry import Registry
 from zmesh.security.ca.inventory import Machine

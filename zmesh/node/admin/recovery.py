@@ -16,7 +16,7 @@ from zmesh.errors import MinorityPartition, NetworkError, PeerLost, RequestTimeo
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, AskReplicas, ReplicaReport, ReplicaState
+from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, AskReplicas, ReplicaReport, ReplicaState
 from zmesh.messaging.validation import check_seconds
 from zmesh.node.admin.auditor import Auditor
 from zmesh.registry.registry import Registry

@@ -17,7 +17,7 @@ from zmesh.messaging.groups.observer_feeds import may_observe
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import AskTopics, ReportedPublisher, ReportedSubscriber, TopicsReport
+from zmesh.messaging.protocol.control_codec import AskTopics, ReportedPublisher, ReportedSubscriber, TopicsReport
 from zmesh.messaging.validation import checked_group
 from zmesh.registry.registry import Registry
 from zmesh.security.propagation import Unreached

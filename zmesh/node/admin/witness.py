@@ -25,7 +25,7 @@ from zmesh.errors import KeystoreError, NetworkError, ProtocolViolation, Refused
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import (
+from zmesh.messaging.protocol.control_codec import (
     MAX_CHECKPOINTS,
     MAX_DETAIL_CHARS,
     AskCheckpoints,

@@ -27,7 +27,7 @@ from zmesh.messaging.durable.tables import DeadLetter
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import MAX_DETAIL_CHARS, MAX_LETTERS, AskDeadLetters, AuditReport
+from zmesh.messaging.protocol.control_codec import MAX_DETAIL_CHARS, MAX_LETTERS, AskDeadLetters, AuditReport
 from zmesh.node.admin.auditor import Auditor
 from zmesh.node.admin.propagation import PropagationCheck
 from zmesh.node.environment import NodeHome

@@ -552,8 +552,8 @@ class MembershipState:
             return
         self.lost[gone.node_id] = member
         self.strangers.pop(gone.node_id, None)
-        accusers = len(gone.accusations)
-        reason = f"{accusers} nodes receive no heartbeats from it" if accusers > 1 else "its heartbeats have stopped"
+        count = len(gone.accusations)
+        reason = f"{count} nodes receive no heartbeats from it" if count > 1 else "its heartbeats have stopped"
         has_ended = any(accusation.reason is AccusationReason.ENDED for accusation in gone.accusations)
         self.effects.append(NotifyMember(MemberEventKind.DIED, member, reason, has_ended=has_ended))
 

@@ -31,7 +31,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError, KeystoreError
-from zmesh.messaging.protocol.control import ReplicaState
+from zmesh.messaging.protocol.control_codec import ReplicaState
 from zmesh.state.channel import LOG_STREAM, Service
 from zmesh.state.protocol.kv_codec import (
     MemberDamaged,

@@ -15,7 +15,7 @@ from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.forwarding.proofs import check_origin, signed_headers
 from zmesh.messaging.durable.groups.directory import signed_part
 from zmesh.messaging.durable.storage.rows import StoredSpan
-from zmesh.messaging.protocol.control import DurableGroup, GroupState
+from zmesh.messaging.protocol.control_codec import DurableGroup, GroupState
 from zmesh.testing import Delay, Rule
 
 

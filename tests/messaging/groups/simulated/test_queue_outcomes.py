@@ -10,7 +10,7 @@ import zmesh
 from tests.messaging.groups.real.test_queues import GROUP, QUEUE, members_known
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import node_of
-from zmesh.messaging.protocol.control import AskOutcome
+from zmesh.messaging.protocol.control_codec import AskOutcome
 
 pytestmark = pytest.mark.computes
 

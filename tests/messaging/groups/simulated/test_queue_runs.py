@@ -15,7 +15,7 @@ from tests.messaging.groups.simulated.test_queue_outcomes import Worker, outcome
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import node_of, until
 from zmesh.messaging.groups.queues.sender import MAX_UNHANDLED
-from zmesh.messaging.protocol.control import AskOutcome
+from zmesh.messaging.protocol.control_codec import AskOutcome
 from zmesh.testing import inspect_node
 
 pytestmark = pytest.mark.computes

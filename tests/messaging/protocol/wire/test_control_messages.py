@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from tests.support.wire.vectors import accepted
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.protocol.control import ControlMessage, decode_control, encode_control
+from zmesh.messaging.protocol.control_codec import ControlMessage, decode_control, encode_control
 
 CONTROLS = accepted("03-data-plane", of="node note")
 

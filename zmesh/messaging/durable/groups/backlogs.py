@@ -37,7 +37,7 @@ from zmesh.messaging.durable.locator import (
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
 from zmesh.messaging.durable.storage.rows import StoredSpan, size_in_row
-from zmesh.messaging.protocol.control import GroupState
+from zmesh.messaging.protocol.control_codec import GroupState
 from zmesh.messaging.protocol.durable.effects import OutboxKey
 
 # A *step*, one call of ``choose``, normally reads this many rows, so that it never holds up the event loop.

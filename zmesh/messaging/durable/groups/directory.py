@@ -34,7 +34,7 @@ from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import (
+from zmesh.messaging.protocol.control_codec import (
     GROUPS_PER_PART,
     AskGroups,
     DurableGroup,

@@ -22,7 +22,13 @@ from zmesh.messaging.groups.observer_feeds import may_observe
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.control import GROUPS_PER_PART, AskBacklogs, DurableGroup, GroupBacklog, GroupsReport
+from zmesh.messaging.protocol.control_codec import (
+    GROUPS_PER_PART,
+    AskBacklogs,
+    DurableGroup,
+    GroupBacklog,
+    GroupsReport,
+)
 from zmesh.registry.registry import Registry
 
 # A node's answer is not read beyond this many backlogs, so that a faulty node cannot send without end.

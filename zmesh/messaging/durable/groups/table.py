@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from zmesh.base.limits import MAX_NUMBER
 from zmesh.base.wildcards import WildcardIndex, matches, overlaps
 from zmesh.messaging.durable.locator import GroupQueue, QueueHeir
-from zmesh.messaging.protocol.control import DurableGroup, GroupState
+from zmesh.messaging.protocol.control_codec import DurableGroup, GroupState
 
 # A group is identified by its pattern and its queue name.
 Key = tuple[str, str]

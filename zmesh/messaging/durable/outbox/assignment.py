@@ -30,7 +30,7 @@ from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.work_queue import MOVED_AT_ONCE, Reassignment, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.protocol.control import GroupState
+from zmesh.messaging.protocol.control_codec import GroupState
 from zmesh.messaging.protocol.durable.effects import SentSpan
 from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.messaging.runtime import NodeRuntime

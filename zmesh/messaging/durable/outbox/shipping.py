@@ -34,7 +34,7 @@ from zmesh.messaging.durable.receipts import HANDLED, SPARE, DurableReceipts
 from zmesh.messaging.durable.spans import READ_AHEAD, OutboxSpans, Payloads
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.control import GroupState
+from zmesh.messaging.protocol.control_codec import GroupState
 from zmesh.messaging.protocol.durable.codec import (
     MAX_TARGET_CHARS,
     DurableBatch,

@@ -11,7 +11,7 @@ from typing import Final
 
 from zmesh.messaging.groups.backpressure.throttles import MAX_OUTAGE_S
 from zmesh.messaging.groups.publisher import Publisher
-from zmesh.messaging.groups.queue_groups import Queues
+from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.protocol.loss_log import LossCause
 

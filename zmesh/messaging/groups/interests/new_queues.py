@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.messaging.groups.interests.connections import PublisherConnections
-from zmesh.messaging.groups.queue_groups import Queues
+from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.protocol.topic_codec import QueueConfirmation, QueueQuery
 from zmesh.messaging.runtime import NodeRuntime

@@ -1,5 +1,6 @@
-"""The two parts to which ``queue_groups`` gives a published message.
+"""Publishing to queue groups, in which each message goes to only one member.
 
+- ``queues``: the entry point, which gives a published message to one of the other two parts.
 - ``sender``: load balancing and redelivery within a queue group.
 - ``deferred``: messages that wait for a queue group without blocking their publisher.
 """
