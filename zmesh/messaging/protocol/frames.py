@@ -5,7 +5,7 @@ A *frame* is one ZeroMQ message, and carries numbered *records*. Records that di
 decode.
 
 This module also defines the payloads of the records that belong to a request, such as failures and progress reports.
-Control messages between nodes are in ``control.py``, and durable batches in ``durable/codec.py``.
+Control messages between nodes are in ``control_codec.py``, and durable batches in ``durable/codec.py``.
 
 All structures are MessagePack arrays, so field names are not on the wire. Older nodes ignore extra array elements, so a
 new field can be added at the end. Optional fields are added by a chain of subclasses, such as ``TracedRecordGroup``. A
@@ -94,7 +94,7 @@ class Kind(enum.IntEnum):
     CREDIT = 10
     # Asks for periodic PROGRESS records as keepalives (see ``encode_watch``).
     WATCH = 11
-    # Carries a ``ControlMessage`` from node to node (see ``control.py``).
+    # Carries a ``ControlMessage`` from node to node (see ``control_codec.py``).
     CONTROL = 12
     # Carries a message for one member of a queue group. The payload begins with the group's name and the message's key,
     # separated by a NUL byte.

@@ -90,7 +90,7 @@ class QueueSender:
         # This maps a topic's name to its model, which is a message of normal priority without a key or trace headers. A
         # model is valid for one iteration of the event loop. Its envelope lacks the payload, and its destination is set
         # only if there is no other member to choose.
-        # The slow path, in ``queue_groups.py``, adds the models.
+        # The slow path, in ``queues.py``, adds the models.
         self.models: dict[str | None, QueuedMessage] = {}
         # A receiver does not confirm that it has handled a message unless the sender asks. These are the numbers of the
         # messages that this node has yet to ask about.
