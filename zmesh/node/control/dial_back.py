@@ -22,7 +22,7 @@ from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
 from zmesh.node.control.handshake.client import HandshakeClient
 from zmesh.node.control.membership import MembershipDriver
-from zmesh.node.control.one_way import MAX_UNREACHED
+from zmesh.node.control.one_way import MAX_SUSPECTS
 from zmesh.registry.protocol.handshake import MAX_DETAIL, MAX_HINTS, DialBack, HandshakeRequest, RelayQuestion
 from zmesh.transport.relay.thread import RelayThread
 
@@ -67,7 +67,7 @@ class DialBackService:
         # For each relayed node, the time of the next search and the number of attempts so far.
         self._direct_checks: dict[str, tuple[float, int]] = {}
         # The nodes that recently could not be dialled, each with its incarnation and the reason. This table and the
-        # next hold at most ``MAX_UNREACHED`` nodes.
+        # next hold at most ``MAX_SUSPECTS`` nodes.
         self._failures: dict[str, tuple[int, str]] = {}
         # How many checks in a row each node has not answered in time.
         self._busy: dict[str, int] = {}
@@ -113,7 +113,7 @@ class DialBackService:
             return inconclusive
         # An address that accepts connections but does not answer gets several chances before it counts as failed.
         busy_checks = self._busy.pop(node_id, 0) + 1
-        gets_another_chance = busy_checks < MAX_BUSY_CHECKS and len(self._busy) < MAX_UNREACHED
+        gets_another_chance = busy_checks < MAX_BUSY_CHECKS and len(self._busy) < MAX_SUSPECTS
         if result.may_be_busy and gets_another_chance:
             self._busy[node_id] = busy_checks
             return inconclusive
@@ -122,7 +122,7 @@ class DialBackService:
         if result.failure:
             self._membership.suspect_unreachable(contact)
             self._failures[node_id] = contact.incarnation, result.failure
-        if len(self._failures) > MAX_UNREACHED:
+        if len(self._failures) > MAX_SUSPECTS:
             oldest = next(iter(self._failures))
             del self._failures[oldest]
 
