@@ -29,7 +29,7 @@ from zmesh.base.interpreter.internals import handled_message
 from zmesh.base.interpreter.patches import stopping_timer_before_exec
 from zmesh.base.interpreter.stacks import add_stacks, format_stack, frame_stack
 from zmesh.base.process.tracebacks import calling_frame, is_user_file
-from zmesh.node.control.thread import BLOCKED_CHECKS, blocked_loop_callbacks
+from zmesh.node.control.health import BLOCKED_CHECKS, blocked_loop_callbacks
 from zmesh.node.network import node_of
 from zmesh.node.own_record import REPLACEMENT_S
 from zmesh.tools.debugging import DEBUGGER_FILES

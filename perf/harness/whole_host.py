@@ -24,7 +24,7 @@ import zmesh
 from harness.fair_clock import real_s
 from harness.fleet import Robot
 from harness.launcher import Channel, Job
-from zmesh.node.real_home import take_identity
+from zmesh.node.real_environment import take_identity
 from zmesh.transport.relay.thread import RelayThread
 
 FOREVER_S: Final = 1e6  # The script ends a run that takes too long.

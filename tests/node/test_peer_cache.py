@@ -14,7 +14,7 @@ from zmesh.base.model import now_ms
 from zmesh.base.records import MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError
 from zmesh.node.peer_cache import DIALLED_AT_ONCE, MAX_REMEMBERED, SAVE_INTERVAL_S, SCAN_INTERVAL_S, PeerCache
-from zmesh.node.real_home import KeystoreHome, take_identity
+from zmesh.node.real_environment import KeystoreHome, take_identity
 from zmesh.registry.registry import Registry
 from zmesh.testing import World, direct
 

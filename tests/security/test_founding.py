@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from zmesh import NetworkConfig
-from zmesh.node.real_home import take_identity
+from zmesh.node.real_environment import take_identity
 
 
 @pytest.mark.parametrize(("join", "warnings"), [(None, 0), ("", 1), ("\n", 1)])

@@ -39,7 +39,7 @@ from tests.tools.programs import (
     statuses,
 )
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
-from zmesh.node.real_home import ENROL_TIMEOUT_S
+from zmesh.node.real_identity import ENROL_TIMEOUT_S
 from zmesh.tools.commands.messages import parse_destination
 from zmesh.tools.framework.console import Console
 from zmesh.tools.node import MAX_SHOWN, MessagePrinter

@@ -38,7 +38,7 @@ from zmesh.base.system.posix import PROC
 from zmesh.errors import NetworkError
 from zmesh.functions.jobs.diagnostics.labels import read_label
 from zmesh.functions.jobs.workers.eviction import Hang, evict_jobs
-from zmesh.node.control.thread import BLOCKED_CHECKS
+from zmesh.node.control.health import BLOCKED_CHECKS
 from zmesh.node.network import node_of
 from zmesh.tools.hang_watchdog import HANG_SIGNAL, IN_DEBUGGER
 from zmesh.tools.workers.channel import Unhealthy

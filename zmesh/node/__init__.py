@@ -13,8 +13,8 @@ method, and with ``assembly`` to see what depends on what.
 - ``state_codec``: typed values in shared state, with the serialization of functions.
 - ``assembly``: ``Node``, which creates, starts and closes the components.
 - ``environment``: the interfaces to everything outside the node.
-- ``real_environment``: their implementation with ZeroMQ.
-- ``real_home``: a real node's key directory, with enrolment and certificate renewal.
+- ``real_environment``: their implementation with ZeroMQ and a key directory, and certificate renewal.
+- ``real_identity``: gets a real node its name, keys and first certificate.
 - ``own_record``: what the node announces about itself.
 - ``peer_finder``: the sources of the addresses of other nodes.
 - ``peer_cache``: the addresses of members, stored for the next start.

@@ -489,7 +489,7 @@ class Node:
     async def start(self, addresses: Sequence[str]) -> None:
         """Start all components, and begin to discover other nodes."""
         # The policy must be in force before the node accepts anything.
-        await self.policy.start(self._environment.policy())
+        await self.policy.start(self._environment.stored_policy())
         self.peer_finder.join_addresses = addresses
         self.own_record.register(StrongPart.NONE if self._state_host is None else self._state_host.part)
         self._environment.start_control(self.record, self.plane.runtime.timers)

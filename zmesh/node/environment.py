@@ -3,7 +3,9 @@
 ``Node`` and its components access sockets, threads, files and clocks only through these interfaces. That is why a whole
 node can run in the simulator.
 
-``AgentNetwork`` takes an ``Environment`` as its ``planes`` argument. The default implementation is in
+The *control plane* runs handshakes and heartbeats, and the *data plane* carries messages. An ``Environment`` provides
+both, so ``AgentNetwork`` takes it as the argument ``planes``. Its ``claim_home`` returns a ``NodeHome``, and then its
+``open`` returns an ``OpenEnvironment``, which leads to the other interfaces. The default implementation is in
 ``zmesh/node/real_environment.py``. The simulated implementation is in ``zmesh/testing/environment/``.
 """
 
@@ -76,7 +78,7 @@ class NodeHome(QuorumHome, Protocol):
     def voters(self) -> VoterMemory:
         """The stored list of the last known Raft voters. All nodes of this machine share the list."""
 
-    def strong_founder(self) -> tuple[bytes, str]:
+    def raft_group_and_founder(self) -> tuple[bytes, str]:
         """Return the Raft group's id and the name of the group's first node.
 
         Call this only on the machine that created the mesh. This does blocking I/O, and may raise ``KeystoreError``.
@@ -125,10 +127,10 @@ class NodeHome(QuorumHome, Protocol):
     async def remember(self, addresses: Sequence[str]) -> None:
         """Store addresses of members for the next start. Raises ``KeystoreError``."""
 
-    def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), one_way_advice: str = "") -> None:
         """Tell the other nodes of this machine how to reach this node: at ``addresses``, or through ``relays``.
 
-        ``no_way`` is advice for the user, given when this node and a peer can connect in only one direction.
+        ``one_way_advice`` tells the user what to do if this node and a peer can connect in only one direction.
         """
 
     def authority_part(self) -> AuthorityPart:
@@ -217,7 +219,7 @@ class ControlPlaneApi(Protocol):
     def longest_stall_s(self) -> float:
         """Return an upper bound on this node's longest stall: a period in which it was unable to send heartbeats."""
 
-    def shortage(self) -> int:
+    def shortage_flags(self) -> int:
         """Return the resources that this node lacks now, file descriptors or CPU time, as ``Shortage`` flags."""
 
     def cpu_wait_s(self) -> float:
@@ -283,8 +285,8 @@ class OpenEnvironment(Protocol):
     def incident_counts(self) -> Mapping[str, int]:
         """How often the control plane and the transports have reported each kind of incident."""
 
-    def policy(self) -> PolicyOrder | None:
-        """Return the access policy that was stored at startup. A ``PolicyNotice`` reports each later change."""
+    def stored_policy(self) -> PolicyOrder | None:
+        """Return the access policy at startup, with its number and author. A ``PolicyNotice`` reports each change."""
 
     @property
     def signer(self) -> BroadcastSigning:

@@ -51,7 +51,7 @@ class StateHome(Protocol):
     def voters(self) -> VoterMemory:
         """The voters of the Raft store, as a node of this machine last knew them."""
 
-    def strong_founder(self) -> tuple[bytes, str]:
+    def raft_group_and_founder(self) -> tuple[bytes, str]:
         """The id of the Raft group, and the name of its founding node. Raises ``KeystoreError``. Blocks."""
 
     def has_authority(self) -> bool:

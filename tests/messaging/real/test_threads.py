@@ -13,7 +13,7 @@ import pytest
 import zmesh
 from tests.node.control.mesh import wait_for
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, config, in_loop, node_of, read, until
-from zmesh.node.control import thread as control
+from zmesh.node.control import health
 from zmesh.testing import inspect_node
 
 
@@ -125,7 +125,7 @@ async def test_a_thread_sends_through_the_event_loop_and_reads_what_there_is(hom
 
 @in_loop
 async def test_a_handler_that_blocks_its_node_is_named(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control, "BLOCKED_CHECKS", 1)
+    monkeypatch.setattr(health, "BLOCKED_CHECKS", 1)
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         await a.state.strong("plan", timeout_s=PATIENCE_S).put(b"")

@@ -107,7 +107,7 @@ async def test_a_witness_that_was_away_is_notified_later_and_keeps_its_signature
         await desk.registry.wait_for_nodes(2, PATIENCE_S)
         assert await node_of(desk).auditor.checkpoint() == 1
         assert (alarms(lamp), (await desk.check_audit_log()).problem) == ([], None)
-        assert await node_of(desk).auditor.witness.own_logs_of("lamp")
+        assert await node_of(desk).auditor.witness.witnessed_logs_of("lamp")
 
 
 @pytest.mark.slow

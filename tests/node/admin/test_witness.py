@@ -76,9 +76,9 @@ async def test_a_few_nodes_sign_a_log_and_not_again_at_once(tmp_path):
         witness = witness_of(mesh["desk"])
         assert await witness.have_countersigned(END) == WITNESSES
         assert await witness.have_countersigned(replace(END, number=21)) == 0
-        signed, asked = await witness.remembered("desk")
+        signed, asked = await witness.fetch_checkpoints("desk")
         assert ([each.number for each in signed], sorted(asked)) == ([20] * WITNESSES, ["lamp", "oven", "radio"])
-        assert (await witness.remembered("lamp"))[0] == []
+        assert (await witness.fetch_checkpoints("lamp"))[0] == []
 
 
 @in_loop

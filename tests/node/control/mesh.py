@@ -265,5 +265,5 @@ def has_reported_all(node: Node) -> bool:
     """Whether the node has no pending report about a client that it has refused."""
     loop = node.plane.loop
     assert loop is not None
-    is_quiet = not any(listener.unfinished for listener in loop.listeners)
+    is_quiet = not any(listener.deferred_reports for listener in loop.listeners)
     return is_quiet and all(node.plane.allowed.by_key(key) for key in list(loop.zap.strangers))

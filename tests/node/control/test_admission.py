@@ -26,7 +26,7 @@ from tests.node.control.mesh import (
 from zmesh.base.model import now_ms
 from zmesh.base.records import Alive, contact_of
 from zmesh.node.control import admission, membership
-from zmesh.node.control.admission import addresses_beside
+from zmesh.node.control.admission import addresses_of_same_machine
 from zmesh.node.control.connections import client_socket
 from zmesh.registry.protocol.codec import CONTROL_VERSION, decode_handshake, encode_handshake, encode_membership
 from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, HandshakeRequest, Rejection, Welcome
@@ -311,10 +311,10 @@ def test_an_admitted_client_is_known_by_the_address_that_the_listener_sees(mesh:
 
 
 def test_all_addresses_of_this_machine_vouch_for_each_other() -> None:
-    assert "::1" in addresses_beside("127.0.0.1")
-    assert "127.0.0.1" in addresses_beside("::1")
-    assert addresses_beside("") == ("",)
-    assert addresses_beside("192.0.2.77") == ("192.0.2.77",)
+    assert "::1" in addresses_of_same_machine("127.0.0.1")
+    assert "127.0.0.1" in addresses_of_same_machine("::1")
+    assert addresses_of_same_machine("") == ("",)
+    assert addresses_of_same_machine("192.0.2.77") == ("192.0.2.77",)
 
 
 def test_malformed_handshakes_are_dropped(pair: tuple[Node, Node], mesh: Mesh) -> None:

@@ -4,7 +4,7 @@ import threading
 
 from tests.support.real_meshes import in_loop
 from zmesh.base.incidents import IncidentLog
-from zmesh.node.control.thread import BLOCKED_CHECKS, FREE_S, BlockedLoopDetector
+from zmesh.node.control.health import BLOCKED_CHECKS, FREE_S, BlockedLoopDetector
 from zmesh.transport.interfaces import SharedPlaneState
 
 

@@ -17,9 +17,9 @@ from tests.transport.ends import StoppedClock, until
 from zmesh import InvitationError, NetworkConfig
 from zmesh.base.incidents import Incident, IncidentLog
 from zmesh.base.model import now_ms
-from zmesh.node import real_home as planes
+from zmesh.node import real_identity
 from zmesh.node.control.handshake.enrolment import SPARE_AFTER_S, enrol
-from zmesh.node.real_home import INVALID_INTERVAL_S, WARNINGS_MS, CertificateRenewal, take_identity
+from zmesh.node.real_environment import INVALID_INTERVAL_S, WARNINGS_MS, CertificateRenewal, take_identity
 from zmesh.security import IdentityLock, Keystore, NodeKeys, parse_join_string
 from zmesh.security.crypto.keys import FileLock
 from zmesh.security.node_identities import GUARD
@@ -55,7 +55,7 @@ def test_a_member_whose_certificate_ends_soon_is_renewed_by_a_join_string(keysto
 def test_a_member_starts_all_the_same_when_nobody_renews_it(
     keystore: Keystore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(planes, "ENROL_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(real_identity, "ENROL_TIMEOUT_S", 0.1)
     ends = member_with_days_left(keystore, tmp_path / "home", 20)
     assert take(keystore, tmp_path / "home", f"tcp://127.0.0.1:{free_port()}") == ends
     assert "was not renewed: this machine was not admitted" in caplog.text
@@ -69,7 +69,7 @@ def test_a_member_with_time_left_asks_nobody(keystore: Keystore, tmp_path: Path)
 def test_a_machine_that_is_no_member_does_not_start(
     keystore: Keystore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(planes, "ENROL_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(real_identity, "ENROL_TIMEOUT_S", 0.1)
     with pytest.raises(InvitationError, match="this machine was not admitted"):
         take(keystore, tmp_path / "home", f"tcp://127.0.0.1:{free_port()}")
     assert not (tmp_path / "home").exists()
@@ -98,7 +98,7 @@ def test_a_machine_whose_clock_is_wrong_is_a_member_once_that_is_set(
         address = f"tcp://127.0.0.1:{node.port}"
         join = keystore.authority().create_invitation(now_ms(), HOUR_MS, (address,))
         with monkeypatch.context() as wrong:
-            wrong.setattr(planes, "now_ms", lambda: now_ms() - 3 * YEAR_MS)
+            wrong.setattr(real_identity, "now_ms", lambda: now_ms() - 3 * YEAR_MS)
             with pytest.raises(
                 InvitationError, match=r"has joined .* as 'laptop'.* 109. days apart: correct the wrong one"
             ):

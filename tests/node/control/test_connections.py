@@ -18,8 +18,9 @@ from zmesh.base.model import now_ms
 from zmesh.base.records import AccusationReason, Alive, Contact
 from zmesh.node.control import membership
 from zmesh.node.control.admission import AllowList
-from zmesh.node.control.connections import ControlLinks, PeerRoutes, Reactor
+from zmesh.node.control.connections import ControlLinks, Reactor
 from zmesh.node.control.membership import NEWCOMER_S, Outgoing
+from zmesh.node.control.routes import PeerRoutes
 from zmesh.registry.protocol.codec import decode_membership
 from zmesh.registry.protocol.messages import (
     Heartbeat,
@@ -61,7 +62,7 @@ class Looking:
         )
 
     def reached_at(self, host: str) -> None:
-        self.routes.met(SEVERAL, ControlAddress(host, 7651, b"key"))
+        self.routes.handshake_succeeded(SEVERAL, ControlAddress(host, 7651, b"key"))
 
 
 @pytest.fixture
@@ -165,7 +166,7 @@ def test_a_rival_has_its_own_route_until_the_name_is_decided(looking: Looking) -
     looking.reached_at("127.0.0.1")
     looking.incarnations["b"] = SEVERAL.incarnation
     rival = replace(SEVERAL, incarnation=SEVERAL.incarnation + 1)
-    looking.routes.met(rival, ControlAddress("127.0.0.2", 7651, b"key"))
+    looking.routes.handshake_succeeded(rival, ControlAddress("127.0.0.2", 7651, b"key"))
     hosts = [route.host for name in ("b", looking.routes.key_of(rival)) if (route := looking.links.route_of(name))]
     assert hosts == ["127.0.0.1", "127.0.0.2"]
     looking.routes.forget_rivals("b")
@@ -243,7 +244,7 @@ def test_an_established_member_gets_every_message(sending: Sending) -> None:
 @pytest.mark.parametrize("message", COMES_AGAIN, ids=lambda message: type(message).__name__)
 def test_repeated_messages_are_not_sent_to_a_newcomer(sending: Sending, message: MembershipMessage) -> None:
     """It has no view yet: it would not let us in, and each attempt costs both a handshake."""
-    sending.outgoing.joined("b")
+    sending.outgoing.add_newcomer("b")
     assert sending.said(message) == []
     sending.now = NEWCOMER_S - 0.01
     assert sending.said(message) == []
@@ -251,19 +252,19 @@ def test_repeated_messages_are_not_sent_to_a_newcomer(sending: Sending, message:
 
 def test_other_messages_wait_for_a_newcomer(sending: Sending) -> None:
     """The view that it has pulled above all."""
-    sending.outgoing.joined("b")
+    sending.outgoing.add_newcomer("b")
     assert sending.said(*IS_SAID_ONCE) == IS_SAID_ONCE
 
 
 @pytest.mark.parametrize("message", COMES_AGAIN, ids=lambda message: type(message).__name__)
 def test_a_node_is_a_newcomer_until_it_sends_or_its_time_is_over(sending: Sending, message: MembershipMessage) -> None:
-    sending.outgoing.joined("b")
-    sending.outgoing.joined("c")
-    sending.outgoing.knows_us("c")
+    sending.outgoing.add_newcomer("b")
+    sending.outgoing.add_newcomer("c")
+    sending.outgoing.forget_newcomer("c")
     assert sending.said(message) == [], "another has spoken"
-    sending.outgoing.knows_us("b")
+    sending.outgoing.forget_newcomer("b")
     assert sending.said(message) == [message]
-    sending.outgoing.joined("b")
+    sending.outgoing.add_newcomer("b")
     sending.now += NEWCOMER_S
     sending.links.close("b")
     assert sending.said(message) == [message]
@@ -274,5 +275,5 @@ def test_newcomers_are_written_to_in_vain_where_the_rule_is_off(
 ) -> None:
     """The ablation."""
     monkeypatch.setattr(membership, "NEWCOMER_S", 0.0)
-    sending.outgoing.joined("b")
+    sending.outgoing.add_newcomer("b")
     assert sending.said(*COMES_AGAIN) == COMES_AGAIN

@@ -35,7 +35,7 @@ from zmesh.node.control.connections import Resolver
 from zmesh.node.control.handshake import enrolment
 from zmesh.node.control.handshake.enrolment import enrol, renew
 from zmesh.node.environment import CertificateIssuer
-from zmesh.node.real_home import INVALID_INTERVAL_S, CertificateRenewal
+from zmesh.node.real_environment import INVALID_INTERVAL_S, CertificateRenewal
 from zmesh.registry.protocol.codec import decode_answer
 from zmesh.security import Invitation, Keystore, NodeKeys, make_request, open_answer, parse_join_string
 from zmesh.security.node_identities import StoredNode

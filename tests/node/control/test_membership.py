@@ -24,8 +24,9 @@ from tests.node.control.mesh import (
 )
 from zmesh.base.model import now_ms
 from zmesh.base.records import AgentRecord
-from zmesh.node.control.connections import MAX_PROBES, PeerRoutes, PortProbes, Reactor
+from zmesh.node.control.connections import MAX_PROBES, PortProbes, Reactor
 from zmesh.node.control.membership import MembershipDriver
+from zmesh.node.control.routes import PeerRoutes
 from zmesh.node.control.thread import ControlLoop
 from zmesh.registry.protocol import view
 from zmesh.registry.protocol.membership import Membership

@@ -33,9 +33,11 @@ from tests.node.control.mesh import (
     without_name_server,
 )
 from zmesh.base.records import AgentRecord
+from zmesh.node.control import health
 from zmesh.node.control import thread as control
-from zmesh.node.control.connections import PeerRoutes, Reactor
+from zmesh.node.control.connections import Reactor
 from zmesh.node.control.membership import MembershipDriver
+from zmesh.node.control.routes import PeerRoutes
 from zmesh.registry.control_events import IncarnationNotice
 from zmesh.registry.protocol.handshake import NO_ANSWER
 from zmesh.registry.protocol.self_state import IncarnationBumper
@@ -273,7 +275,7 @@ def _stall() -> None:
 def test_a_stalled_node_reports_the_cause(
     mesh: Mesh, act: Callable[[], None], says: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "STALL_S", 0.2)
+    monkeypatch.setattr(health, "STALL_S", 0.2)
     with Node(mesh.identity("a")) as a:
 
         def is_said() -> bool:

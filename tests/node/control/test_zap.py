@@ -19,9 +19,9 @@ from zmesh.node.control.admission import (
     CONTROL_HOLD_S,
     HOLD_S,
     MAX_ADDRESSES,
+    MAX_DEFERRED_REPORTS,
     MAX_HELD,
     MAX_STRANGERS,
-    MAX_UNFINISHED,
     QUIET_S,
     STRANGER_GRACE_S,
     AllowList,
@@ -401,7 +401,7 @@ def test_an_unfinished_handshake_is_reported_later_and_only_if_no_node_is_at_its
     assert port.reported(QUIET_S - 0.01) == []
     port.visit("127.0.0.9", event)  # this does not put the report off
     port.admitted.update(("::1", "127.0.0.8"))
-    assert (port.reported(QUIET_S), port.listener.unfinished) == ([(kind, "127.0.0.9")], {})
+    assert (port.reported(QUIET_S), port.listener.deferred_reports) == ([(kind, "127.0.0.9")], {})
 
 
 @pytest.mark.parametrize("event", [zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_HANDSHAKE_FAILED_AUTH])
@@ -417,14 +417,14 @@ def test_a_client_that_was_gone_before_its_address_was_read_is_reported_without_
 
 
 def test_only_so_many_unfinished_handshakes_are_remembered(port):
-    for number in range(MAX_UNFINISHED + 1):
-        port.listener.record_unfinished(f"fd00::{number}", ("silent_connection", "it sent nothing"))
-    assert len(port.listener.unfinished) == MAX_UNFINISHED
+    for number in range(MAX_DEFERRED_REPORTS + 1):
+        port.listener.defer_report(f"fd00::{number}", ("silent_connection", "it sent nothing"))
+    assert len(port.listener.deferred_reports) == MAX_DEFERRED_REPORTS
 
 
 def test_cutting_an_address_ends_all_its_connections_and_no_others(port):
     clients = [port.accept(source) for source in ("127.0.0.8", "127.0.0.9", "127.0.0.9")]
-    port.listener.cut({"127.0.0.9"})  # it has not handled their events yet
+    port.listener.disconnect({"127.0.0.9"})  # it has not handled their events yet
     is_cut = []
     for _, descriptor in clients:
         with socket.socket(fileno=socket.dup(descriptor)) as accepted:

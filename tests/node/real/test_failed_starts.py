@@ -21,7 +21,7 @@ STEPS = [
     "node.control.connections:Reactor.__init__",
     *slow(
         "security.keystore:Keystore.claim",
-        "node.real_home:KeystoreHome.open_rulings",
+        "node.real_environment:KeystoreHome.open_rulings",
         "transport.connections:NodeTransports.__init__",
         "node.real_environment:OpenZmqEnvironment.make_record",
         "node.admin.pairing:Pairing.__init__",
@@ -30,7 +30,7 @@ STEPS = [
         "messaging.durable.service:DurableMessages.start",
         "state.state:StateHost.start",
         "registry.discovery.service:Discovery.start",
-        "node.real_home:KeystoreHome.announce",
+        "node.real_environment:KeystoreHome.announce",
         "node.joining:Joiner.wait_until_found",
     ),
 ]

@@ -12,7 +12,7 @@ from tests.security.real.test_ephemeral_machines import run_once, site_in
 from tests.security.real.test_revoked import sees
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from zmesh.base.model import now_ms
-from zmesh.node.real_home import take_identity
+from zmesh.node.real_environment import take_identity
 from zmesh.security import Keystore
 
 POLICY = """

@@ -22,7 +22,7 @@ from tests.support.real_meshes import (
     until,
 )
 from zmesh.errors import KeystoreError
-from zmesh.node.real_home import KeystoreHome
+from zmesh.node.real_environment import KeystoreHome
 from zmesh.testing import inspect_node
 
 DAY_MS = 86_400_000

@@ -468,7 +468,7 @@ class Auditor:
     ) -> tuple[list[Checkpoint], list[str]]:
         """Return the checkpoints that other nodes keep of this machine's log, and the nodes that have answered."""
         names = {machine_of(self._runtime.node_id), *(node.node_id for node in self._home.local_nodes())}
-        found = [await self.witness.remembered(name, among, log) for name in sorted(names)]
+        found = [await self.witness.fetch_checkpoints(name, among, log) for name in sorted(names)]
         responders = sorted({name for _, answered in found for name in answered})
         return [checkpoint for checkpoints, _ in found for checkpoint in checkpoints], responders
 
@@ -496,7 +496,7 @@ class Auditor:
     async def _check_for_damage(self) -> None:
         # If the log cannot be read, writing it fails too, and that is reported.
         with suppress(KeystoreError):
-            await self.check(self.witness.choose())
+            await self.check(self.witness.choose_witnesses())
 
     async def _have_countersigned(self) -> None:
         # If no other node has countersigned, try again soon.
@@ -569,7 +569,7 @@ class Auditor:
         """Reset the damaged log of ``machine``, or of this machine for None. Returns which nodes have accepted that."""
         identity = self._home.identity
         reason = check_reason(reason)
-        others = self.witness.others()
+        others = self.witness.possible_witnesses()
         machine = machine_of(identity.node_id if machine is None else machine)
         self._runtime.access.check(Act.ADMINISTER)
         if machine == machine_of(identity.node_id):
@@ -584,13 +584,13 @@ class Auditor:
         """Return the ids of all logs that this machine has had, according to its files and to the witnesses."""
         identity = self._home.identity
         log_ids = await in_thread(logs_so_far, self._files, identity.mesh_id, identity.authority_public)
-        log_ids += await self.witness.own_logs_of(machine)
+        log_ids += await self.witness.witnessed_logs_of(machine)
         checkpoints, _ = await self._witnessed_checkpoints()
         return log_ids + [checkpoint.log for checkpoint in checkpoints]
 
     async def _announce_reset(self, signed: SignedLogReset, others: list[str]) -> Reach:
         """Have this node and the ``others`` forget their checkpoints of the logs that a reset has ended."""
-        await self.witness.accept(signed)
+        await self.witness.apply_reset(signed)
         answers = await query_each(
             lambda name: self.witness.send_reset(name, signed),
             others,
@@ -611,12 +611,12 @@ class Auditor:
 
     async def _order_reset(self, machine: str, reason: str, timeout_s: float) -> SignedLogReset:
         """Sign a reset of another machine's log, and have a node of that machine carry it out."""
-        nodes = [name for name in self.witness.others() if machine_of(name) == machine]
+        nodes = [name for name in self.witness.possible_witnesses() if machine_of(name) == machine]
         if not nodes:
             raise UsageError(f"no node is running on a machine named {machine!r:.80}: start one (see 'zmesh members')")
-        ended_logs = await self.witness.own_logs_of(machine)
+        ended_logs = await self.witness.witnessed_logs_of(machine)
         for name in dict.fromkeys((machine, *nodes)):
-            checkpoints, _ = await self.witness.remembered(name)
+            checkpoints, _ = await self.witness.fetch_checkpoints(name)
             ended_logs += [checkpoint.log for checkpoint in checkpoints]
         signed = sign_log_reset(self._home.identity, machine, ended_logs, reason, self._runtime.wall_ms())
         refusal = await self.witness.send_reset(nodes[0], signed, timeout_s)

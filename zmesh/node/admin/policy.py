@@ -106,7 +106,7 @@ class MeshPolicy:
         # Nodes compare this checksum to tell whether they have the same order. It covers the text and ``is_observed``.
         self._digest = 0
         # While a large order is being parsed, this field holds the newest order that has arrived.
-        self._to_parse: PolicyOrder | None = None
+        self._pending_order: PolicyOrder | None = None
         plane.dispatcher.register_control(AskPolicy, self._handle_request)
         plane.dispatcher.register_control(RefusalsLeft, self._take_over_refusals)
         self._access.on_policy.append(agent_manager.policy_changed)
@@ -114,17 +114,17 @@ class MeshPolicy:
     async def start(self, order: PolicyOrder | None) -> None:
         """Put the policy in force that this machine has stored, before the node accepts anything."""
         if order is not None and _is_large(order):
-            self._to_parse = order
+            self._pending_order = order
             await self._parse_newest()
         elif order is not None:
             self.take(order)
 
     def take(self, order: PolicyOrder) -> None:
         """Put a policy in force. A large one takes effect later, when it has been parsed."""
-        if self._to_parse is not None:
-            self._to_parse = order
+        if self._pending_order is not None:
+            self._pending_order = order
         elif _is_large(order):
-            self._to_parse = order
+            self._pending_order = order
             # The old policy is outdated, so admit no further nodes until the new one is installed.
             self._access.await_policy({record.node_id for record in self._registry.records_up()})
             self._runtime.tasks.spawn(self._parse_newest(), "reading the policy")
@@ -133,16 +133,16 @@ class MeshPolicy:
             self._install(order, texts, _parse(texts))
 
     async def _parse_newest(self) -> None:
-        """Parse ``_to_parse`` on a thread and install it. Start again if a newer order has arrived meanwhile."""
+        """Parse ``_pending_order`` on a thread and install it. Start again if a newer order has arrived meanwhile."""
         try:
-            while (order := self._to_parse) is not None:
+            while (order := self._pending_order) is not None:
                 texts = await in_thread(texts_of, order)
                 parsed = await in_thread(_parse, texts)
-                if order is self._to_parse:
-                    self._to_parse = None
+                if order is self._pending_order:
+                    self._pending_order = None
                     self._install(order, texts, parsed)
         finally:
-            self._to_parse = None
+            self._pending_order = None
 
     def _install(self, order: PolicyOrder, texts: tuple[bytes, bytes], parsed: _ParsedOrder) -> None:
         """Install the policies of an order. If this version cannot parse the enforced one, the previous one stays."""
@@ -206,8 +206,8 @@ class MeshPolicy:
             raise UsageError("there is no access policy, so every node is allowed to do everything")
         sentence = parse_sentence(question, policy)
         # If the subject is a node of the mesh, and no name that the policy defines, judge it as that node.
-        is_present = sentence.who not in policy.parties and sentence.who in self._registry.names()
-        return sentence, ask_policy(policy, sentence, self._access.actor_of(sentence.who) if is_present else None)
+        is_about_node = sentence.who not in policy.parties and sentence.who in self._registry.names()
+        return sentence, ask_policy(policy, sentence, self._access.actor_of(sentence.who) if is_about_node else None)
 
     # -- status on all nodes -------------------------------------------------------------------------------------------
 
@@ -216,7 +216,7 @@ class MeshPolicy:
         own = self._runtime.node_id
         records = [record for record in self._registry.table.present_records() if not record.client]
         asked = [record.node_id for record in records if record.has_policies and record.node_id != own]
-        nodes = await query_each(self._ask, asked, self._runtime.with_min_wait(REPORT_TIMEOUT_S), NodePolicy)
+        nodes = await query_each(self._fetch_status, asked, self._runtime.with_min_wait(REPORT_TIMEOUT_S), NodePolicy)
         if any(record.node_id == own for record in records):
             # This node's status is read last, because its policy may have changed during the wait.
             nodes.append(self._own_status())
@@ -240,7 +240,7 @@ class MeshPolicy:
         until = self._runtime.clock() + timeout_s
         while True:
             status = await self.status()
-            is_late = self._runtime.clock() >= until and self._to_parse is None
+            is_late = self._runtime.clock() >= until and self._pending_order is None
             if (status.number >= number and not status.missing) or is_late:
                 return status
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -249,8 +249,8 @@ class MeshPolicy:
         refusals = self._access.refusals()
         return NodePolicy(self._runtime.node_id, self.number, refusals=tuple(chain(*_by_kind(refusals))))
 
-    async def _ask(self, node_id: str) -> NodePolicy:
-        report = await self._report_of(node_id, AskPolicy)
+    async def _fetch_status(self, node_id: str) -> NodePolicy:
+        report = await self._request_report(node_id, AskPolicy)
         if report is None:
             return NodePolicy(node_id)
         lists = zip(REFUSAL_KINDS, (report.refusals, report.would_refuse, report.would_allow), strict=True)
@@ -259,7 +259,7 @@ class MeshPolicy:
         differs = report.number != self.number or report.digest not in (0, self._digest)
         return NodePolicy(node_id, report.number, refusals=tuple(refusals), differs=differs)
 
-    async def _report_of(self, node_id: str, question: Callable[[int], AskPolicy]) -> PolicyReport | None:
+    async def _request_report(self, node_id: str, question: Callable[[int], AskPolicy]) -> PolicyReport | None:
         try:
             async with asyncio.timeout(self._runtime.with_min_wait(REPORT_TIMEOUT_S)):
                 return await self._rpc.call(node_id, question, PolicyReport)
@@ -269,7 +269,7 @@ class MeshPolicy:
     def _handle_request(self, reply_to: Outbox, request: AskPolicy) -> None:
         order = self._order
         asker = reply_to.origin.node_id
-        is_administrator = order is not None and self._administers(asker, order)
+        is_administrator = order is not None and self._may_see_refusals(asker, order)
         # ``wants_history`` asks for the numbers of past policies, and ``wanted`` for the policy with that number.
         asks_for_history = request.wants_history or request.wanted
         if asks_for_history and (is_administrator or self._access.may_some(asker, Act.ADMINISTER)):
@@ -282,7 +282,7 @@ class MeshPolicy:
                 PolicyReport(request.ticket, self.number, refused, would_refuse, would_allow, digest=self._digest)
             )
 
-    def _administers(self, node_id: str, order: PolicyOrder) -> bool:
+    def _may_see_refusals(self, node_id: str, order: PolicyOrder) -> bool:
         """Whether a node may see the refusals: it is an administrator, or on the machine that signed the policy."""
         return machine_of(node_id) == machine_of(order.by) or self._access.is_granted(node_id, Act.ADMINISTER)
 
@@ -290,7 +290,7 @@ class MeshPolicy:
 
     async def history(self) -> list[PolicyOrder]:
         """Return the past policies: those of this machine, completed with those that only other machines have."""
-        rulings = await in_thread(self._refreshed)
+        rulings = await in_thread(self._refreshed_rulings)
         own = self._runtime.node_id
         orders = await in_thread(own_history, rulings)
         records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
@@ -298,7 +298,7 @@ class MeshPolicy:
         nodes = {machine_of(record.node_id): record.node_id for record in records}
         asked = [node_id for machine, node_id in nodes.items() if machine != machine_of(own)]
         reports = await query_each(
-            lambda name: self._report_of(name, partial(AskPolicy, wants_history=True)),
+            lambda name: self._request_report(name, partial(AskPolicy, wants_history=True)),
             asked,
             self._runtime.with_min_wait(REPORT_TIMEOUT_S),
             lambda _name: None,
@@ -308,20 +308,20 @@ class MeshPolicy:
                 continue
             for number in report.history[-MAX_VERSIONS:]:
                 if number not in orders:
-                    fetched = await self._report_of(node_id, partial(AskPolicy, wanted=number))
+                    fetched = await self._request_report(node_id, partial(AskPolicy, wanted=number))
                     if fetched is None:
                         break
                     orders |= await in_thread(_valid_order_in, rulings, fetched.wanted)
         newest = rulings.policy.order.number if rulings.policy is not None else 0
         return await in_thread(changes_among, [order for order in orders.values() if order.number <= newest])
 
-    def _refreshed(self) -> Rulings:
+    def _refreshed_rulings(self) -> Rulings:
         self._rulings.refresh()
         return self._rulings
 
     async def _send_history(self, reply_to: Outbox, request: AskPolicy) -> None:
         def read() -> tuple[list[int], bytes]:
-            history = self._refreshed().history
+            history = self._refreshed_rulings().history
             return history.numbers(), history.signed(request.wanted)
 
         # If the files cannot be read, the asker still gets the history from other machines.
@@ -351,7 +351,7 @@ class MeshPolicy:
             if not record.has_policies or record.client or record.node_id == own:
                 continue
             is_remote = machine_of(record.node_id) != machine
-            if not is_remote or self._administers(record.node_id, order):
+            if not is_remote or self._may_see_refusals(record.node_id, order):
                 successors.append((is_remote, record.incarnation, record.node_id))
         if successors:
             _, _, successor = min(successors)

@@ -103,17 +103,17 @@ class Witness:
         self._signing = asyncio.Lock()
         self._loading = asyncio.Lock()
         plane.dispatcher.register_control(AskCountersignature, self._handle_sign_request)
-        plane.dispatcher.register_control(AskCheckpoints, self._handle_request)
+        plane.dispatcher.register_control(AskCheckpoints, self._handle_checkpoints_request)
 
     # -- this node's log -----------------------------------------------------------------------------------------------
 
     async def have_countersigned(self, end: LogEnd) -> int:
         """Ask some nodes to countersign the present end of this node's log. Returns how many have done so."""
         signed_reset = await self._own_reset()
-        asked = [self._have_signed_by(name, end, signed_reset) for name in self.choose()]
+        asked = [self._have_signed_by(name, end, signed_reset) for name in self.choose_witnesses()]
         return sum(await asyncio.gather(*asked))
 
-    def choose(self) -> list[str]:
+    def choose_witnesses(self) -> list[str]:
         """Choose the witnesses of this node's log.
 
         Nodes on other machines are preferred. Among those, ephemeral machines come last, because their signatures
@@ -154,12 +154,12 @@ class Witness:
             )
         return False
 
-    def others(self) -> list[str]:
+    def possible_witnesses(self) -> list[str]:
         """The other nodes that are up and can be witnesses."""
         records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
         return [record.node_id for record in records if record.node_id != self._runtime.node_id]
 
-    async def remembered(
+    async def fetch_checkpoints(
         self, node_id: str, among: Sequence[str] | None = None, log: str | None = None
     ) -> tuple[list[Checkpoint], list[str]]:
         """Return the checkpoints that other nodes have signed for ``node_id``, and the nodes that have answered.
@@ -168,7 +168,7 @@ class Witness:
         names a machine, checkpoints for its other nodes are included, provided that they belong to ``log``, the id of
         the machine's current log.
         """
-        names = [name for name in (self.others() if among is None else among) if name != node_id]
+        names = [name for name in (self.possible_witnesses() if among is None else among) if name != node_id]
         # Send this machine's reset along, so that a witness that has missed it forgets the logs that it ended.
         own_reset = await self._own_reset()
         proof = b"" if own_reset is None else own_reset.proof
@@ -189,7 +189,7 @@ class Witness:
                     found.append(checkpoint)
         return found, [name for name, report in zip(names, reports, strict=True) if report is not None]
 
-    async def own_logs_of(self, machine: str) -> list[str]:
+    async def witnessed_logs_of(self, machine: str) -> list[str]:
         """Return the ids of that machine's logs for which this node itself is a witness."""
         if self._files is None:
             return []
@@ -259,37 +259,35 @@ class Witness:
     # -- other nodes' logs ---------------------------------------------------------------------------------------------
 
     def _handle_sign_request(self, reply_to: Outbox, request: AskCountersignature) -> None:
+        self._runtime.tasks.spawn(self._send_signature(reply_to, request))
+
+    def _handle_checkpoints_request(self, reply_to: Outbox, request: AskCheckpoints) -> None:
+        self._runtime.tasks.spawn(self._send_checkpoints(reply_to, request))
+
+    async def _send_signature(self, reply_to: Outbox, request: AskCountersignature) -> None:
+        """Answer with a signature for the end of the sender's log."""
+        node_id = reply_to.origin.node_id
         end = LogEnd(request.log, request.number, request.hash)
-        self._runtime.tasks.spawn(self._answer(reply_to, request.ticket, reply_to.origin.node_id, end))
-
-    def _handle_request(self, reply_to: Outbox, request: AskCheckpoints) -> None:
-        self._runtime.tasks.spawn(
-            self._answer(reply_to, request.ticket, request.node_id, end=None, reset_proof=request.beginning)
-        )
-
-    async def _answer(
-        self, reply_to: Outbox, ticket: int, node_id: str, end: LogEnd | None, reset_proof: bytes = b""
-    ) -> None:
-        """Answer either kind of request with a ``CheckpointReport``.
-
-        - ``AskCountersignature`` has the ``end`` of a log, and gets a signature for it.
-        - ``AskCheckpoints`` has no ``end``, and gets the signatures that this node remembers for ``node_id``. It may
-          carry a ``reset_proof``, which is applied first.
-        """
-        files = self._files
-        refusal = await self._receive_reset(reset_proof, reply_to.origin.node_id) if reset_proof else None
         proofs: list[bytes] = []
-        if files is not None:
+        if self._files is not None:
             # Signatures are made one at a time, because each is checked against the earlier ones.
             async with self._signing:
-                logs = await self._load_signed_logs(files)
-                fingerprint = self._registry.table.fingerprint_of(node_id)
-                if end is None:
-                    proofs = logs.proofs(node_id, fingerprint)
-                else:
-                    proofs = self._countersign(logs, node_id, fingerprint, end)
+                logs = await self._load_signed_logs(self._files)
+                proofs = self._countersign(logs, node_id, self._registry.table.fingerprint_of(node_id), end)
         if reply_to.closed is None:
-            reply_to.append_control(CheckpointReport(ticket, proofs, refusal))
+            reply_to.append_control(CheckpointReport(request.ticket, proofs, refusal=None))
+
+    async def _send_checkpoints(self, reply_to: Outbox, request: AskCheckpoints) -> None:
+        """Apply the request's reset, if it has one. Then answer with the signatures made for ``request.node_id``."""
+        reset_proof = request.beginning
+        refusal = await self._receive_reset(reset_proof, reply_to.origin.node_id) if reset_proof else None
+        proofs: list[bytes] = []
+        if self._files is not None:
+            async with self._signing:
+                logs = await self._load_signed_logs(self._files)
+                proofs = logs.proofs(request.node_id, self._registry.table.fingerprint_of(request.node_id))
+        if reply_to.closed is None:
+            reply_to.append_control(CheckpointReport(request.ticket, proofs, refusal))
 
     async def _receive_reset(self, proof: bytes, sender: str) -> str:
         """Apply the reset of a log, if an administrator has signed it. Returns the reason for a refusal, or ""."""
@@ -308,7 +306,7 @@ class Witness:
             must_reset_own_log = reset.machine == machine_of(identity.node_id) and sender == reset.by
             if must_reset_own_log and await in_thread(files.log_id) != reset.log:
                 await self._reset_log(signed)
-            await self.accept(signed)
+            await self.apply_reset(signed)
         except NetworkError as error:
             return str(error)[:MAX_DETAIL_CHARS]
         return ""
@@ -328,7 +326,7 @@ class Witness:
             access.count_refusal(by, str(Act.ADMINISTER), 1)
             raise Refused(refusal)
 
-    async def accept(self, signed: SignedLogReset) -> None:
+    async def apply_reset(self, signed: SignedLogReset) -> None:
         """Forget the signatures of the logs that have ended, and write that into this node's log."""
         if self._files is None:
             return
@@ -336,7 +334,7 @@ class Witness:
             logs = await self._load_signed_logs(self._files)
             if signed.reset.log in logs.started_by_reset:
                 return
-            for node_id in logs.end(signed.reset):
+            for node_id in logs.forget_ended(signed.reset):
                 self._runtime.incidents.end(IncidentKind.AUDIT_REWOUND, source=node_id)
                 self._signed_at.pop(node_id, None)
         # The time is a placeholder, because ``_write_entry`` sets it.
@@ -435,7 +433,7 @@ class SignedLogs:
         # The ids of the logs that were started by an accepted reset.
         self.started_by_reset: dict[str, None] = {}
 
-    def end(self, reset: LogReset) -> list[str]:
+    def forget_ended(self, reset: LogReset) -> list[str]:
         """Forget the logs that have ended. Returns the nodes that they were signed for."""
         if len(self.started_by_reset) >= MAX_LOGS:
             del self.started_by_reset[next(iter(self.started_by_reset))]
@@ -540,7 +538,7 @@ def _read_signed_logs(files: AuditFiles, mesh_id: str, authority_public: bytes) 
                 elif entry.event is AuditEvent.ACCEPTED and entry.node:
                     # A node wrote this entry as the witness of a reset. The entry that begins a new log has the same
                     # event, but names no node.
-                    logs.end(read_log_reset(entry.proof, mesh_id, authority_public).reset)
+                    logs.forget_ended(read_log_reset(entry.proof, mesh_id, authority_public).reset)
             except ProtocolViolation as violation:
                 logger.warning(
                     "a countersignature (another node's signature) in the audit log is corrupt: %s", violation

@@ -8,16 +8,17 @@ own, with its own sockets: the *control plane*. The decisions are made by the st
 A *handshake* is the first exchange of certificates between two nodes, on the introduction port. Messages to users call
 it an introduction. The *CURVE handshake* is ZeroMQ's own, at the start of every connection.
 
-- ``thread``: ``ControlPlane``, the loop of the thread, and the detectors of a stalled thread or event loop; start here
+- ``thread``: ``ControlPlane``, and the loop of the thread; start here
 - ``context``: what the parts below share
 - ``dilated_clock``: their clock, which runs slower under overload
-- ``shortages``: reports a lack of file descriptors or CPU time
+- ``health``: reports a stalled thread, a blocked event loop, and a lack of file descriptors or CPU time
 - ``admission``: which keys may connect, and reports of clients that may not
 - ``handshake/``: both sides of the handshake, and the enrolment of a new machine
 - ``membership``: drives the membership protocol
 - ``member_events``: turns membership changes into notices for the event loop
 - ``rulings``: stores and applies revocations, roles and the policy
-- ``connections``: the poll loop, routes, outgoing connections and port probes
+- ``connections``: the poll loop, outgoing connections and port probes
+- ``routes``: chooses the address at which each node is reached
 - ``one_way``: reports peers that reach this node, but cannot be dialled
 - ``nat_traversal``: finds out whether this node can be dialled, and gets it relays if not
 - ``path_repair``: tells members that this node cannot dial them, and reports those to which it has no path

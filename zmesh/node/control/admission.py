@@ -106,10 +106,10 @@ class AllowList:
         admitted = self._by_name.get(alive.node_id)
         if admitted is None or admitted.certificate != alive.certificate:
             verified = verifier.verify(alive.certificate, now_ms)
-            self.check_key(verified)
+            self.refuse_key_of_other_machine(verified)
             self.admit(verified, alive.certificate)
 
-    def check_key(self, verified: VerifiedCertificate) -> None:
+    def refuse_key_of_other_machine(self, verified: VerifiedCertificate) -> None:
         """Raise ``CertificateRefused`` if the key belongs to a node of another machine.
 
         The check is needed only if no connection has proved that the node owns the key. The CA demands such a proof
@@ -248,14 +248,12 @@ class ZapHandler:
         self.strangers: dict[bytes, _Stranger] = {}
         self._held: list[_HeldRequest] = []
         # Clients were accepted from these addresses, the most recent last.
-        self._addresses: dict[str, None] = {}
-        # This maps each admitted key to the addresses from which it has connected.
-        self._addresses_of: dict[bytes, set[str]] = {}
+        self._accepted_addresses: dict[str, None] = {}
+        self._addresses_by_key: dict[bytes, set[str]] = {}
         self.accepted = 0
         self.refused = 0
-        # These keys belong to revoked nodes.
-        self._expelled: dict[bytes, None] = {}
-        allowed.when_admitted(self._answer_held)
+        self._revoked_keys: dict[bytes, None] = {}
+        allowed.when_admitted(self._handle_admitted)
         allowed.when_expelled(self._remember_expelled)
         self.socket = context.socket(zmq.ROUTER)
         self.socket.setsockopt(zmq.LINGER, 0)
@@ -266,11 +264,11 @@ class ZapHandler:
 
         "" stands for an address that could not be read, and matches any accepted client.
         """
-        return address in self._addresses or (not address and bool(self._addresses))
+        return address in self._accepted_addresses or (not address and bool(self._accepted_addresses))
 
     def take_addresses_of(self, curve_public: bytes) -> set[str]:
         """Return the addresses from which this key was admitted, and forget them."""
-        return self._addresses_of.pop(curve_public, set())
+        return self._addresses_by_key.pop(curve_public, set())
 
     def handle(self) -> None:
         """Answer the waiting ZAP requests."""
@@ -297,7 +295,7 @@ class ZapHandler:
         before it has heard of them.
         """
         now = self._clock()
-        self._answer_requests([held for held in self._held if held.until <= now])
+        self._answer_held([held for held in self._held if held.until <= now])
         long_ago = now - self._grace_s
         for key in [key for key, stranger in self.strangers.items() if stranger.since <= long_ago]:
             stranger = self.strangers.pop(key)
@@ -316,15 +314,15 @@ class ZapHandler:
         self.socket.send(b"")
 
     def _remember_expelled(self, expelled: AdmittedNode, _reason: str) -> None:
-        if len(self._expelled) < MAX_STRANGERS:
-            self._expelled[expelled.curve_public] = None
+        if len(self._revoked_keys) < MAX_STRANGERS:
+            self._revoked_keys[expelled.curve_public] = None
 
-    def _answer_held(self, admitted: AdmittedNode) -> None:
-        self._expelled.pop(admitted.curve_public, None)
+    def _handle_admitted(self, admitted: AdmittedNode) -> None:
+        self._revoked_keys.pop(admitted.curve_public, None)
         if self._held:
-            self._answer_requests([held for held in self._held if held.key == admitted.curve_public])
+            self._answer_held([held for held in self._held if held.key == admitted.curve_public])
 
-    def _answer_requests(self, requests: list[_HeldRequest]) -> None:
+    def _answer_held(self, requests: list[_HeldRequest]) -> None:
         """Answer these held requests: accept the clients that are admitted by now, and tell the others to retry."""
         for held in requests:
             self._held.remove(held)
@@ -360,11 +358,17 @@ class ZapHandler:
         admitted = self.allowed.by_key(key)
         if admitted is not None:
             return self._decide_known(admitted, address)
-        if key in self._expelled:
+        if key in self._revoked_keys:
             # The refusal is temporary, because the revocation may be undone.
             return self._retry_later()
 
-        # The client is a stranger, so hold its request.
+        request = (frames[ROUTING_ID_FRAME], frames[REQUEST_ID_FRAME])
+        return self._hold_stranger(request, key, domain, address)
+
+    def _hold_stranger(
+        self, request: tuple[bytes, bytes], key: bytes, domain: str, address: str
+    ) -> tuple[bytes, bytes] | None:
+        """Hold a stranger's request, and return None. If too many are held, return the answer to retry later."""
         if len(self.strangers) < MAX_STRANGERS:
             self.strangers.setdefault(key, _Stranger(self._clock(), domain, address))
         if len(self._held) >= MAX_HELD:
@@ -372,7 +376,6 @@ class ZapHandler:
         hold_s = HOLD_S * self._timeout_scale
         if domain == CONTROL_DOMAIN:
             hold_s = max(hold_s, CONTROL_HOLD_S)
-        request = (frames[ROUTING_ID_FRAME], frames[REQUEST_ID_FRAME])
         self._held.append(_HeldRequest(self._clock() + hold_s, request, key, address))
         return None
 
@@ -384,18 +387,20 @@ class ZapHandler:
             self._incidents.report(IncidentKind.EXPIRED_CERTIFICATE, source=admitted.node_id, reason=reason)
             # The refusal is temporary, because the certificate may be renewed, or this machine's clock corrected.
             return self._retry_later()
-        self._addresses_of.setdefault(admitted.curve_public, set()).add(address)
+        self._addresses_by_key.setdefault(admitted.curve_public, set()).add(address)
         # Prune the keys that are no longer admitted. That scans all keys, so wait until there are 25% too many.
-        if len(self._addresses_of) > 1.25 * self.allowed.count():
-            self._addresses_of = {key: known for key, known in self._addresses_of.items() if self.allowed.by_key(key)}
+        if len(self._addresses_by_key) > 1.25 * self.allowed.count():
+            self._addresses_by_key = {
+                key: known for key, known in self._addresses_by_key.items() if self.allowed.by_key(key)
+            }
         return self._accept(address, admitted.node_id.encode())
 
     def _accept(self, address: str, user_id: bytes) -> tuple[bytes, bytes]:
         self.accepted += 1
-        self._addresses.pop(address, None)
-        self._addresses[address] = None
-        if len(self._addresses) > MAX_ADDRESSES:
-            del self._addresses[next(iter(self._addresses))]
+        self._accepted_addresses.pop(address, None)
+        self._accepted_addresses[address] = None
+        if len(self._accepted_addresses) > MAX_ADDRESSES:
+            del self._accepted_addresses[next(iter(self._accepted_addresses))]
         return OK, user_id
 
     def _retry_later(self) -> tuple[bytes, bytes]:
@@ -418,13 +423,13 @@ _MALFORMED = (IncidentKind.MALFORMED_HANDSHAKE, "it does not use the ZeroMQ prot
 _SILENT = (IncidentKind.SILENT_CONNECTION, "it connected but sent nothing")
 _ABANDONED = (IncidentKind.ABANDONED_HANDSHAKE, "it disconnected during the handshake, as clients without CURVE do")
 
-# An unfinished handshake is judged only after this time. A node dials several addresses at once and keeps only one
+# The report of a failed handshake is deferred this long. A node dials several addresses at once and keeps only one
 # connection, which is established by then.
 QUIET_S: Final = 5.0
-MAX_UNFINISHED: Final = 256
+MAX_DEFERRED_REPORTS: Final = 256
 
 
-def addresses_beside(address: str) -> tuple[str, ...]:
+def addresses_of_same_machine(address: str) -> tuple[str, ...]:
     """Return the addresses that a node at ``address`` may also connect from.
 
     For an address of this machine, those are all of this machine's addresses. Otherwise it is only ``address``
@@ -457,24 +462,23 @@ class ListenerMonitor:
         self.has_admitted = has_admitted
         self._on_closed = on_closed
         self._clock = clock
-        # This maps the file descriptor of each open connection to the peer's address.
-        self._addresses: dict[int, str] = {}
+        self._address_by_descriptor: dict[int, str] = {}
         # No handshake has been reported since these connections were accepted.
         self._awaiting_handshake: set[int] = set()
-        self._failure: MonitorEvent | None = None
-        # This maps each address to the time and the diagnosis of its first unfinished handshake.
-        self.unfinished: dict[str, tuple[float, tuple[IncidentKind, str]]] = {}
+        self._failure_before_close: MonitorEvent | None = None
+        # This maps each address to the time and the diagnosis of its first failed handshake. See ``reconcile``.
+        self.deferred_reports: dict[str, tuple[float, tuple[IncidentKind, str]]] = {}
 
     @property
     def connections(self) -> int:
         """How many connections are open, including those in a handshake."""
-        return len(self._addresses)
+        return len(self._address_by_descriptor)
 
     def handle(self) -> None:
         """Handle the socket's events. Their ``value`` is a file descriptor, or the error code of a failure."""
         for event in self._monitor.events():
             if event.event == zmq.EVENT_ACCEPTED:
-                self._addresses[event.value] = peer_address(event.value, self._port)
+                self._address_by_descriptor[event.value] = peer_address(event.value, self._port)
                 self._awaiting_handshake.add(event.value)
             elif event.event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_HANDSHAKE_FAILED_AUTH):
                 # libzmq does not say which connection it was. So all connections in progress are cleared, and none is
@@ -483,38 +487,38 @@ class ListenerMonitor:
                 self._awaiting_handshake.clear()
             elif event.is_handshake_failure:
                 # Keep the failure for the next event, which closes the connection and names its descriptor.
-                self._failure = event
+                self._failure_before_close = event
             elif event.event == zmq.EVENT_DISCONNECTED:
-                self._close(event.value)
+                self._handle_disconnect(event.value)
 
-    def cut(self, addresses: set[str]) -> None:
+    def disconnect(self, addresses: set[str]) -> None:
         """Close all connections from these addresses.
 
         libzmq does not say which connection belongs to which node. Other nodes at the same address reconnect at once,
         and their sessions continue.
         """
         self.handle()
-        for descriptor, address in self._addresses.items():
+        for descriptor, address in self._address_by_descriptor.items():
             if address in addresses:
                 shut_down(descriptor, address)
 
     def reconcile(self) -> None:
-        """Report unfinished CURVE handshakes from addresses from which no node was ever admitted.
+        """Make the deferred reports that are due, unless a node was admitted from the same machine.
 
-        Members leave handshakes unfinished too. They hang up at once when they probe a port, so that the address cannot
+        The handshakes of members can fail too. They hang up at once when they probe a port, so that the address cannot
         be read. On a busy machine, their handshake may take longer than libzmq allows. And they may look for the node
         that had this port before.
         """
         long_ago = self._clock() - QUIET_S
-        for address in [address for address, (at, _) in self.unfinished.items() if at <= long_ago]:
-            _, diagnosis = self.unfinished.pop(address)
-            if not (self.has_admitted(address) or any(map(self.has_admitted, addresses_beside(address)))):
+        for address in [address for address, (at, _) in self.deferred_reports.items() if at <= long_ago]:
+            _, diagnosis = self.deferred_reports.pop(address)
+            if not (self.has_admitted(address) or any(map(self.has_admitted, addresses_of_same_machine(address)))):
                 self._report(*diagnosis, address)
 
-    def _close(self, descriptor: int) -> None:
-        failure = self._failure
-        self._failure = None
-        address = self._addresses.pop(descriptor, "")
+    def _handle_disconnect(self, descriptor: int) -> None:
+        failure = self._failure_before_close
+        self._failure_before_close = None
+        address = self._address_by_descriptor.pop(descriptor, "")
         had_no_handshake = descriptor in self._awaiting_handshake
         self._awaiting_handshake.discard(descriptor)
         if failure is not None:
@@ -526,17 +530,17 @@ class ListenerMonitor:
     def _handle_failure(self, failure: MonitorEvent, address: str) -> None:
         if failure.event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
             if failure.value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
-                self.record_unfinished(address, _OTHER_KEY)
+                self.defer_report(address, _OTHER_KEY)
             else:
                 is_mismatch = failure.value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH
                 kind, what = _NO_CURVE if is_mismatch else _MALFORMED
                 self._report(kind, what, address)
         elif failure.event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
-            self.record_unfinished(address, _SILENT if failure.value == errno.EAGAIN else _ABANDONED)
+            self.defer_report(address, _SILENT if failure.value == errno.EAGAIN else _ABANDONED)
 
-    def record_unfinished(self, address: str, diagnosis: tuple[IncidentKind, str]) -> None:
-        if len(self.unfinished) < MAX_UNFINISHED:
-            self.unfinished.setdefault(address, (self._clock(), diagnosis))
+    def defer_report(self, address: str, diagnosis: tuple[IncidentKind, str]) -> None:
+        if len(self.deferred_reports) < MAX_DEFERRED_REPORTS:
+            self.deferred_reports.setdefault(address, (self._clock(), diagnosis))
 
     def _report(self, kind: IncidentKind, what: str, address: str) -> None:
         reason = f"a connection from {address or UNKNOWN} to port {self._port} was refused: {what}"

@@ -40,13 +40,13 @@ from zmesh.errors import MessageTooLarge, ProtocolViolation
 from zmesh.node.control.admission import AdmittedNode
 from zmesh.node.control.connections import (
     GOODBYE_LINGER_MS,
-    PeerRoutes,
     PortProbes,
     receive_frames,
 )
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.member_events import ENDS, MemberNotices
 from zmesh.node.control.one_way import OneWayDetector
+from zmesh.node.control.routes import PeerRoutes
 from zmesh.node.control.rulings import MemberRulings, RulingEnforcer
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, IncarnationNotice
 from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
@@ -156,19 +156,17 @@ class MembershipDriver:
         self.strangers: dict[str, float] = {}
         # If this is set, ``reconcile`` must be called within a second.
         self.needs_reconcile = True
-        # This maps the file descriptor of each incoming connection to its sender's name.
-        self._senders: dict[int, str] = {}
+        self._sender_by_descriptor: dict[int, str] = {}
         self._forget_after_s = settings.forget_after_s
         # This maps each readmitted name to the time from which its frames are accepted again.
         self._readmit_at: dict[str, float] = {}
         # At this time, a neighbour last reported the same view as this node's.
-        self._confirmed_ms = 0
+        self._view_confirmed_ms = 0
         # The next call of ``_save_members`` is due at this time.
         self._save_members_at = self._clock()
         # Notices can be waiting for routes only if the mesh was small at some time since the last ``reconcile``.
         self._was_small = True
-        # This holds the digest of the view whose members were saved last.
-        self._saved_digest = 0
+        self._saved_view_digest = 0
 
         own = Alive(contact_of(record), life=0, version=record.version, record_hash=b"", certificate=record.certificate)
         signer = StatementSigner(context.identity, context.verifier, now_ms)
@@ -203,8 +201,8 @@ class MembershipDriver:
             lambda: listener.open_handshakes() + len(self.machine.records.wants), settings.timeout_scale
         )
         self._dial_order = DialOrder()
-        self.allowed.when_expelled(self._expelled)
-        self.allowed.when_admitted(self._admitted)
+        self.allowed.when_expelled(self._disconnect_expelled)
+        self.allowed.when_admitted(self._schedule_readmission)
 
     # -- queries -------------------------------------------------------------------------------------------------------
 
@@ -231,12 +229,12 @@ class MembershipDriver:
         since = self.machine.silent_since(node_id)
         if since is None:
             # Only other nodes monitor the member. A time of 0 means that there has been no sign of life.
-            return max(heard_ms or 0, self._confirmed_ms) or None
+            return max(heard_ms or 0, self._view_confirmed_ms) or None
         if not heard_ms:
             return heard_ms
         # This node monitors the member, so confirmations count only up to the start of the silence that it measures.
         silent_since_ms = now_ms() - round(1000 * (self._clock() - since))
-        confirmed_ms = min(silent_since_ms, self._confirmed_ms)
+        confirmed_ms = min(silent_since_ms, self._view_confirmed_ms)
         return max(heard_ms, confirmed_ms)
 
     def awaited(self) -> set[str]:
@@ -304,7 +302,7 @@ class MembershipDriver:
 
         self.received += 1
         self.heard_ms[sender] = now_ms()
-        self._senders[int(frames[-1].get(zmq.SRCFD))] = sender
+        self._sender_by_descriptor[int(frames[-1].get(zmq.SRCFD))] = sender
         try:
             if len(frames) != 2:
                 raise ProtocolViolation(
@@ -316,7 +314,7 @@ class MembershipDriver:
             self._incidents.report(IncidentKind(violation.reason), source=sender, reason=reason)
             return
 
-        self._outgoing.knows_us(sender)
+        self._outgoing.forget_newcomer(sender)
         if type(message) is Heartbeat:
             self._record_heartbeat(sender, message)
         else:
@@ -334,7 +332,7 @@ class MembershipDriver:
         if not heartbeat.wants_answer:
             self.plane_state.loads[sender] = heartbeat.loads
         if heartbeat.digest == self.machine.view.digest:
-            self._confirmed_ms = self.heard_ms[sender]
+            self._view_confirmed_ms = self.heard_ms[sender]
         if heartbeat.wants_answer:
             self.needs_reconcile = True
             self._recheck_relay(sender)
@@ -370,7 +368,7 @@ class MembershipDriver:
 
     def connection_closed(self, descriptor: int) -> None:
         """Handle the end of an incoming control connection. Our own connection to that node may still be up."""
-        node_id = self._senders.pop(descriptor, None)
+        node_id = self._sender_by_descriptor.pop(descriptor, None)
         if node_id is not None:
             self._perform(self.machine.disconnected(self._clock(), node_id, is_incoming=True))
 
@@ -429,7 +427,7 @@ class MembershipDriver:
         view = self.machine.view
 
         # Store the members on disk now and then. A small mesh stores each new view, which a wide one has too often.
-        is_new = view.is_small_mesh and view.digest != self._saved_digest
+        is_new = view.is_small_mesh and view.digest != self._saved_view_digest
         if self._save_members_at <= now or is_new:
             self._save_members(now)
 
@@ -466,8 +464,8 @@ class MembershipDriver:
         view = self.machine.view
         if len(view) > 1:
             self._save_members_at = now + SAVE_MEMBERS_INTERVAL_S
-            self.rulings.note_members(view.members.values() if view.digest != self._saved_digest else ())
-            self._saved_digest = view.digest
+            self.rulings.note_members(view.members.values() if view.digest != self._saved_view_digest else ())
+            self._saved_view_digest = view.digest
 
     # -- handshakes, and events of this node ---------------------------------------------------------------------------
 
@@ -476,12 +474,12 @@ class MembershipDriver:
         for node_id in node_ids:
             self._join_batcher.introduced(self._clock(), node_id)
 
-    def greeted_by(self, contact: Contact) -> None:
+    def handshake_received(self, contact: Contact) -> None:
         """Handle a node that has introduced itself to us and was accepted."""
         member = self.view.members.get(contact.node_id)
         if member is None or member.incarnation < contact.incarnation:
             self._join_batcher.introduced(self._clock(), contact.node_id)
-        self._routes.greeted_by(contact, is_in_burst=self._join_batcher.is_active)
+        self._routes.handshake_received(contact, is_in_burst=self._join_batcher.is_active)
         self._notices.settle(contact.node_id)
         self._meet(contact, is_in_burst=self._join_batcher.is_active)
 
@@ -495,7 +493,7 @@ class MembershipDriver:
     ) -> None:
         """Handle a node to which we have introduced ourselves, and which answered at ``route``."""
         self.allowed.admit(verified, certificate)
-        self._routes.met(contact, route)
+        self._routes.handshake_succeeded(contact, route)
         self._one_way.answered(contact.node_id, route)
         self._notices.settle(contact.node_id)
         self._meet(contact, is_in_burst=self._join_batcher.is_in_burst(contact.node_id))
@@ -522,7 +520,7 @@ class MembershipDriver:
 
     def handshake_failed(self, node_id: str, reason: str) -> None:
         """Handle a node that has not answered at any of its addresses."""
-        tried = self._routes.failed(node_id)
+        tried = self._routes.handshake_failed(node_id)
         self._notices.unreachable(node_id)
         self._listener.suspect_path(node_id, Symptom.NO_ROUTE)
         if tried is None or reason not in (NO_ANSWER, OWN_ADDRESS) or self._is_failure_outdated(node_id, tried):
@@ -648,7 +646,7 @@ class MembershipDriver:
         if new_rulings:
             self._perform(self.machine.ruled(self._clock(), new_rulings))
 
-    def _admitted(self, node: AdmittedNode) -> None:
+    def _schedule_readmission(self, node: AdmittedNode) -> None:
         """Resume accepting frames from an expelled name that was readmitted or has new keys.
 
         Old connections are drained first.
@@ -656,7 +654,7 @@ class MembershipDriver:
         if node.node_id in self.plane_state.expelled:
             self._readmit_at[node.node_id] = self._clock() + DRAIN_S
 
-    def _expelled(self, node: AdmittedNode, reason: str) -> None:
+    def _disconnect_expelled(self, node: AdmittedNode, reason: str) -> None:
         """Disconnect a revoked node. The connection lingers, so that the node can still receive its revocation."""
         node_id = node.node_id
         self.plane_state.expelled[node_id] = None
@@ -750,8 +748,8 @@ class MembershipDriver:
         self._notices.member(kind, alive, change.reason, has_ended=change.has_ended)
         if kind in ENDS:
             self.strangers[node_id] = self._clock()
-            self._outgoing.knows_us(node_id)
-            self._routes.lost(node_id)
+            self._outgoing.forget_newcomer(node_id)
+            self._routes.node_ended(node_id)
             self._one_way.member_gone(node_id, has_left=kind is MemberEventKind.LEFT, has_ended=change.has_ended)
             self._listener.member_lost(node_id, has_ended=change.has_ended or kind is MemberEventKind.LEFT)
 
@@ -761,7 +759,7 @@ class MembershipDriver:
         stranger_since = self.strangers.pop(node_id, None)
         is_new = stranger_since is None and not self.allowed.by_name(node_id)
         if is_new and kind is MemberEventKind.JOINED:
-            self._outgoing.joined(node_id, self._dial_order.wait_s(self.machine.own, alive))
+            self._outgoing.add_newcomer(node_id, self._dial_order.wait_s(self.machine.own, alive))
         try:
             self.allowed.admit_by_statement(alive, self._verifier, now_ms())
         except CertificateRefused as refusal:
@@ -825,11 +823,11 @@ class Outgoing:
             kind = f"{kind} {self._sent % MAX_WAITING_OF_KIND}"
         self._routes.send(to, kind, self._encode(message), is_member=is_member)
 
-    def joined(self, node_id: str, wait_s: float | None = None) -> None:
+    def add_newcomer(self, node_id: str, wait_s: float | None = None) -> None:
         """Record that a new member may not know this node for ``wait_s``, which defaults to ``NEWCOMER_S``."""
         self._newcomers[node_id] = self._clock() + (NEWCOMER_S if wait_s is None else wait_s)
 
-    def knows_us(self, node_id: str) -> None:
+    def forget_newcomer(self, node_id: str) -> None:
         """Stop treating a node as a new member, because it has sent us a message, or is gone."""
         self._newcomers.pop(node_id, None)
 

@@ -29,6 +29,7 @@ from zmesh.node.control.dial_back import relaying
 from zmesh.node.control.handshake.client import HandshakeClient
 from zmesh.node.control.handshake.sockets import HandshakeSockets
 from zmesh.node.control.membership import MembershipDriver
+from zmesh.node.control.routes import CONTROL_PORT_OFFSET
 from zmesh.registry.discovery.addresses import usable_addresses
 from zmesh.registry.protocol.codec import decode_answer
 from zmesh.registry.protocol.handshake import DialBack, PathReport, RelayQuestion, Welcome
@@ -130,7 +131,7 @@ class NatTraversal:
         """Start without relays. ``announce`` tells the mesh which relays this node uses."""
         self._membership = membership
         self._handshakes = handshakes
-        self._thread = thread
+        self._relay_thread = thread
         self._announce = announce
         self._links = context.links
         self._settings = context.settings
@@ -143,8 +144,10 @@ class NatTraversal:
         # The selector ``is_active`` while this node has a relay, or knows of a peer that cannot dial it.
         self._selector = RelaySelector(context.identity.node_id, context.settings.timeout_scale)
         # Each question has its own numbered connection, a *dial*. It fails if its host is unreachable or unresolvable.
-        self._dials = HandshakeSockets(context, handshakes.request, self._answered, self._failed, self._failed)
-        self._numbers = itertools.count(1)
+        self._dials = HandshakeSockets(
+            context, handshakes.request, self._dial_answered, self._dial_failed, self._dial_failed
+        )
+        self._dial_numbers = itertools.count(1)
         self.questions: list[_Question] = []
         # These peers should contact this node soon.
         self.watched: dict[str, _ExpectedPeer] = {}
@@ -154,7 +157,7 @@ class NatTraversal:
         # If this node joins from behind a NAT, the peer that answers its handshake becomes the preferred relay.
         self._preferred_relay = ""
         # The port offsets of the relays that other nodes of this machine use, until each relay answers a handshake.
-        self._shared_offsets: dict[str, int] = {}
+        self._shared_relay_offsets: dict[str, int] = {}
         # Until this time, the node counts as having just changed networks (see ``AFTER_MOVE_S``).
         self._moved_until = 0.0
         # A test connection from each of these relays has already been scheduled.
@@ -191,7 +194,7 @@ class NatTraversal:
 
     def _share_relay(self, contact: Contact) -> None:
         """If other nodes of this machine use ``contact`` as a relay, open a tunnel without waiting for its offer."""
-        offset = self._shared_offsets.pop(contact.node_id, 0)
+        offset = self._shared_relay_offsets.pop(contact.node_id, 0)
         route = self._links.route_of(contact.node_id)
         if offset and route is not None and not route.path.relay:
             self._perform(self._selector.share(self._clock(), contact, offset))
@@ -229,7 +232,7 @@ class NatTraversal:
                     self._perform(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
                 # Another node of this machine needs the relay, so this node, on the same network, needs it too.
-                self._shared_offsets[via.relay] = via.offset
+                self._shared_relay_offsets[via.relay] = via.offset
                 self._perform(self._selector.follow(self._clock(), relay.contact))
             elif not view.is_small_mesh and via.relay not in self.known_relays and talks_to_member:
                 # Schedule a check that the relay can dial this node. Heartbeats might not reveal a broken path, because
@@ -255,7 +258,7 @@ class NatTraversal:
         if has_moved:
             self._moved_until = self._clock() + AFTER_MOVE_S
         for question in self.questions[:]:
-            self._end(question, None)
+            self._finish_question(question, None)
         effects: list[RelayEffect] = [Reconnect()] if has_moved else []
         effects += self._selector.reset(self._clock())
         self._perform(effects)
@@ -321,9 +324,9 @@ class NatTraversal:
         # Retry the questions that have had no route so far, and end those that have timed out.
         for question in self.questions[:]:
             if not question.dial and now - question.since < CONNECT_TIMEOUT_S * self._settings.timeout_scale:
-                self._send(question)
+                self._send_question(question)
             elif not question.dial or self._deadline_of(question) <= now:
-                self._end(question, None)
+                self._finish_question(question, None)
 
     def _handle_silence(self, now: float, node_id: str, since_ms: int, contact: Contact) -> None:
         """Handle a peer that has not connected back by its deadline: wait longer, or test whether it can."""
@@ -363,12 +366,12 @@ class NatTraversal:
                 self._suspect_unreachable(now, contact)
         if self._selector.is_active:
             # A node that is alone passes no members, so that the selector does not drop its relays as unused.
-            self._perform(self._selector.reconcile(now, members if len(members) > 1 else (), self._candidates()))
+            self._perform(self._selector.reconcile(now, members if len(members) > 1 else (), self._relay_candidates()))
 
         # End the incidents about peers that have connected by now, or are gone.
         for node_id in self._incidents.sources(IncidentKind.NOT_DIALLED):
             is_gone = node_id not in members and self._links.connected_route(node_id) is None
-            if is_gone or self._is_heard(node_id):
+            if is_gone or self._was_heard_recently(node_id):
                 self._incidents.end(IncidentKind.NOT_DIALLED, source=node_id)
         return self._selector.is_active
 
@@ -379,13 +382,13 @@ class NatTraversal:
         if not self._lateness.defers("ask"):
             self._perform(self._selector.suspect_unreachable(now, contact))
 
-    def _is_heard(self, node_id: str) -> bool:
+    def _was_heard_recently(self, node_id: str) -> bool:
         """Whether the node was heard within the last two heartbeat intervals plus one second."""
         silent_ms = now_ms() - self._membership.heard_ms.get(node_id, 0)
         interval_ms = 1000 * self._membership.machine.interval_s
         return silent_ms < 2 * interval_ms + 1000
 
-    def _candidates(self) -> Iterator[Contact]:
+    def _relay_candidates(self) -> Iterator[Contact]:
         """Yield the members on other machines that offer to be a relay."""
         own_machine = self._membership.record.machine
         return (contact_of(record) for record in relaying(self._membership) if record.machine != own_machine)
@@ -404,33 +407,33 @@ class NatTraversal:
         # If the peer is not connected, try all its addresses, because the last one used may be out of date.
         if self._links.connected_route(contact.node_id) is None:
             self._handshakes.introduce(contact)
-        self._send(question)
+        self._send_question(question)
 
-    def _send(self, question: _Question) -> None:
+    def _send_question(self, question: _Question) -> None:
         route = self._links.route_of(question.contact.node_id)
         if route is not None:
-            question.dial = next(self._numbers)
+            question.dial = next(self._dial_numbers)
             question.since = self._clock()
             question.is_direct = not route.path.relay
-            introduction_port = route.port - 1
+            introduction_port = route.port - CONTROL_PORT_OFFSET
             self._dials.open(question.dial, route.host, introduction_port, route.path, question.kind, question.report)
 
-    def _answered(self, dial: int, _address: tuple[str, int], frame: bytes) -> None:
+    def _dial_answered(self, dial: int, _address: tuple[str, int], frame: bytes) -> None:
         try:
             answer = decode_answer(frame)
         except ProtocolViolation:
             answer = None
         for question in [asked for asked in self.questions if asked.dial == dial]:
             if isinstance(answer, Welcome) and answer.contact.node_id == question.contact.node_id:
-                self._end(question, answer)
+                self._finish_question(question, answer)
             else:
-                self._end(question, None)
+                self._finish_question(question, None)
 
-    def _failed(self, dial: int, *_why: object) -> None:
+    def _dial_failed(self, dial: int, *_why: object) -> None:
         for question in [asked for asked in self.questions if asked.dial == dial]:
-            self._end(question, None)
+            self._finish_question(question, None)
 
-    def _end(self, question: _Question, welcome: Welcome | None) -> None:
+    def _finish_question(self, question: _Question, welcome: Welcome | None) -> None:
         self.questions.remove(question)
         self._dials.close(question.dial)
         question.done(welcome, question.is_direct)
@@ -456,9 +459,9 @@ class NatTraversal:
                 case AskDialBack(contact, kind):
                     self._ask(contact, kind, partial(self._forward_answer, contact.node_id))
                 case OpenTunnel(relay, offset):
-                    self._thread.open_tunnel(relay, offset, self._membership.record.incarnation)
+                    self._relay_thread.open_tunnel(relay, offset, self._membership.record.incarnation)
                 case CloseTunnel(relay):
-                    self._thread.close_tunnel(relay)
+                    self._relay_thread.close_tunnel(relay)
                 case Reconnect():
                     self._reconnect(effect)
                 case AnnounceRelays(via):
@@ -471,7 +474,7 @@ class NatTraversal:
                     for _, stranger in list(self._silent_strangers.values()):
                         self._handshakes.introduce(stranger)
                 case PeerCannotDial():
-                    self._report(effect)
+                    self._report_not_dialled(effect)
 
     def _reconnect(self, effect: Reconnect) -> None:
         if effect.restarts_handshakes:
@@ -481,7 +484,7 @@ class NatTraversal:
 
     # -- the incident --------------------------------------------------------------------------------------------------
 
-    def _report(self, unreached: PeerCannotDial) -> None:
+    def _report_not_dialled(self, unreached: PeerCannotDial) -> None:
         """Report that a peer cannot connect to this node, with the remedy that fits the cause."""
         node_id = unreached.node_id
         if unreached.answer is not None:
@@ -491,7 +494,7 @@ class NatTraversal:
             return
         else:
             reason = self._explain_old_peer(node_id)
-        if not self._is_heard(node_id):
+        if not self._was_heard_recently(node_id):
             symptom = f"{node_id} has not connected back to this node in time"
             self._incidents.begin(IncidentKind.NOT_DIALLED, source=node_id, reason=reason, symptom=symptom)
 
@@ -505,8 +508,7 @@ class NatTraversal:
             cause = f"there is no relay that both can reach: start a node without --no-relay, or {self._port_advice()}"
         else:
             route = self._links.connected_route(unreached.relay.relay)
-            # A route leads to the control port, which is a node's second port.
-            relay_first_port = None if route is None else route.port - 1
+            relay_first_port = None if route is None else route.port - CONTROL_PORT_OFFSET
             cause = explain_relay_failure(unreached.relay, unreached.failure, relay_first_port)
         return f"{unreached.node_id} cannot connect back to this node ({failure}), and {cause}"
 

@@ -405,7 +405,7 @@ class SimulatedControl:
         """The loads in that node's last heartbeat."""
         return self._process.loads.get(node_id, ())
 
-    def shortage(self) -> int:
+    def shortage_flags(self) -> int:
         return self._process.record.shortage
 
     def cpu_wait_s(self) -> float:

@@ -107,7 +107,7 @@ class SimulatedHome:
     async def _remember_voters(self, voters: Sequence[str]) -> None:
         _VOTERS[self._host.disk] = voters
 
-    def strong_founder(self) -> tuple[bytes, str]:
+    def raft_group_and_founder(self) -> tuple[bytes, str]:
         """Return the id of the Raft group, and the name of the node that creates the group."""
         return bytes.fromhex(self.identity.mesh_id), self._founder
 
@@ -132,7 +132,7 @@ class SimulatedHome:
         if self.state is not None:
             _QUORUMS.setdefault(self._host.disk, {})[self.identity.node_id] = data
 
-    def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
+    def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), one_way_advice: str = "") -> None:
         pass
 
     def authority_part(self) -> AuthorityPart:
@@ -249,7 +249,7 @@ class OpenSimulatedEnvironment:
     def incident_counts(self) -> dict[str, int]:
         return self.process.incidents.counts()
 
-    def policy(self) -> PolicyOrder | None:
+    def stored_policy(self) -> PolicyOrder | None:
         return self.process.rulings.policy()
 
     def make_record(self) -> NodeRecord:

@@ -234,7 +234,7 @@ class HandshakeClient:
             return None
         self.allowed.admit(verified, request.certificate)
         self.completed += 1
-        self._membership.greeted_by(contact)
+        self._membership.handshake_received(contact)
         return Welcome(CONTROL_VERSION, self._membership.record.certificate, self._membership.own_contact)
 
     def _reject_request(self, contact: Contact, conflict: str) -> Rejection:
@@ -313,7 +313,7 @@ class HandshakeClient:
         contact = welcome.contact
         try:
             verified = self._verifier.verify(welcome.certificate, now_ms())
-            self.allowed.check_key(verified)
+            self.allowed.refuse_key_of_other_machine(verified)
         except CertificateRefused as refusal:
             self._fail_dial(dial, address, IncidentKind.REFUSED_CERTIFICATE, str(refusal), str(refusal.reason_code))
             return
