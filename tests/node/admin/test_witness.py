@@ -111,4 +111,4 @@ async def test_a_cut_is_found_by_the_signature_for_a_program_that_has_ended(tmp_
         desk = await mesh.start("desk")
         await until(lambda: sees(desk, "lamp") and sees(mesh["lamp"], "desk"), "the witness is there")
         assert "lamp has countersigned" in str((await desk.check_audit_log()).problem)
-        assert (await witness_of(desk).remembered("desk", log=END.log))[0] == [], "a machine was reinstalled"
+        assert (await witness_of(desk).fetch_checkpoints("desk", log=END.log))[0] == [], "a machine was reinstalled"
