@@ -336,7 +336,7 @@ class ReceiverProcess(Process):
         checked, spans, letters = [], [], []
         for span, after, those in message.spans:
             sequence = SequenceKey(_journal_id(sender), span.to_agent, span.priority)
-            new = self.machine.first_new(sequence, span.first, span.last, after)
+            new = self.machine.accept_new(sequence, span.first, span.last, after)
             checked.append((sequence, new))
             if new is not None and new <= span.last:
                 expires_at = now + those[0].ttl_ms / 1000 if those[0].ttl_ms else None
@@ -467,7 +467,7 @@ class ReceiverProcess(Process):
 
     def _hand_out(self, effect: DeliverSpan) -> None:
         span = effect.span
-        if not effect.must_count_first:
+        if not effect.must_record_attempt:
             self._begin(span, effect.attempt)
             return
         counted = [["try", *span.sequence, number, effect.attempt] for number in range(span.first, span.last + 1)]

@@ -110,9 +110,9 @@ class TreeProcess(Process):
         if self._links[peer].is_open:
             self._do(self.machine.add(now, peer))
 
-    def hold_back(self, now: float, peer: str) -> None:
+    def pause(self, now: float, peer: str) -> None:
         """Stop sending to a neighbour: its link is full."""
-        self.machine.hold_back(peer)
+        self.machine.pause(peer)
 
     def resume(self, now: float, peer: str) -> None:
         """Continue sending to it."""
@@ -218,7 +218,7 @@ class DeliveryLog(Checker):
         holders = []
         for name in told:
             other = self.world.hosts[name].process
-            if isinstance(other, TreeProcess) and process.machine.neighbours.is_open(name):
+            if isinstance(other, TreeProcess) and process.machine.neighbours.is_active(name):
                 theirs = other.machine.trees.known(missed.origin, missed.incarnation)
                 if theirs is not None and theirs.oldest_held <= missed.first < theirs.expected:
                     holders.append(name)
@@ -264,7 +264,7 @@ def _hold_back(world: World, fault: Fault) -> Callable[[], None] | None:
     if pair is None:
         return None
     one, other = pair
-    _call(one, TreeProcess.hold_back, other.name)
+    _call(one, TreeProcess.pause, other.name)
     return lambda: _call(one, TreeProcess.resume, other.name)
 
 
@@ -278,7 +278,7 @@ class PlumtreeSubject(Subject):
     """Nodes on a ring with chords, all of which publish."""
 
     process_class: ClassVar[type[TreeProcess]] = TreeProcess
-    kinds: ClassVar[Mapping[str, Begin]] = {"part": _part, "hold_back": _hold_back}
+    kinds: ClassVar[Mapping[str, Begin]] = {"part": _part, "pause": _hold_back}
     settings: ClassVar[Settings] = Settings(
         "plumtree",
         nodes=7,
@@ -288,7 +288,7 @@ class PlumtreeSubject(Subject):
         draws=(
             Draw("kill", 1, (0.2, 8.0)),
             Draw("part", 1, (0.5, 10.0), (0.0, 1.0)),
-            Draw("hold_back", 1, (0.5, 30.0), (0.0, 1.0)),
+            Draw("pause", 1, (0.5, 30.0), (0.0, 1.0)),
             Draw("cut_out", 0, (0.1, 6.0)),
             Draw("partition", 0, (0.1, 30.0)),
             Draw("pause", 1, (0.05, 5.0)),

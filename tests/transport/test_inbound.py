@@ -19,7 +19,7 @@ from zmesh.node.control.admission import HOLD_S
 from zmesh.security.crypto.keys import signing_public_of
 from zmesh.transport.inbound import LISTENERS, RECHECK_ROUNDS, RECHECK_S
 from zmesh.transport.shared_memory import SLOTS
-from zmesh.transport.zeromq import FRAMES_PER_TICK, READ_S, has_input, read_turns
+from zmesh.transport.zeromq import FRAMES_PER_TICK, READ_S, has_input, read_budget
 
 all_ways = pytest.mark.parametrize("way", ["unix", "tls", "tcp"])
 direct_ways = pytest.mark.parametrize("way", ["unix", "tls"])
@@ -113,7 +113,7 @@ async def test_connections_share_the_time_for_reading(tmp_path, monkeypatch, way
 def test_the_control_thread_reads_for_a_limited_time(monkeypatch, message_s, count):
     messages = []
     time_reading(monkeypatch, messages, message_s)
-    for turn in read_turns():
+    for turn in read_budget():
         messages += [turn]
     assert len(messages) == count
 

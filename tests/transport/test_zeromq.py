@@ -28,7 +28,7 @@ from zmesh.security import Identity
 from zmesh.transport.interfaces import PeerAddress, SharedPlaneState
 from zmesh.transport.port_block import CURVE_BYTES, bind_port_block
 from zmesh.transport.zeromq import (
-    GIVEN_UP_S,
+    RECONNECT_DELAY_S,
     UNACKED_MS,
     ZAP_DOMAINS,
     AcceptedConnection,
@@ -36,7 +36,7 @@ from zmesh.transport.zeromq import (
     SocketMonitor,
     SubSocket,
     client_socket,
-    cut_connection,
+    disconnect_sender,
     duplicate_connection,
     peer_address,
     shut_down,
@@ -278,7 +278,7 @@ async def _subscriptions_after_a_reconnect(context: zmq.Context[zmq.Socket[bytes
             subscriber.subscribe(topic)
         frame = await read()
         assert frame is not None
-        assert cut_connection(frame)
+        assert disconnect_sender(frame)
         asked.clear()
         await read()
         subscriber.close()
@@ -324,7 +324,7 @@ async def test_a_peer_is_reached_after_something_else_has_answered_at_its_port(
         server.linger, server.curve_server, server.curve_secretkey = 0, True, secret
         server.bind(address.endpoint)
         await until(lambda: clock.has_timers, "libzmq has given up")
-        await clock.advance(GIVEN_UP_S)
+        await clock.advance(RECONNECT_DELAY_S)
         await until(lambda: (kind == zmq.XPUB and server.send(b"news")) or heard, "the peer is reached")
 
 

@@ -9,7 +9,7 @@ These terms recur below:
 - A *route* holds a destination, the send options, and the outbox that leads there.
 - An outbox has *room* while flow control lets it take more bytes, which its ``budget`` counts. Without room, a sender
   waits.
-- A payload above the outbox's ``whole_bytes`` is split into *chunks*, each of which waits for room.
+- A payload above the outbox's ``max_unchunked_bytes`` is split into *chunks*, each of which waits for room.
 - A *label* is a message id and a timestamp that the user chose.
 - A *sealed* message is encrypted end to end.
 - An agent's *home* is the node that it runs on.
@@ -526,7 +526,7 @@ class AgentManager:
             self.check_open(agent)
             destination, outbox = router.choose_open(to, from_agent)
             chosen_has_room = has_room(outbox, destination.agent_id)
-            is_immediate = chosen_has_room and len(payload) <= outbox.whole_bytes
+            is_immediate = chosen_has_room and len(payload) <= outbox.max_unchunked_bytes
 
             # In case 2, redirect the message to the caller's own agent, unless a routing key ties it to the chosen one.
             # The ``KEYED`` strategies use such a key.
@@ -574,7 +574,7 @@ class AgentManager:
         """
         outbox = route.outbox
         # A timeout is needed only if the message has a TTL, and may have to wait.
-        if not route.ttl_ms or (len(payload) <= outbox.whole_bytes and has_room(outbox, route.to_agent)):
+        if not route.ttl_ms or (len(payload) <= outbox.max_unchunked_bytes and has_room(outbox, route.to_agent)):
             return await self._append_when_possible(route, payload, label)
 
         # Waiting reduces ``route.ttl_ms``, so work on a copy and leave the cached route unchanged.

@@ -180,10 +180,10 @@ class Outbox(SendQueue):
     """
 
     __slots__ = (
-        "_about_route",
         "_addresses",
         "_call_soon",
         "_control_route",
+        "_correlated_route",
         "_first_unaddressed",
         "_flush_scheduled",
         "_gathered",
@@ -199,6 +199,7 @@ class Outbox(SendQueue):
         "loads",
         "next_record",
         "origin",
+        "peer_session_resets",
         "preamble",
         "receipt_prefix",
         "record_groups",
@@ -206,7 +207,6 @@ class Outbox(SendQueue):
         "requests",
         "takes_interleaved",
         "thread",
-        "times_forgotten",
         "timestamps",
     )
 
@@ -229,9 +229,9 @@ class Outbox(SendQueue):
         self.correlations: list[int] = []
         self.ids: list[str] = []
         self.timestamps: list[int] = []
-        # ``append_control`` and ``append_about`` reuse their last routes.
+        # ``append_control`` and ``append_for_request`` reuse their last routes.
         self._control_route: Route | None = None
-        self._about_route: Route | None = None
+        self._correlated_route: Route | None = None
 
         # The last INTERLEAVED record group has these payloads and routes. Its records from ``_first_unaddressed`` on
         # have no address of their own, and implicitly repeat the last one.
@@ -252,7 +252,9 @@ class Outbox(SendQueue):
         self.refused: dict[int, tuple[str, str]] = {}  # Each refused record maps to (cause, detail).
         self.full_mailboxes: dict[int, FullMailbox[WaitingSender]] = {}  # The keys are agents of the other side.
         self.loads: dict[int, int] = {}  # Agents of the other side have reported these loads with their last answers.
-        self.times_forgotten = 0  # The other side has dropped its session, and the answers it owed, this many times.
+        self.peer_session_resets = (
+            0  # The other side has dropped its session, and the answers it owed, this many times.
+        )
         # This is the number of the last record that arrived alone in its frame. A reply to it is flushed at once.
         self._lone_request = 0
 
@@ -376,7 +378,7 @@ class Outbox(SendQueue):
         request.number = number
         self.requests[number] = request
         for kind, payload in request.options:
-            self.append_about(kind, request.route, number, payload)
+            self.append_for_request(kind, request.route, number, payload)
 
     def number_of(self, request: OpenRequest) -> int:
         """The number of a request's record."""
@@ -446,13 +448,13 @@ class Outbox(SendQueue):
         await self.wait_for_room(len(payload), route.priority)
         self.append(route, payload, correlation)
 
-    def append_about(self, kind: Kind, route: Route, number: int, payload: bytes = b"") -> None:
+    def append_for_request(self, kind: Kind, route: Route, number: int, payload: bytes = b"") -> None:
         """Send a record about request ``number`` to the receiver of its ``route``, even without credit."""
-        self._append_about(kind, route.to_agent, route.from_agent, route.priority, number, payload)
+        self._append_correlated(kind, route.to_agent, route.from_agent, route.priority, number, payload)
 
     def append_progress(self, message: ReceivedMessage, payload: bytes = b"") -> None:
         """Notify the requester that its request is being worked on, even without credit."""
-        self._append_about(
+        self._append_correlated(
             Kind.PROGRESS,
             message.from_agent,
             message.to_agent or 0,
@@ -461,19 +463,19 @@ class Outbox(SendQueue):
             payload=payload,
         )
 
-    def _append_about(
+    def _append_correlated(
         self, kind: Kind, to_agent: int, from_agent: int, priority: int, number: int, payload: bytes
     ) -> None:
         if self.closed is not None:
             return
-        route = self._about_route
+        route = self._correlated_route
         fields = (kind, to_agent, from_agent, priority)
         if route is None or (route.kind, route.to_agent, route.from_agent, route.priority) != fields:
             message_type = MessageType.RESPONSE if kind is Kind.PROGRESS else MessageType.QUERY
-            route = self._about_route = Route(self, kind, to_agent, from_agent, message_type, priority, 0)
+            route = self._correlated_route = Route(self, kind, to_agent, from_agent, message_type, priority, 0)
         self.append(route, payload, number)
 
-    def refuses_answer(self, route: Route, size: int, correlation: int, max_bytes: int) -> bool:
+    def reject_if_too_large(self, route: Route, size: int, correlation: int, max_bytes: int) -> bool:
         """Whether an answer is too large to be sent. If so, the requester gets ``MessageTooLarge``."""
         if size > max_bytes:
             failure = answer_route(self, Kind.FAILURE, route.to_agent, route.from_agent)
@@ -666,7 +668,7 @@ class Outbox(SendQueue):
         return 0
 
     @property
-    def whole_bytes(self) -> int:
+    def max_unchunked_bytes(self) -> int:
         """A payload up to this size is sent in one piece, so it does not wait once there is room."""
         return LAST_CHUNK_BYTES
 
@@ -678,7 +680,7 @@ class Outbox(SendQueue):
         """Let a closed outbox be freed with its last message. A full garbage collection can be an hour away."""
         self.end_record_group()
         self._control_route = None
-        self._about_route = None
+        self._correlated_route = None
         self.origin = copy(self.origin)
         self.origin.outbox = None
 

@@ -181,7 +181,7 @@ class OpenRequests:
         outbox = request.route.outbox
         if outbox.requests.pop(outbox.number_of(request), None) is not None:
             self._statistics.requests_cancelled += 1
-            outbox.append_about(CANCEL, request.route, request.number)
+            outbox.append_for_request(CANCEL, request.route, request.number)
 
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail all requests that were sent over this outbox. Answers that still arrive are counted as late."""
@@ -197,7 +197,7 @@ class OpenRequests:
         for number, request in requests.items():
             # Queue a CANCEL in case the peer is only paused: if it resumes, it should not run a request that has
             # failed.
-            outbox.append_about(CANCEL, request.route, number)
+            outbox.append_for_request(CANCEL, request.route, number)
             if not request.future.done():
                 request.future.set_exception(type(error)(*error.args))
 
@@ -230,7 +230,7 @@ class OpenRequests:
         requests = outbox.requests
         for request in [request for request in requests.values() if request.deadline <= now]:
             del requests[request.number]
-            outbox.append_about(CANCEL, request.route, request.number)
+            outbox.append_for_request(CANCEL, request.route, request.number)
             if not request.future.done():
                 self._statistics.requests_timed_out += 1
                 to = request.route.to_agent

@@ -23,7 +23,7 @@ from zmesh.messaging.protocol.frames import (
     RecordGroup,
     TraceHeaders,
 )
-from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.messaging.protocol.replay import RetainedMessage
 from zmesh.messaging.tracing import classes_header
 
 # This table is indexed by the message type on the wire. A sealed (end-to-end encrypted) message adds the number of

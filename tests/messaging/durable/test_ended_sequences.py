@@ -40,7 +40,7 @@ def use_inbox(journal, agents):
             SequenceKey(stored.journal_id, stored.to_agent, stored.priority), stored.first, stored.last, stored.row
         )
         machine.serve(0.0, stored.to_agent, 1)
-        machine.first_new(span.sequence, NUMBER, NUMBER, 0)
+        machine.accept_new(span.sequence, NUMBER, NUMBER, 0)
         machine.stored(0.0, [span])
         machine.handled(0.0, span, NUMBER)
         machine.serve(0.0, stored.to_agent, 0)
@@ -97,9 +97,9 @@ def test_a_forgotten_sequence_still_has_its_duplicates_and_gaps(tmp_path):
     with opened(tmp_path / "j") as journal:
         _, machine = use_inbox(journal, [9])
     assert (machine.sequences, machine.last_ended(key), machine.accepted(key)) == ({}, NUMBER, NUMBER)
-    assert machine.first_new(key, NUMBER, NUMBER, 0) == NUMBER + 1
+    assert machine.accept_new(key, NUMBER, NUMBER, 0) == NUMBER + 1
     machine.forget_idle()
-    assert machine.first_new(key, NUMBER + 2, NUMBER + 2, NUMBER + 1) is None
+    assert machine.accept_new(key, NUMBER + 2, NUMBER + 2, NUMBER + 1) is None
     assert machine.answers([(key, None)]) == (Gap(key, NUMBER),)
 
 

@@ -16,7 +16,7 @@ from zmesh.messaging.durable.spans import MAX_UNCOMMITTED
 from zmesh.messaging.durable.tables import InboxTable
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
 from zmesh.messaging.protocol.durable.codec import MAX_DURABLE_BATCH, AssignmentUpdate, DurableBatchAck
-from zmesh.messaging.protocol.durable.receiver import COUNTED_AT_START
+from zmesh.messaging.protocol.durable.receiver import SUSPECTED_AT_START
 
 pytestmark = pytest.mark.computes
 
@@ -299,16 +299,16 @@ async def done_with_a_disk_that_fills(node, at):
 
 @directed
 async def test_only_the_first_of_a_backlog_wait_until_their_attempts_are_counted(mesh):
-    b = await backlog(mesh, COUNTED_AT_START + 1000)
+    b = await backlog(mesh, SUSPECTED_AT_START + 1000)
     await b.start()
-    assert await done_with_a_disk_that_fills(b, COUNTED_AT_START) == COUNTED_AT_START + 1000
+    assert await done_with_a_disk_that_fills(b, SUSPECTED_AT_START) == SUSPECTED_AT_START + 1000
 
 
 @directed
 async def test_where_deletions_are_late_each_is_counted_first(mesh):
     """Else a message that kills its process could be beyond those that are counted at the next start."""
-    b = await backlog(mesh, COUNTED_AT_START)
-    assert MAX_UNCOMMITTED <= await done_with_a_disk_that_fills(b, 1) < COUNTED_AT_START
+    b = await backlog(mesh, SUSPECTED_AT_START)
+    assert MAX_UNCOMMITTED <= await done_with_a_disk_that_fills(b, 1) < SUSPECTED_AT_START
 
 
 @directed

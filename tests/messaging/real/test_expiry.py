@@ -159,6 +159,6 @@ async def test_what_expires_while_the_handler_has_those_before_is_not_handed_to_
 @in_loop
 async def test_without_a_check_before_each_handler_it_would_be(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "zmesh.messaging.mailboxes.handlers.FailureReporter.in_time", lambda self, messages, *arguments: messages
+        "zmesh.messaging.mailboxes.handlers.FailureReporter.skip_expired", lambda self, messages, *arguments: messages
     )
     assert await handled_late(home, True) == ([b"%d" % number for number in range(10)], [])

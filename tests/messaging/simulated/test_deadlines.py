@@ -47,7 +47,7 @@ async def test_a_handler_ends_at_its_deadline_though_no_word_comes(
     handler = Waiting()
     a, b = await mesh.pair()
     seven, _ = await agents(a, b, b_handler=handler)
-    monkeypatch.setattr(Outbox, "append_about", lambda *_: None)
+    monkeypatch.setattr(Outbox, "append_for_request", lambda *_: None)
     asked = [seven.request(9, b"%d" % number, timeout_s=timeout_s) for number, timeout_s in enumerate((0.5, 1.0))]
     for ended in await asyncio.gather(*asked, return_exceptions=True):
         assert isinstance(ended, zmesh.RequestTimeout)

@@ -90,7 +90,7 @@ class ZeromqFrontend:
         text = "disconnected the ZeroMQ client at %s, whose message did not end: send its last frame without SNDMORE"
         self._warn(WARNING_INTERVAL_S, text, address)
 
-    def ignored(self, address: str) -> None:
+    def routing_id_in_use(self, address: str) -> None:
         """Warn of a client whose messages are not read, because its routing id is already in use."""
         self._warn(RETRY_WARNING_INTERVAL_S, "the ZeroMQ client at %s gets no replies, %s", address, ROUTING_ID_ADVICE)
 
@@ -122,7 +122,7 @@ class ZeromqFrontend:
             session = self._sessions[connection] = MajordomoSession(self.gateway, caller, connection, warn)
         session.receive(frames)
 
-    def probed(self, connection: CurveConnection, *, is_reachable: bool) -> None:
+    def reachability_checked(self, connection: CurveConnection, *, is_reachable: bool) -> None:
         """Handle the router's periodic report on whether the client's machine still acknowledges packets."""
         if connection in self._sessions:
             self._sessions[connection].set_reachable(is_reachable=is_reachable)

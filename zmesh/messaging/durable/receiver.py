@@ -136,25 +136,25 @@ class Deduplicator:
             if has_conflict:
                 continue
 
-            first_new = self._machine.first_new(sequence, stored.first, stored.last, after)
-            if first_new is None:
+            accept_new = self._machine.accept_new(sequence, stored.first, stored.last, after)
+            if accept_new is None:
                 # Earlier messages are missing, so the span is answered with a report of the gap.
                 checked.append((sequence, None))
                 continue
-            is_duplicate = first_new > stored.last
+            is_duplicate = accept_new > stored.last
             if is_duplicate and self._is_of_earlier_producer(sequence, stored, batch):
                 # Acknowledge only the duplicates. The usual ack names the sequence's last number, and could cover new
                 # messages to which the restarted sender has given old numbers.
                 self._acks.add_duplicates(sequence, min(stored.last, self._machine.last(sequence)))
             else:
-                checked.append((sequence, first_new))
+                checked.append((sequence, accept_new))
 
-            duplicate_count = first_new - stored.first
+            duplicate_count = accept_new - stored.first
             sender_has_copy = stored.is_reassignable or self._progress.is_ephemeral
             if sender_has_copy and duplicate_count > 0:
                 self._progress.report_ended(sequence)
             self._runtime.statistics.durable_duplicates += duplicate_count
-            stored.drop_before(first_new)
+            stored.drop_before(accept_new)
             if not is_duplicate:
                 fresh.append(stored)
         return checked, fresh
@@ -462,7 +462,7 @@ class DurableInbox:
         stored = self.spans.by_row[effect.span.row]
         part, may_send = self._policy_decision(effect.span)
         is_journal_behind = self._updates.uncommitted >= MAX_UNCOMMITTED
-        must_wait_for_journal = effect.must_count_first or stored.payloads is None or is_journal_behind
+        must_wait_for_journal = effect.must_record_attempt or stored.payloads is None or is_journal_behind
         if self._locator.has_other_pattern(stored):
             self._runtime.tasks.spawn(self._return_to_queue(effect.span))
         elif not may_send:  # The policy may have changed while the messages waited.
@@ -522,7 +522,7 @@ class DurableInbox:
 
         # The handler may kill this process, so a sender that could resend the message must know of the attempt first.
         has_copy = stored.is_reassignable or self._progress.is_ephemeral
-        if effect.must_count_first and has_copy and self._locator.is_up(stored.from_node):
+        if effect.must_record_attempt and has_copy and self._locator.is_up(stored.from_node):
             await self._acks.wait_until_received(stored.from_node)
 
         part, may_send = self._policy_decision(allowed)

@@ -28,16 +28,16 @@ from zmesh.messaging.durable.storage.dead_letters import FailedAttempts, NewDead
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.tables import InboxTable, OutboxTable, SpanTable
 from zmesh.messaging.protocol.durable.effects import ENDED, OutboxKey, ReceivedSpan, SentSpan
-from zmesh.messaging.protocol.durable.receiver import COUNTED_AT_START, DurableReceiver
+from zmesh.messaging.protocol.durable.receiver import SUSPECTED_AT_START, DurableReceiver
 
 CACHED_BYTES: Final = 16 * 1024 * 1024
 # A failing disk is retried at this interval.
 RETRY_S: Final = 1.0
 GATHER_S: Final = 0.02  # A busy node batches its deletions for this long, so that most commits change fewer pages.
 # First attempts are normally not recorded. After a crash, the node therefore assumes that any of the
-# ``COUNTED_AT_START`` oldest messages of a sequence may have been running. Handled messages that were not deleted use
+# ``SUSPECTED_AT_START`` oldest messages of a sequence may have been running. Handled messages that were not deleted use
 # up that number. So with this many uncommitted deletions, each further attempt is committed before its handler starts.
-MAX_UNCOMMITTED: Final = COUNTED_AT_START // 2
+MAX_UNCOMMITTED: Final = SUSPECTED_AT_START // 2
 MAX_GATHERED: Final = MAX_UNCOMMITTED // 8  # A batch of this many deletions is written without waiting for more.
 READ_AHEAD: Final = 128  # Up to this many spans of a sequence are read together.
 READ_AHEAD_BYTES: Final = 1024 * 1024

@@ -166,7 +166,7 @@ class WorkQueue:
             return False
         self.check_at = now + CHECK_S
         self.report_moved_away()
-        self._absences.keep(self._workload.unfinished)
+        self._absences.keep_only(self._workload.unfinished)
         return True
 
     def poll_assigned_work(self, now: float) -> None:
@@ -342,7 +342,7 @@ class WorkQueue:
             allowed = self._locator.allowed(stored, heir.members) if heir else []
             if allowed:
                 # Claim these members, so that newer events cannot take their room first.
-                self._workload.awaited.update(allowed)
+                self._workload.claimed_members.update(allowed)
                 return self._workload.least_busy(allowed)
             # No present member may take the event. Address it to the queue itself, where it blocks no other event.
             return address_of(stored.target) if heirs else None
@@ -360,7 +360,7 @@ class WorkQueue:
 
         For example, if message 3 of the span 1-8 has ended, and 6 was attempted, the parts are 1-2, 4-5, 6 and 7-8.
         """
-        first = self._assigned.first_left(span) if span in self._assigned else span.first
+        first = self._assigned.first_unfinished(span) if span in self._assigned else span.first
         first = max(first, after + 1)
         for number, attempts in sorted(self._spans.stored[span].attempts.items()):
             if number >= first and attempts:
@@ -461,7 +461,7 @@ class WorkQueue:
 
     def _receive_attempts(self, report: SequenceSpan) -> None:
         sequence = report.to_agent, report.priority
-        spans = list(self._assigned.within(*sequence, report.first, report.last))
+        spans = list(self._assigned.spans_overlapping(*sequence, report.first, report.last))
         for span in spans or self._workload.spans_of(*sequence, report.last):
             stored = self._spans.stored[span]
             if stored.producer_id == report.producer_id:
@@ -470,7 +470,7 @@ class WorkQueue:
                         stored.attempts[number] = report.attempts
 
     def end_up_to(self, position: SequencePosition) -> None:
-        for span in self._assigned.ended(position.to_agent, position.priority, position.last):
+        for span in self._assigned.pop_ended(position.to_agent, position.priority, position.last):
             self._workload.finished[span.to_agent] += span.length
             self._spans.delete_soon(self._shipper.remove(span))
 
@@ -506,9 +506,9 @@ class WorkQueue:
         """Return the acknowledged spans after a position to the send queue. There must be some."""
         now = self._runtime.clock()
         lost: list[tuple[SentSpan, int, float | None]] = []
-        for span in self._assigned.beyond(position.to_agent, position.priority, position.last):
+        for span in self._assigned.spans_after(position.to_agent, position.priority, position.last):
             stored = self._spans.stored[span]
-            stored.attempts |= dict.fromkeys(range(span.first, self._assigned.first_left(span)), ENDED)
+            stored.attempts |= dict.fromkeys(range(span.first, self._assigned.first_unfinished(span)), ENDED)
             # A span without a target has kept messages. One of the oldest may have crashed the node that lost them.
             if not stored.target and len(lost) < SUSPECTED_SPANS:
                 stored.is_poison_candidate = True
@@ -522,7 +522,7 @@ class WorkQueue:
     def receive_questions(self, node_id: str, positions: list[SequencePosition]) -> None:
         """Answer a node that is back, and asks which of its stored messages it must still handle."""
         for position in positions:
-            self._absences.heard_of(position.to_agent)
+            self._absences.restart_timeout(position.to_agent)
         self._send_assignments(node_id, positions)
 
     def _send_assignments(self, node_id: str, positions: Iterable[SequencePosition]) -> None:

@@ -174,7 +174,7 @@ class BroadcastTrees:
         if self._original_members and node_id not in self._original_members:
             # The member joined after broadcasting began, so the handshake must tell it to skip the earlier broadcasts.
             # The state machine sends such a handshake only after ``settle`` has cleared its ``is_new`` flag.
-            self.machine.settle()
+            self.machine.mark_established()
         self._members[node_id] = _Member(incarnation, certificate, is_client)
         self._rings.add(node_id)
         self._overlay.changed(now)
@@ -331,7 +331,7 @@ class BroadcastTrees:
         """Activate the trees if ``message`` shows that some node has sent a broadcast."""
         if self._is_dormant and now >= self._new_until:
             # No neighbour has reported earlier broadcasts in time, so this node no longer counts as new.
-            self.machine.settle()
+            self.machine.mark_established()
         shows_broadcasts = not isinstance(message, Positions) or bool(message.entries)
         if not shows_broadcasts:
             return
@@ -449,7 +449,7 @@ class BroadcastTrees:
         neighbour.is_held_back = True
         neighbour.clear()
         self._own_broadcasts.lost(neighbour.link)
-        self.machine.hold_back(node_id)
+        self.machine.pause(node_id)
 
         prefix = self._origin_of(self._runtime.node_id, self._runtime.incarnation).id_prefix
         detail = (

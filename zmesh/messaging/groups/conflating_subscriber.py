@@ -55,6 +55,7 @@ from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import HIGH, Origin
 from zmesh.messaging.protocol.backpressure import FAIRNESS_INTERVAL, PRIORITIES
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.replay import RetainedMessage
 from zmesh.messaging.protocol.topic_codec import (
     MAX_ASKED,
     ConflatedRound,
@@ -64,7 +65,6 @@ from zmesh.messaging.protocol.topic_codec import (
     Subject,
     decode_unicast,
 )
-from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.received import of_trace, retained_messages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.tracing import NO_TRACE
@@ -357,7 +357,7 @@ class ConflatingSubscriber:
                 feed, message, LossCause.REFUSED, "the policy does not allow the sending agent to publish to this group"
             )
             return
-        if not access.may_here(Act.WATCH, group):
+        if not access.may_this_node(Act.WATCH, group):
             self._record_loss(
                 feed, message, LossCause.REFUSED, "the policy does not allow this node to subscribe to the group"
             )

@@ -40,7 +40,7 @@ from zmesh.messaging.protocol.frames import (
     TraceHeaders,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.messaging.protocol.replay import RetainedMessage
 from zmesh.messaging.received import PRIORITIES, message_ids, messages_with_options, of_trace, retained_messages
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.messaging.tracing import NO_TRACE
@@ -418,7 +418,7 @@ class LocalMembers:
         ``busy_notices`` tells publishers that this node is making progress while handlers work through a long batch.
         """
         # Without options, a frame is neither sealed nor durable. Without a policy, it need not be sealed either.
-        if frame.options is not None or self._runtime.access.policy is not None:
+        if frame.options is not None or self._runtime.access.enforced_or_observed is not None:
             opened = self._unseal(origin, frame)
             if opened is None:
                 return 0

@@ -34,8 +34,8 @@ from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.protocol.frames import TopicRecordGroup, decode_topic_frame
+from zmesh.messaging.protocol.replay import RetainedMessage
 from zmesh.messaging.protocol.topic_codec import MAX_OBSERVED, ObservedFrame, ObserveRequest, decode_retained_record
-from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.received import retained_messages
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act

@@ -50,8 +50,9 @@ from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.protocol.control_codec import MessageReport
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind, TopicRecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.replay import PAGE_BYTES, RECORD_BYTES
 from zmesh.messaging.protocol.topic_codec import BusyNotice, RetainedRequest, Withdrawal
-from zmesh.messaging.protocol.topics import PAGE_BYTES, RECORD_BYTES, TAIL_WAIT, PastTopic
+from zmesh.messaging.protocol.topics import TAIL_WAIT, PastTopic
 from zmesh.security.policy.rules import Act
 
 # A node can publish to this many groups at once. Each takes a few kB on this node and on every subscriber.
@@ -585,7 +586,9 @@ class Publisher:
         runtime = self._runtime
         topics = self._topics
         now = runtime.clock()
-        may_skip_authorization = runtime.access.policy is None and self._may_subscribe(node_id, ALL_GROUPS)
+        may_skip_authorization = runtime.access.enforced_or_observed is None and self._may_subscribe(
+            node_id, ALL_GROUPS
+        )
         for control in controls:
             topic = topics.get(control.topic) if may_skip_authorization and control.kind is POSITION else None
             if topic is not None and control.incarnation == runtime.incarnation:

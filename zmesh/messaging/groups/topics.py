@@ -84,6 +84,7 @@ from zmesh.messaging.protocol.frames import (
     trace_of,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.replay import ReplayPage, RetainedMessage, RetainedStore
 from zmesh.messaging.protocol.topics import (
     LAG_LIMIT_S,
     MAX_LATE_FRAMES,
@@ -94,9 +95,6 @@ from zmesh.messaging.protocol.topics import (
     PastTopic,
     PublisherEffect,
     PublisherSignal,
-    ReplayPage,
-    RetainedMessage,
-    RetainedStore,
     SendRepair,
     SubscriberLagging,
     TopicPublisher,
@@ -794,7 +792,7 @@ class PublishedTopic(SendQueue):
         unicast = self._parts.unicast
         has_lower_limit = unicast.is_too_large(node_id, self._runtime.max_message_bytes)
         if has_lower_limit:
-            frame = self.machine.large_at(position)
+            frame = self.machine.large_frame_at(position)
             if frame is not None and unicast.is_too_large(node_id, len(frame.body)):
                 self.notify_subscribers([NotifySubscriber(node_id, PublisherSignal.GONE, position + 1)])
 

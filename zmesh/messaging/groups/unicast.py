@@ -167,7 +167,7 @@ class LargeMessages:
         flow control, so that a burst of retransmissions cannot flood a slow link.
         """
         link = self._links.link_to_node(node_id)
-        fits = len(data) <= min(link.room_for_repairs(), link.whole_bytes) or link.transport.is_local
+        fits = len(data) <= min(link.room_for_repairs(), link.max_unchunked_bytes) or link.transport.is_local
         would_overtake = priority < HIGH and (node_id, topic) in self._in_flight
         should_wait = not fits or would_overtake
         takes_body = node_id in self._unicast.taking_repairs and not self._unicast.is_too_large(node_id, len(data))

@@ -79,7 +79,7 @@ class AnswerSender:
     def send(self, route: Route, payload: bytes, correlation: int, priority: int) -> None:
         """Send an answer now, even without credit, or defer the answer until the congestion window has room."""
         size = len(payload)
-        if self._outbox.refuses_answer(route, size, correlation, self._runtime.max_message_bytes):
+        if self._outbox.reject_if_too_large(route, size, correlation, self._runtime.max_message_bytes):
             return
         if size > LAST_CHUNK_BYTES:
             size_class = _AnswerSize.LARGE

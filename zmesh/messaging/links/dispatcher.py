@@ -204,7 +204,7 @@ class RecordDispatcher:
         )
         batch.is_stream = kind is STREAM
         # Messages from another node arrive over a link, and use that link's credit.
-        batch.is_of_link = origin.node_id != self._runtime.node_id
+        batch.uses_link_credit = origin.node_id != self._runtime.node_id
         batch.is_job_work = record_group.is_job_work
 
         # Only some classes of record groups have trace headers: one set for all messages, or a parent for each.
@@ -219,7 +219,7 @@ class RecordDispatcher:
                 batch.trace = trace
 
         # A local sender need not wait for a mailbox that drops messages when it is full.
-        if mailbox.drops and not batch.is_of_link:
+        if mailbox.drops and not batch.uses_link_credit:
             batch.credit_window = UNMETERED
         return mailbox.deliver(batch)
 

@@ -6,8 +6,8 @@ A payload is sent in one of three ways:
 
 - Normally, it gets a frame of its own.
 - In a *burst*, a rapid series of large payloads, several share one attachment, which is called a *bundle*.
-- Above ``whole_bytes``, it is split into *chunks* with a frame each, so that urgent messages can pass between them.
-  Congestion control sets ``whole_bytes`` and ``chunk_bytes`` from the speed of the network path.
+- Above ``max_unchunked_bytes``, it is split into *chunks* with a frame each, so that urgent messages can pass between
+  them. Congestion control sets ``max_unchunked_bytes`` and ``chunk_bytes`` from the speed of the network path.
 
 Senders wait until the link has *room*: both credit from the receiver, and space in the congestion window. A *label* is
 a message id and a timestamp that the user chose, and a *correlation* is the number of the request that is answered.
@@ -136,7 +136,7 @@ class LargePayloadSender:
         self, route: Route, payload: bytes, label: Label | None = None, correlation: int | None = None
     ) -> int:
         """Send a payload, waiting for room before each chunk. Returns the number of the payload's last record."""
-        if len(payload) > self._congestion.whole_bytes:
+        if len(payload) > self._congestion.max_unchunked_bytes:
             return await self.send_chunks(route, payload, correlation, label, route.priority)
         # Record numbers start at 1, so 0 means that the payload was not bundled.
         number = self.add_to_bundle(route, payload, correlation) if label is None else 0
@@ -207,7 +207,7 @@ class LargePayloadSender:
         continues_burst = number == self._next_bundled and now <= self._burst_until
         if not continues_burst or outbox.budget <= 0:
             return 0
-        is_too_large = size > BUNDLED_BYTES or size > self._congestion.whole_bytes
+        is_too_large = size > BUNDLED_BYTES or size > self._congestion.max_unchunked_bytes
         pending_bytes = outbox.budget_base - outbox.budget  # This inlines ``outbox.pending_bytes``.
         if is_too_large or pending_bytes + size > MAX_BUNDLE_BYTES:
             return 0
@@ -299,7 +299,7 @@ class LargePayloadSender:
         ``LAST_CHUNK_BYTES``, the largest size of any chunk, so that they need not wait.
         """
         is_urgent = priority >= HIGH and self.chunk_lock.is_taken
-        return size <= (LAST_CHUNK_BYTES if is_urgent else self._congestion.whole_bytes)
+        return size <= (LAST_CHUNK_BYTES if is_urgent else self._congestion.max_unchunked_bytes)
 
     def end_of_chunk(self, total: int, offset: int) -> int:
         """Return the end of the chunk that starts at ``offset``, in a payload of ``total`` bytes."""
@@ -309,7 +309,7 @@ class LargePayloadSender:
         # ``path_room_bytes`` is the free part of the window.
         if 0 < self._sending.room_bytes <= size:
             size = max(size, min(self._sending.path_room_bytes, ATTACHMENT_BYTES))
-        return total if total - offset <= max(size, self._congestion.whole_bytes) else offset + size
+        return total if total - offset <= max(size, self._congestion.max_unchunked_bytes) else offset + size
 
     def _others_may_pass(self, priority: int, mailbox: int | None) -> bool:
         """Whether the waiting messages of this priority may be sent between two chunks of a message to ``mailbox``.
@@ -317,9 +317,9 @@ class LargePayloadSender:
         Each waiting message must fit in one piece, because the receiver reassembles one message at a time. Each must
         also be for a different mailbox, so that no mailbox gets its messages out of order.
         """
-        whole_bytes = self._congestion.whole_bytes
+        max_unchunked_bytes = self._congestion.max_unchunked_bytes
         return not any(
-            waiter.size > whole_bytes or (mailbox is not None and waiter.mailbox == mailbox)
+            waiter.size > max_unchunked_bytes or (mailbox is not None and waiter.mailbox == mailbox)
             for waiter in self._outbox.waiters.of(priority)
         )
 

@@ -136,16 +136,16 @@ class Link(FrameOutbox):
         "_congestion",
         "_dispatcher",
         "_is_budget_open",
-        "_large",
+        "_large_sender",
         "_normal_frame_bytes",
-        "_released_at",
-        "_repair_bytes",
+        "_numbers_at_release",
+        "_queued_repair_bytes",
         "_reserve",
         "_runtime",
         "_sent_waiters",
         "_table",
         "_timers",
-        "_unnumbered_bytes",
+        "_uncounted_repair_bytes",
         "_wall_ns",
         "add_to_bundle",
         "answers",
@@ -214,11 +214,11 @@ class Link(FrameOutbox):
         self.is_resting = False
         self._normal_frame_bytes = FRAME_BYTES
         # This counts the bytes of resent publish/subscribe frames that congestion control has not been told about yet.
-        self._unnumbered_bytes = 0
+        self._uncounted_repair_bytes = 0
         # Every record below this number was sent over a connection at least once.
         self.sent_below = 1
-        # These were the numbers of the next outgoing and the next incoming record when ``release`` was last called.
-        self._released_at = (0, 0)
+        # ``release`` saves the numbers of the next outgoing and the next incoming record.
+        self._numbers_at_release = (0, 0)
         # This counts the records that ``NodeRpc`` has caused on this link: its requests, and their replies.
         self.query_records = 0
         self.inbound = inbound if inbound is not None else InboundSession(0, table, node_id)
@@ -226,7 +226,7 @@ class Link(FrameOutbox):
         # The peer sent its latest control messages at this time, by its own clock.
         self.controls_sent_at_ms = 0
         self.repairs: list[bytes] = []
-        self._repair_bytes = 0
+        self._queued_repair_bytes = 0
 
         self.pace = QueuePace()
         self.transport = runtime.transports.new_transport(
@@ -235,12 +235,12 @@ class Link(FrameOutbox):
         self.connection = LinkConnection(runtime, node_id, address, self.transport, table.wake)
         # The reserve lets urgent records exceed the credit and the congestion window by a small amount.
         self._reserve = UrgentReserve(self.sending)
-        self._large = LargePayloadSender(self, self.sending, self.transport, runtime.clock)
+        self._large_sender = LargePayloadSender(self, self.sending, self.transport, runtime.clock)
         # Replies that cannot be sent at once wait here, so that their handlers need not wait.
-        self.answers = AnswerSender(self, self.sending, self._large, self._reserve, runtime)
-        self.add_to_bundle = self._large.add_to_bundle
-        self.send_large = self._large.send
-        self.wait_for_room = self._large.wait_for_room
+        self.answers = AnswerSender(self, self.sending, self._large_sender, self._reserve, runtime)
+        self.add_to_bundle = self._large_sender.add_to_bundle
+        self.send_large = self._large_sender.send
+        self.wait_for_room = self._large_sender.wait_for_room
         self.send_answer = self.answers.send
         self._ack_waiters = AckWaiters(runtime.loop)
         self._sent_waiters = AckWaiters(runtime.loop)
@@ -266,7 +266,7 @@ class Link(FrameOutbox):
         record_groups = self.take_record_groups()
         first = self.sending.next_record
         count = self.next_record - first
-        bundle = self._large.bundle
+        bundle = self._large_sender.bundle
         if bundle:
             self.frame_bytes = min(self.frame_bytes, BURST_FRAME_BYTES)
             sizes = list(map(len, bundle))
@@ -390,7 +390,9 @@ class Link(FrameOutbox):
 
         # Order matters while a message is being sent in chunks, or if a waiting message is for an agent's mailbox.
         first_waiters = filter(None, map(waiters.first, PRIORITIES))
-        is_ordered = self._large.chunk_lock.is_taken or any(waiter.mailbox is not None for waiter in first_waiters)
+        is_ordered = self._large_sender.chunk_lock.is_taken or any(
+            waiter.mailbox is not None for waiter in first_waiters
+        )
         # The event loop then runs three things in this order: ``_open_budget``, the woken senders, and ``_end_waking``.
         if is_ordered:
             self._call_soon(self._open_budget)
@@ -417,12 +419,12 @@ class Link(FrameOutbox):
         return self._reserve.bytes_left(priority, room)
 
     def take_waiting(self, mailbox: int, above: int) -> list[WaitingSender]:
-        return super().take_waiting(mailbox, above) + self._large.chunk_lock.take_waiting(mailbox, above)
+        return super().take_waiting(mailbox, above) + self._large_sender.chunk_lock.take_waiting(mailbox, above)
 
     @property
-    def whole_bytes(self) -> int:
+    def max_unchunked_bytes(self) -> int:
         """The size up to which a payload is sent in one piece, instead of in chunks."""
-        return self._congestion.whole_bytes
+        return self._congestion.max_unchunked_bytes
 
     # -- transmitting frames -------------------------------------------------------------------------------------------
 
@@ -499,7 +501,7 @@ class Link(FrameOutbox):
         is_sent = self.connection.send((self.encode_frame(first, [], flags),))
         while is_sent and self.controls:
             controls = self.controls
-            is_sent = self.connection.send((self.encode_frame(0, []),))
+            is_sent = self.connection.send((self.encode_frame(first=0, record_groups=[]),))
         if not is_sent:
             # ``encode_frame`` has taken control messages, but the frame was not sent. Restore the control messages,
             # and tell the link table that this link needs a connection.
@@ -515,7 +517,7 @@ class Link(FrameOutbox):
             self.connection.open()
             return
         self.repairs = []
-        self._repair_bytes = 0
+        self._queued_repair_bytes = 0
         batch: list[bytes] = []
         size = 0
         for repair in repairs:
@@ -533,19 +535,21 @@ class Link(FrameOutbox):
         The peer does not acknowledge these frames, because they have no record numbers. So the link occasionally sends
         a no-op record after them. When that record is acknowledged, the frames' space in the window is freed.
         """
-        if not self.connection.send((self.encode_frame(0, [], 0, repairs),)) or self.transport.is_local:
+        frame = self.encode_frame(first=0, record_groups=[], repairs=repairs)
+        is_sent = self.connection.send((frame,))
+        if not is_sent or self.transport.is_local:
             return
-        self._unnumbered_bytes += size
-        if self._unnumbered_bytes >= self._congestion.chunk_bytes:
+        self._uncounted_repair_bytes += size
+        if self._uncounted_repair_bytes >= self._congestion.chunk_bytes:
             self.request_outcome(NO_RECORD)
             self.flush()
-            self.sending.add_unnumbered(self._clock(), self._unnumbered_bytes)
-            self._unnumbered_bytes = 0
+            self.sending.add_unnumbered(self._clock(), self._uncounted_repair_bytes)
+            self._uncounted_repair_bytes = 0
             self._update_room()
 
     def room_for_repairs(self) -> int:
         """How many bytes of retransmitted topic frames still fit into the congestion window."""
-        return self.sending.path_room_bytes - self._unnumbered_bytes - self._repair_bytes
+        return self.sending.path_room_bytes - self._uncounted_repair_bytes - self._queued_repair_bytes
 
     def _send_probe(self) -> None:
         self._runtime.statistics.probes_sent += 1
@@ -577,7 +581,7 @@ class Link(FrameOutbox):
     def add_repairs(self, topic_frames: list[bytes]) -> None:
         """Queue published frames to be sent to this peer only."""
         self.repairs += topic_frames
-        self._repair_bytes += sum(map(len, topic_frames))
+        self._queued_repair_bytes += sum(map(len, topic_frames))
         self.schedule_flush()
 
     send_control = Outbox.append_control
@@ -645,8 +649,10 @@ class Link(FrameOutbox):
             self._receive_ack(now, ack, limit, peer_ms)
             # Acknowledge the replies, unless a new request has already carried that acknowledgement to the peer.
             is_due = self.inbound.state.ack_at is not None
-            if is_due and not self.settle(now):
-                self._table.settle_later(self)
+            if is_due:
+                is_settled = self.settle(now)
+                if not is_settled:
+                    self._table.settle_later(self)
 
     def _receive_contents(
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None
@@ -659,12 +665,13 @@ class Link(FrameOutbox):
         if not frame.record_groups and frame.receiver_session == self.session:
             self.takes_interleaved = frame.takes_interleaved
             takes_bundles = frame.bundle is not None  # The peer announces this with an empty list.
-            if takes_bundles != self._large.peer_takes_bundles:
-                self._large.set_peer_takes_bundles(takes_bundles)
+            if takes_bundles != self._large_sender.peer_takes_bundles:
+                self._large_sender.set_peer_takes_bundles(takes_bundles)
         if flags & FLAG_PROBE:
             self.inbound.state.probed(now, frame.first)
         elif frame.record_groups:
-            if not self.inbound.receive_records(now, frame, size, attachment, self):
+            is_accepted = self.inbound.receive_records(now, frame, size, attachment, self)
+            if not is_accepted:
                 # The frame is a duplicate, or is out of order and will be sent again. Ignore the rest of it.
                 return
             if flags & FLAG_ACK_NOW:
@@ -720,7 +727,7 @@ class Link(FrameOutbox):
         self._begin_peer_session()
         if was_given_up:
             # The peer has dropped the answers that it owed. Tell the components that may be waiting for them.
-            self.times_forgotten += 1
+            self.peer_session_resets += 1
             self._dispatcher.peer_forgot(self, self.sending.acked)
             self._table.report_renewed(self.node_id)
 
@@ -775,14 +782,14 @@ class Link(FrameOutbox):
 
     def release(self) -> None:
         """Close the connection as soon as it is idle. Any further record, in either direction, cancels this."""
-        self._released_at = (self.next_record, self.received_below)
+        self._numbers_at_release = (self.next_record, self.received_below)
         if self.is_resting:
             self._table.wake(self.node_id)
         self._timers.wake()
 
     def renew_release(self) -> None:
         """Keep the link released although a record has arrived. Does nothing if this node has sent records since."""
-        next_record_at_release, _ = self._released_at
+        next_record_at_release, _ = self._numbers_at_release
         if next_record_at_release == self.next_record:
             self.release()
 
@@ -795,7 +802,7 @@ class Link(FrameOutbox):
 
     @property
     def is_released(self) -> bool:
-        return self._released_at == (self.next_record, self.received_below)
+        return self._numbers_at_release == (self.next_record, self.received_below)
 
     def is_idle(self) -> bool:
         """Whether the link has nothing to send, and expects no acknowledgement."""
@@ -919,6 +926,21 @@ class Link(FrameOutbox):
         """End the session. Tasks that wait for an acknowledgement or an answer get ``error``."""
         if self.closed is not None:
             return
+        self._record_unacknowledged_as_lost(error)
+        super().close(error)
+        self._is_budget_open = False
+        self._large_sender.close()
+        self.answers.close()
+        self._ack_waiters.fail(error)
+        self._sent_waiters.fail(error)
+        self._dispatcher.end_session(self, error)
+        self._table.ended_sessions.sending_ended(self.receipt_prefix, self.sending.acked)
+        self._table.ended_sessions.receiving_ended(self.origin, self.inbound.state.expected)
+        self._dispatcher.mailboxes.request_control.requester_lost(self)
+        self.transport.close(linger_ms)
+        self.break_reference_cycles()
+
+    def _record_unacknowledged_as_lost(self, error: NetworkError) -> None:
         for first, count, from_agent, to_agent in messages_among(_unacknowledged_record_groups(self)):
             self._runtime.losses.record(
                 LossCause.PEER_LOST,
@@ -930,18 +952,6 @@ class Link(FrameOutbox):
                 from_agent=from_agent,
                 to_agent=to_agent,
             )
-        super().close(error)
-        self._is_budget_open = False
-        self._large.close()
-        self.answers.close()
-        self._ack_waiters.fail(error)
-        self._sent_waiters.fail(error)
-        self._dispatcher.end_session(self, error)
-        self._table.ended_sessions.sending_ended(self.receipt_prefix, self.sending.acked)
-        self._table.ended_sessions.receiving_ended(self.origin, self.inbound.state.expected)
-        self._dispatcher.mailboxes.request_control.requester_lost(self)
-        self.transport.close(linger_ms)
-        self.break_reference_cycles()
 
 
 def _unacknowledged_record_groups(link: Link) -> Iterator[tuple[int, RecordGroup]]:

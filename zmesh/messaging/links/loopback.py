@@ -128,7 +128,7 @@ class LocalOutbox(Outbox):
 
     def send_answer(self, route: Route, payload: bytes, correlation: int, priority: int) -> None:
         """Add an answer of any size up to ``max_message_bytes``."""
-        if self.refuses_answer(route, len(payload), correlation, self._runtime.max_message_bytes):
+        if self.reject_if_too_large(route, len(payload), correlation, self._runtime.max_message_bytes):
             return
         self.append(route, payload, correlation)
 

@@ -110,7 +110,7 @@ class Backlog:
 
         # Buffer the batch if other agents need its credit. They do if it came over a link, whose window they all share,
         # or if its sender is paused for this agent.
-        if batch.is_of_link or (source is not None and self._pressure.is_held(source)):
+        if batch.uses_link_credit or (source is not None and self._pressure.is_held(source)):
             buffer_room = self._buffered_bytes.reserve(batch.credit_window, batch.left * batch.credit_bytes)
             batch.is_buffered = buffer_room > 0
         return 0 if batch.is_buffered else batch.left
@@ -122,15 +122,15 @@ class Backlog:
         """
         if not batch.count_left():
             return
-        # ``rest`` makes a copy, so ``batch.left`` still equals ``remainder.left`` below.
-        remainder = batch.rest()
+        # The remainder is a copy, so ``batch.left`` still equals ``remainder.left`` below.
+        remainder = batch.copy()
         remainder.agent_id = self._agent_id
         self._node_index.add(remainder)
         self._queue.put_back(batch.priority, remainder)
         if not batch.is_durable:
             # Only count the messages. No sender is named, so none is paused until ``apply_limit``.
             self._pressure.arrived(None, batch.left, batch.left * batch.credit_bytes, batch.priority)
-        if batch.is_of_link and not batch.is_buffered:
+        if batch.uses_link_credit and not batch.is_buffered:
             self._buffered_bytes.move(remainder)
 
     def apply_limit(self, batch: Batch) -> None:
@@ -163,7 +163,7 @@ class Backlog:
         """Remove the last ``count`` messages of a batch, which another agent will handle, and return their credit."""
         if count == batch.left:
             self.discard(batch)
-        messages = batch.drop(count, from_its_end=True)
+        messages = batch.drop(count, from_end=True)
         self.release(batch, count)
         return messages
 
@@ -219,11 +219,11 @@ class Backlog:
             count = batch.left
             self.discard(batch)
             if batch.deadline is not None and now > batch.deadline:
-                self._reporter.expired(batch)
+                self._reporter.drop_expired(batch)
             else:
                 for message in batch.messages:
                     # The request was cancelled, so this admission check fails, and reports the loss.
-                    self._reporter.admit(batch, message, now)
+                    self._reporter.accept_or_reject(batch, message, now)
             self.release(batch, count)
 
     def call_when_ready(self, callback: Callable[[], None]) -> None:
@@ -251,12 +251,12 @@ class Backlog:
                     # Move the refused messages to the end, from where ``take_out`` removes them.
                     batch.messages = iter([*filter(is_allowed, messages), *refused])
                     for message in self.take_out(batch, len(refused)):
-                        self._reporter.refused(replace(batch, messages=iter([message])))
+                        self._reporter.drop_refused(replace(batch, messages=iter([message])))
             elif messages and not is_allowed(messages[0]):
                 self.discard(batch)
                 self.stop_counting(batch, len(messages))
                 # ``refused`` reports the messages, and returns their number.
-                self.return_credit(batch, self._reporter.refused(batch))
+                self.return_credit(batch, self._reporter.drop_refused(batch))
 
     def close(self) -> list[Batch]:
         """Take all batches, and release all held senders."""
@@ -295,13 +295,13 @@ class Backlog:
             # Find how many messages must go to satisfy both the limit on their number and the limit on their size.
             excess = max(pressure.queued - self._limit, (excess_bytes + size - 1) // size)
             count = min(max(1, excess), victim.left, pressure.queued)
-            dropped = victim.drop(count, from_its_end=self._overflow is not DROP_OLDEST)
+            dropped = victim.drop(count, from_end=self._overflow is not DROP_OLDEST)
             pressure.departed(count, count * victim.credit_bytes, victim.priority)
             if victim is not newest:
                 self.return_credit(victim, count)
             if not victim.left:
                 self.discard(victim)
-            self._reporter.overflowed(victim, dropped, notifies_sender=self._overflow is FAIL)
+            self._reporter.report_overflow(victim, dropped, notifies_sender=self._overflow is FAIL)
 
     def _batch_to_drop(self) -> Batch:
         """The batch to drop from: the oldest or the newest of the lowest priority."""

@@ -50,7 +50,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
     cancelled: dict[int, None] | None = None  # These requests were cancelled before their handler began.
     is_stream: bool = False  # The requests ask for streams.
     stream_state: dict[int, StreamState] | None = None  # The key is a request's number.
-    is_of_link: bool = False  # Whether ``credit_window`` is a link's, and so shared by all agents of this node.
+    uses_link_credit: bool = False  # A link's ``credit_window`` is shared by all agents of this node.
 
     # These are the trace headers that all messages share. ``NO_TRACE`` means that they have none, ``OWN_TRACES`` that
     # each message has its own, and None that the headers are unknown.
@@ -86,11 +86,11 @@ class Batch(msgspec.Struct, eq=False, gc=False):
         cancelled = self.cancelled
         return cancelled is not None and all(number in cancelled for number in range(self.end - self.left, self.end))
 
-    def rest(self) -> Batch:
-        """Return a batch with the remaining messages, for the backlog. A copy is enough: it shares the iterator."""
+    def copy(self) -> Batch:
+        """Return a shallow copy, which shares the iterator ``messages``."""
         return copy(self)
 
-    def take_alone(self, message: ReceivedMessage) -> None:
+    def limit_next_loop_to(self, message: ReceivedMessage) -> None:
         """Make the next loop over ``messages`` yield only ``message``. Later loops get the remaining messages.
 
         Tracing uses this to handle each message in its own span, although the mailbox always loops over a whole batch.
@@ -104,10 +104,10 @@ class Batch(msgspec.Struct, eq=False, gc=False):
 
         self.messages = alone()
 
-    def take_each(self, prepare: Callable[[ReceivedMessage], None]) -> None:
+    def prepare_in_next_loop(self, prepare: Callable[[ReceivedMessage], None]) -> None:
         """Make the next loop over ``messages``, and no later one, call ``prepare`` before it gets each message.
 
-        Tracing uses this to switch to each message's trace. The generator is temporary, as in ``take_alone``.
+        Tracing uses this to switch to each message's trace. The generator is temporary, as in ``limit_next_loop_to``.
         """
         remaining = self.messages
 
@@ -119,11 +119,11 @@ class Batch(msgspec.Struct, eq=False, gc=False):
 
         self.messages = prepared()
 
-    def drop(self, count: int, *, from_its_end: bool) -> list[ReceivedMessage]:
+    def drop(self, count: int, *, from_end: bool) -> list[ReceivedMessage]:
         """Take ``count`` messages out, from the end or from the beginning."""
         remaining = list(self.messages)
         self.left = len(remaining) - count
-        if from_its_end:
+        if from_end:
             self.end -= count
             self.messages = iter(remaining[: self.left])
             dropped = remaining[self.left :]

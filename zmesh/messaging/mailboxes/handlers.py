@@ -380,7 +380,7 @@ class RunningHandler(msgspec.Struct, eq=False):
     task: asyncio.Task[Any] | DeferredReply | None = None
     key: tuple[Origin | None, int] | None = None
     is_buffered: bool = False  # The message's credit was returned early.
-    is_given_up: bool = False  # zmesh has cancelled the task.
+    is_cancelled_by_zmesh: bool = False
     reason: str = ""  # The requester gets this reason for the cancellation.
     # If the requester's session is over, no answer may be sent, because it would be matched with another request.
     is_orphan: bool = False
@@ -487,7 +487,9 @@ def _payload_and_encoding(result: object) -> tuple[bytes, Encoding]:
         result = result.payload
         check_encoding(encoding)
     if not isinstance(result, bytes | bytearray | memoryview):
-        raise TypeError(_why_not_run(result) or f"a handler must return bytes or None, not {type(result).__name__}")
+        raise TypeError(
+            _explain_unexecuted(result) or f"a handler must return bytes or None, not {type(result).__name__}"
+        )
     return bytes(result), encoding
 
 
@@ -504,11 +506,11 @@ def check_no_answer(message: AgentMessage, result: object) -> None:
             f"a message handler must be a function or a coroutine function, not {kind}: generators are only for "
             "agent.stream"
         )
-    if not_run := _why_not_run(result):
+    if not_run := _explain_unexecuted(result):
         raise TypeError(not_run)
 
 
-def _why_not_run(result: object) -> str:
+def _explain_unexecuted(result: object) -> str:
     """Return an error text if ``result`` is a coroutine or plain generator, whose code has not run. Else return ""."""
     if inspect.iscoroutine(result):
         # Otherwise Python would also warn that the coroutine was never awaited.
@@ -592,7 +594,7 @@ async def _as_generator(result: AsyncIterator[object]) -> AsyncIterator[object]:
 
 def _checked_item(item: object, max_bytes: int) -> bytes:
     if not isinstance(item, bytes | bytearray | memoryview):
-        raise TypeError(_why_not_run(item) or f"stream items must be bytes, not {type(item).__name__}")
+        raise TypeError(_explain_unexecuted(item) or f"stream items must be bytes, not {type(item).__name__}")
     data = item if type(item) is bytes else bytes(item)
     if len(data) > max_bytes:
         raise MessageTooLarge(f"a stream item has {len(data)} bytes, but max_message_bytes is {max_bytes}")
@@ -605,7 +607,7 @@ def _checked_item(item: object, max_bytes: int) -> bytes:
 MAX_RECENT_ERRORS: Final = 3
 # A requester cancels its request at its own deadline, which can be slightly earlier than the deadline on this node. A
 # cancellation this close to the deadline still counts as a timeout.
-EARLY_S: Final = 0.05
+DEADLINE_TOLERANCE_S: Final = 0.05
 TIMED_OUT: Final = "RequestTimeout: the agent did not reply before the caller's deadline"
 
 
@@ -625,9 +627,9 @@ class AgentFailures:
         """Count a handler's exception."""
         self._add(f"{error_type}: {error_text}"[:MAX_DETAIL_CHARS], 1)
 
-    def given_up(self, deadline: float | None, count: int = 1) -> None:
+    def count_abandoned(self, deadline: float | None, count: int = 1) -> None:
         """Count abandoned requests as timeouts, unless their requester has cancelled them well before the deadline."""
-        if count and deadline is not None and self._clock() > deadline - EARLY_S:
+        if count and deadline is not None and self._clock() > deadline - DEADLINE_TOLERANCE_S:
             self._add(TIMED_OUT, count)
 
     def answered_late(self) -> None:
@@ -664,7 +666,7 @@ class FailureReporter:
         self._losses = losses
         self._tracing = tracing
 
-    def failed(self, batch: Batch, message: ReceivedMessage, error: BaseException) -> None:
+    def report_failure(self, batch: Batch, message: ReceivedMessage, error: BaseException) -> None:
         """Report a handler's exception.
 
         If the exception is an expected rejection of a request, such as ``InvalidArguments``, it is only sent to the
@@ -690,9 +692,9 @@ class FailureReporter:
         if batch.reply_to is not None:
             self._answers.failure(batch.reply_to, message, *describe_error(error))
         elif not batch.is_durable:
-            self._lose(LossCause.HANDLER_ERROR, [message], ": ".join(describe_error(error)))
+            self._record_loss(LossCause.HANDLER_ERROR, [message], ": ".join(describe_error(error)))
 
-    def cancelled(self, batch: Batch, message: ReceivedMessage, call: RunningHandler) -> None:
+    def report_cancellation(self, batch: Batch, message: ReceivedMessage, call: RunningHandler) -> None:
         """Report a handler that was cancelled because its request was given up, or because this node leaves the mesh.
 
         A node that leaves reports nothing to requesters: they see it leave, and may ask another agent. A durable
@@ -700,18 +702,18 @@ class FailureReporter:
         """
         self._statistics.handlers_cancelled += 1
         if batch.reply_to is None:
-            self._lose(LossCause.AGENT_CLOSED, [message], "the node shut down while the handler was running")
-        self._failures.given_up(message._deadline)
+            self._record_loss(LossCause.AGENT_CLOSED, [message], "the node shut down while the handler was running")
+        self._failures.count_abandoned(message._deadline)
         self._refuse_request(message, batch.reply_to, REFUSED if call.is_refused else CANCELLED, call.reason)
 
-    def admit(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
+    def accept_or_reject(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
         """Whether to handle this request. If not, record the loss and send the requester the reason."""
         deadline = message._deadline = batch.deadline
         if deadline is not None and now > deadline:
             # A request that is no longer wanted was already counted when it was cancelled.
             new_timeouts = 1 if batch.is_wanted(message) else 0
-            self._failures.given_up(deadline, new_timeouts)
-            self._lose(
+            self._failures.count_abandoned(deadline, new_timeouts)
+            self._record_loss(
                 LossCause.EXPIRED, [message], "the request's deadline passed while it was in the agent's mailbox"
             )
             return False
@@ -726,54 +728,58 @@ class FailureReporter:
         # Usually no request of the batch is cancelled. ``lost`` is set, to a reason, only if the requester is gone.
         if (batch.cancelled is None and batch.lost is None) or batch.is_wanted(message):
             return True
-        self._lose(LossCause.CANCELLED, [message], batch.lost or "the caller is no longer waiting")
+        self._record_loss(LossCause.CANCELLED, [message], batch.lost or "the caller is no longer waiting")
         self._refuse_request(message, batch.reply_to, CANCELLED, batch.lost)
         return False
 
-    def expired(self, batch: Batch) -> int:
+    def drop_expired(self, batch: Batch) -> int:
         """Drop a batch whose ttl has run out. Returns how many messages it had."""
         left = batch.left
         batch.left = 0
         if left:
             messages = list(batch.messages)
             if batch.reply_to is not None:
-                self._failures.given_up(batch.deadline, sum(map(batch.is_wanted, messages)))
-            self._lose(LossCause.EXPIRED, messages, "the message's TTL expired in the agent's mailbox")
+                self._failures.count_abandoned(batch.deadline, sum(map(batch.is_wanted, messages)))
+            self._record_loss(LossCause.EXPIRED, messages, "the message's TTL expired in the agent's mailbox")
         return left
 
-    def in_time(
+    def skip_expired(
         self, messages: Iterator[ReceivedMessage], deadline: float, clock: Callable[[], float]
     ) -> Iterator[ReceivedMessage]:
         """Yield the messages, checking the deadline just before each. Expired messages are recorded as lost."""
         for message in messages:
             if clock() > deadline:
-                self._lose(LossCause.EXPIRED, [message], "the message's TTL expired before it reached the handler")
+                self._record_loss(
+                    LossCause.EXPIRED, [message], "the message's TTL expired before it reached the handler"
+                )
             else:
                 yield message
 
-    def overflowed(self, batch: Batch, messages: list[ReceivedMessage], *, notifies_sender: bool) -> None:
+    def report_overflow(self, batch: Batch, messages: list[ReceivedMessage], *, notifies_sender: bool) -> None:
         """Report dropped messages to their requesters, and with ``notifies_sender`` to other senders too."""
         if not messages:
             return
         text = f"the mailbox of agent {self._agent_id} was full"
-        self._lose(LossCause.OVERFLOW, messages, text)
+        self._record_loss(LossCause.OVERFLOW, messages, text)
         for message in messages:
             self._refuse_request(message, batch.reply_to, MAILBOX_FULL, text)
         outbox = batch.origin.outbox if batch.origin is not None else None
         if notifies_sender and batch.reply_to is None and outbox is not None and outbox.closed is None:
             outbox.send_control(RefusalReport(messages[0]._number, len(messages), LossCause.OVERFLOW, text))
 
-    def closed(self, batch: Batch) -> int:
+    def drop_for_closed_agent(self, batch: Batch) -> int:
         """Drop the rest of a batch, because the agent is closed. Returns how many messages there were."""
         messages = list(batch.messages)
         reply_to = batch.reply_to
         if messages and not batch.is_durable:
-            self._lose(LossCause.AGENT_CLOSED, messages, "the agent was closed while the message was in its mailbox")
+            self._record_loss(
+                LossCause.AGENT_CLOSED, messages, "the agent was closed while the message was in its mailbox"
+            )
         for message in messages:
             self.report_closed(message, reply_to)
         return len(messages)
 
-    def refused(self, batch: Batch) -> int:
+    def drop_refused(self, batch: Batch) -> int:
         """Report a batch that the policy no longer allows. Returns how many messages it had."""
         messages = list(batch.messages)
         sender_node = messages[0].sender_node or ""
@@ -784,7 +790,7 @@ class FailureReporter:
             else explain_refused_message(sender_node, self._agent_id)
         )
         if not batch.is_durable:  # A durable message returns to the journal, and is authorized again.
-            self._lose(LossCause.REFUSED, messages, text)
+            self._record_loss(LossCause.REFUSED, messages, text)
         for message in messages:
             self._refuse_request(message, batch.reply_to, REFUSED, text)
         return len(messages)
@@ -800,5 +806,5 @@ class FailureReporter:
         if reply_to is not None and text:
             self._answers.failure(reply_to, message, error_type, text)
 
-    def _lose(self, cause: LossCause, messages: list[ReceivedMessage], detail: str) -> None:
+    def _record_loss(self, cause: LossCause, messages: list[ReceivedMessage], detail: str) -> None:
         self._losses.record_received(cause, messages, self._agent_id, detail)

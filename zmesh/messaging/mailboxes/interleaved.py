@@ -90,7 +90,7 @@ class InterleavedDelivery:
                 credit_bytes=credit_bytes,
                 deadline=None,
                 origin=outbox.origin,
-                is_of_link=True,
+                uses_link_credit=True,
             )
             work = InterleavedHandlers(reply_to=None, batch=batch, owner=HandlerOwner(starter.node, agent_id=0))
             handling = Mailbox.run_interleaved(messages, work, mailboxes, mailboxes.handlers, runtime.access.admitted)
@@ -105,7 +105,7 @@ class InterleavedDelivery:
                 unfinished_count += self._general_path(outbox, single, number, timestamp, credit_bytes, credit_window)
             elif work.task is not None:
                 # The message's handler has suspended, so its mailbox tracks it from now on.
-                unfinished_count += work.mailbox.hold_interleaved(work)
+                unfinished_count += work.mailbox.track_interleaved(work)
 
         # The remaining messages take the general path, as one record group per run with the same address.
         if delivered_count == len(record_group.payloads):

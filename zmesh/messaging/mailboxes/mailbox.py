@@ -6,7 +6,7 @@ whole node, so that they can be cancelled.
 
 A *batch* is a run of messages that arrived together. Each message uses *credit*, a part of its sender's flow control
 window, until it is finished. A handler has *suspended* once it really waits in an ``await``. Throughout this module,
-``work`` is the ``RunningHandler`` with the state of one call, and ``work.task`` is None until the handler suspends.
+``call`` is the ``RunningHandler`` with the state of one call, and ``call.task`` is None until the handler suspends.
 
 A one-way message has no reply. If its handler returns bytes, they are ignored, unless the message is a QUERY. In that
 case, and for any other result but None, ``discard_result`` checks whether the user has made a mistake.
@@ -81,9 +81,9 @@ class Mailbox:
     task of a handler that has returned takes the next waiting message. An agent without a handler takes its messages
     from the backlog through ``reader``.
 
-    Five loops call the handler: ``_run`` for one-way messages, ``_answer`` for requests, ``_handle_backlog`` for
-    waiting messages, ``run_interleaved`` for messages that alternate between agents, and ``_start_deferred`` for
-    requests without a task. They repeat some code, because a shared function would cost a call per message.
+    Five loops call the handler: ``_handle_one_way``, ``_handle_requests``, ``_handle_backlog``, ``run_interleaved`` for
+    messages that alternate between agents, and ``_start_deferred`` for requests without a task. They repeat some code,
+    because a shared function would cost a call per message.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class Mailbox:
         self._context = self._starter.new_context(HandlerOwner(self._starter.node, agent_id))
         self._timers = handlers.timers
         self._statistics = statistics
-        self._awaited = losses.watched  # It has ``callbacks`` while any sender awaits the outcome of a message.
+        self._watched = losses.watched  # It has ``callbacks`` while any sender awaits the outcome of a message.
         self.clock = clock
         self._tracing = tracing
         self._max_bytes = max_bytes
@@ -134,8 +134,8 @@ class Mailbox:
         self._is_start_scheduled = False
         self._starting_batch: Batch | None = None  # The handlers of this batch are being called right now.
 
-        # A concurrency of 0 means that the mailbox is paused. ``resume`` then restores the second value.
-        self._concurrency = self._paused_concurrency = concurrency
+        # A concurrency of 0 means that the mailbox is paused.
+        self._concurrency = self._concurrency_before_pause = concurrency
         self._suspended = 0
         self._is_saturated = False  # No further handler may start: see ``_reaches_limit``.
         self._is_multiplexed = False  # See ``make_multiplexed``.
@@ -269,48 +269,47 @@ class Mailbox:
         self.position = batch.position
         self._handlers.last_started_agent = self.agent_id
 
-        # Choose the loop that calls the handler: ``_run`` for one-way messages, or ``_answer`` for requests.
-        handle_batch = self._run
+        handle_batch = self._handle_one_way
         if batch.reply_to is not None:
-            handle_batch = self._answer_for_job if batch.is_job_work else self._answer
+            handle_batch = self._answer_for_job if batch.is_job_work else self._handle_requests
         is_traced = self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans)
         if is_traced:
-            handle_batch = partial(self._trace, handle_batch)
+            handle_batch = partial(self._handle_traced, handle_batch)
         elif self._deferring_handler is not None and batch.reply_to and not (batch.is_stream or batch.is_durable):
             return self._start_deferred(self._deferring_handler, batch, batch.reply_to)
         if batch.deadline is not None and batch.reply_to is None:
-            batch.messages = self._reporter.in_time(batch.messages, batch.deadline, self.clock)
+            batch.messages = self._reporter.skip_expired(batch.messages, batch.deadline, self.clock)
 
         # Each pass runs one coroutine, until the batch ends, a handler suspends, or the task cannot be shared.
         while True:
-            work = RunningHandler(batch.reply_to)
+            call = RunningHandler(batch.reply_to)
             # ``step`` runs the coroutine at once, and returns a task only if a handler has suspended.
-            task = self._starter.step(handle_batch(batch, work), self._context)
+            task = self._starter.step(handle_batch(batch, call), self._context)
             if task is None:
-                if work.has_changed_task:  # A handler has set a context variable, or cancelled the task.
+                if call.has_changed_task:  # A handler has set a context variable, or cancelled the task.
                     continue
                 break
-            work.task = task
-            holding_credit += self._track_suspended(batch, work)
+            call.task = task
+            holding_credit += self._track_suspended(batch, call)
             max_starts -= 1
             must_stop = self._is_saturated
             if not must_stop and max_starts == 0:
-                must_stop = self._postpone()
+                must_stop = self._try_postpone()
             if must_stop and not self.closed:
                 self._starting_batch = None
                 # Restore the unfiltered iterator. The backlog does its own check for expired messages.
                 batch.messages = messages
                 self.backlog.put_back(batch)
-                if self._awaited.callbacks:
+                if self._watched.callbacks:
                     self._report_handled(batch, count)
                 return holding_credit + batch.left
         self._starting_batch = None
         batch.left = 0
-        if self._awaited.callbacks:
+        if self._watched.callbacks:
             self._report_handled(batch, count)
         return holding_credit
 
-    def _postpone(self) -> bool:
+    def _try_postpone(self) -> bool:
         """Try to postpone the rest of a batch until the event loop's next tick. Returns whether it was postponed.
 
         Postponed messages wait in the backlog, so they are never postponed if its overflow would drop messages.
@@ -338,7 +337,7 @@ class Mailbox:
         self._is_start_scheduled = False
         self._postponed_at = None
         if max_starts <= 0 and self.backlog and not self._is_saturated:
-            self._postpone()
+            self._try_postpone()
 
         while self.backlog and self._handler is not None:
             if self._is_saturated or self._is_start_scheduled or self.closed:
@@ -347,7 +346,7 @@ class Mailbox:
             before = batch.left
             holding_credit = 0
             if batch.deadline is not None and self.clock() > batch.deadline:
-                self._reporter.expired(batch)
+                self._reporter.drop_expired(batch)
             else:
                 holding_credit = self._start(batch, max_starts)
             self.backlog.return_credit(batch, before - holding_credit)
@@ -357,7 +356,7 @@ class Mailbox:
 
     # -- suspended handlers and their credit ---------------------------------------------------------------------------
 
-    def _track_suspended(self, batch: Batch, work: RunningHandler) -> int:
+    def _track_suspended(self, batch: Batch, call: RunningHandler) -> int:
         """Track a handler that has just suspended. Returns 0 if its message's credit can be released now, or else 1.
 
         All agents of this node share a link's credit. If slow handlers kept that credit, the peer could not send to any
@@ -366,23 +365,23 @@ class Mailbox:
         share of the link's credit.
         """
         handlers = self._handlers
-        if work.message._stream_state is None:
-            handlers.unindexed[work] = None  # Indexing it by message, which sets ``work.key``, waits for a lookup.
+        if call.message._stream_state is None:
+            handlers.unindexed[call] = None  # Indexing it by message, which sets ``call.key``, waits for a lookup.
         else:
-            handlers.began(work)
-        deadline = work.message._deadline
+            handlers.began(call)
+        deadline = call.message._deadline
         if deadline is not None and deadline < handlers.earliest_deadline:
             handlers.wake_at(deadline)
         self._suspended += 1
         buffer_room = 0  # This becomes the buffer's free bytes before the reservation, or stays 0 without one.
-        if batch.is_of_link or self._is_multiplexed:  # ``is_of_link``: the credit belongs to a peer's link.
+        if batch.uses_link_credit or self._is_multiplexed:
             buffer_room = self._running_buffer.reserve(batch.credit_window, batch.credit_bytes)
         if buffer_room:
-            work.is_buffered = True
+            call.is_buffered = True
             if buffer_room > batch.credit_bytes and self._suspended < self._concurrency and not self._unmetered_bytes:
                 # The mailbox is below its limits, so skip the slower ``_reaches_limit`` check.
                 return 0
-        elif batch.is_of_link:
+        elif batch.uses_link_credit:
             self._held_credit_bytes += batch.credit_bytes
             self._running_buffer.hold(batch.credit_window, batch.credit_bytes)
         elif batch.credit_window is UNMETERED:
@@ -390,24 +389,24 @@ class Mailbox:
         else:
             self.running_bytes += batch.credit_bytes
         self._is_saturated = self._reaches_limit(batch)
-        return 0 if work.is_buffered else 1
+        return 0 if call.is_buffered else 1
 
-    def _finished(self, batch: Batch, work: RunningHandler) -> None:
+    def _finish_suspended(self, batch: Batch, call: RunningHandler) -> None:
         """Release the credit and the concurrency slot of a suspended handler that has ended, and resume the backlog."""
-        if work.key is None:
-            del self._handlers.unindexed[work]
+        if call.key is None:
+            del self._handlers.unindexed[call]
         else:
-            self._handlers.ended(work, work.key)
-        if self._awaited.callbacks:
-            self._awaited.ended(work.message)
-        if work.job_work is not None:
-            work.job_work.is_active = False
+            self._handlers.ended(call, call.key)
+        if self._watched.callbacks:
+            self._watched.ended(call.message)
+        if call.job_work is not None:
+            call.job_work.is_active = False
         self._suspended -= 1
         self._stalled_since = None
-        if work.is_buffered:
+        if call.is_buffered:
             self._running_buffer.free(batch.credit_window, batch.credit_bytes)
         else:
-            if batch.is_of_link:
+            if batch.uses_link_credit:
                 self._held_credit_bytes -= batch.credit_bytes
                 self._running_buffer.hold(batch.credit_window, -batch.credit_bytes)
             elif batch.credit_window is UNMETERED:
@@ -426,7 +425,7 @@ class Mailbox:
         """Whether the next message of ``batch`` must wait, because of a concurrency, memory or credit limit."""
         if self._suspended >= self._concurrency or self._unmetered_bytes >= self._max_unmetered_bytes:
             return True
-        if not self._suspended or not batch.is_of_link:
+        if not self._suspended or not batch.uses_link_credit:
             return False
         return self._running_buffer.is_scarce(batch.credit_window, self._held_credit_bytes + batch.credit_bytes)
 
@@ -438,39 +437,39 @@ class Mailbox:
         origin = batch.origin
         find = self._handlers.find
         numbers = range(batch.end - before, batch.end - batch.left)
-        self._awaited.report_handled(origin, numbers, lambda number: find(origin, number) is not None)
+        self._watched.report_handled(origin, numbers, lambda number: find(origin, number) is not None)
 
     # -- the loops that call the handler -------------------------------------------------------------------------------
 
-    async def _trace(
+    async def _handle_traced(
         self,
         handle_batch: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]],
         batch: Batch,
-        work: RunningHandler,
+        call: RunningHandler,
     ) -> None:
-        """Handle each message of a batch in its tracing context. ``handle_batch`` is ``_run`` or ``_answer``."""
+        """Run ``handle_batch`` so that each message is handled in its tracing context."""
         scope = self._tracing.shared_scope(batch.trace) if batch.trace else None
         if scope is not None:  # No message needs a span, so all can share one scope.
             if batch.trace is OWN_TRACES:  # Each message still has a trace of its own to switch to.
-                batch.take_each(partial(self._enter_trace, work))
+                batch.prepare_in_next_loop(partial(self._enter_trace, call))
             with scope:
-                await handle_batch(batch, work)
+                await handle_batch(batch, call)
             return
         for message in batch.messages:
-            batch.take_alone(message)  # ``handle_batch`` then sees only this message, which gets its own span.
+            batch.limit_next_loop_to(message)  # Each message gets its own span.
             with self._tracing.handling(message, is_request=batch.reply_to is not None and not batch.is_durable):
-                await handle_batch(batch, work)
-            if work.task is not None or work.has_changed_task:
+                await handle_batch(batch, call)
+            if call.task is not None or call.has_changed_task:
                 return
 
-    def _enter_trace(self, work: RunningHandler, message: ReceivedMessage) -> None:
+    def _enter_trace(self, call: RunningHandler, message: ReceivedMessage) -> None:
         self._tracing.switch_to_trace_of(message)
-        work.initial_context = copy_context()
+        call.initial_context = copy_context()
 
-    async def _run(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # A call would slow every message.
+    async def _handle_one_way(self, batch: Batch, call: RunningHandler) -> None:  # noqa: C901  # A call would slow every message.
         """Handle the messages of a batch, one after the other.
 
-        If a handler suspends, ``_start`` sets ``work.task``, and creates a new coroutine for the rest of the batch. It
+        If a handler suspends, ``_start`` sets ``call.task``, and creates a new coroutine for the rest of the batch. It
         also does so after a handler that has set a context variable or cancelled the task.
         """
         handler = self._handler
@@ -478,71 +477,71 @@ class Mailbox:
         if handler is None:
             return
         task, context = self._starter.current
-        work.initial_context = context.copy()
+        call.initial_context = context.copy()
         for message in batch.messages:
             try:
                 result = handler(message)
                 if always_awaitable or (result is not None and inspect.isawaitable(result)):
-                    work.message = message
+                    call.message = message
                     result = await result  # type: ignore[misc]  # awaitable, as just seen
                 if result is not None and (type(result) is not bytes or message.message_type is QUERY):
                     self._outcomes.discard_result(message, result)
             except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                self._report_interruption(batch, message, error, work)
+                self._report_interruption(batch, message, error, call)
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                self._outcomes.report_exception(batch, message, error, work)
-            if work.task is not None:
+                self._outcomes.report_exception(batch, message, error, call)
+            if call.task is not None:
                 if self._batches.length:
                     del task  # A further reference would prevent the reuse of the task.
-                    batch = await self._handle_backlog(handler, batch, work)
-                self._finished(batch, work)
+                    batch = await self._handle_backlog(handler, batch, call)
+                self._finish_suspended(batch, call)
                 return
             # This hot path inlines ``is_unchanged``.
             try:
-                if context == work.initial_context and not task.cancelling():
+                if context == call.initial_context and not task.cancelling():
                     continue
             except Exception:  # noqa: BLE001, S110  # A new value may refuse to be compared.
                 pass
-            work.has_changed_task = True
+            call.has_changed_task = True
             return
 
     @staticmethod
     async def run_interleaved(  # noqa: C901  # A call would slow every message.
         messages: Iterator[ReceivedMessage],
-        work: InterleavedHandlers,
+        call: InterleavedHandlers,
         mailboxes: Mapping[int, Mailbox],
         handlers: RunningHandlers,
         admitted: Container[object],  # The policy is known to allow these (node, sender, receiver) triples.
     ) -> None:
-        """Handle messages that are addressed to different agents. For speed, this inlines ``deliver`` and ``_run``.
+        """Handle messages for different agents. For speed, this inlines ``deliver`` and ``_handle_one_way``.
 
-        If a handler suspends, the caller must call ``hold_interleaved``. The coroutine also stops early in two cases:
+        If a handler suspends, the caller must call ``track_interleaved``. The coroutine also stops early in two cases:
 
         - A message cannot be handled at once. The caller must pass that message to ``deliver``.
         - A handler has cancelled the current task or set a context variable. The remaining handlers would run in the
           same task, so the change would affect them too.
         """
-        batch = work.batch
+        batch = call.batch
         node_id = batch.origin and batch.origin.node_id
         task, context = handlers.starter.current
         find_mailbox: Callable[[Any], Mailbox | None] = mailboxes.get
         initial_context = context.copy()
         for message in messages:
-            work.message = message
+            call.message = message
             mailbox = find_mailbox(message.to_agent)
             if mailbox is None or mailbox._handler is None:
-                work.mailbox = None
+                call.mailbox = None
                 return
             handler = mailbox._handler
             is_busy = mailbox._batches.length or mailbox._is_saturated or mailbox.backlog.held
             if is_busy or (node_id, message.from_agent, message.to_agent) not in admitted:
-                work.mailbox = None
+                call.mailbox = None
                 return
             mailbox.delivered += 1
             mailbox._statistics.messages_delivered += 1
             mailbox._starting_batch = batch
-            work.mailbox = mailbox
-            handlers.last_started_agent = work.owner.agent_id = mailbox.agent_id
+            call.mailbox = mailbox
+            handlers.last_started_agent = call.owner.agent_id = mailbox.agent_id
             batch.first = message._number
             batch.end = message._number + 1
             try:
@@ -552,30 +551,30 @@ class Mailbox:
                 if result is not None and (type(result) is not bytes or message.message_type is QUERY):
                     mailbox._outcomes.discard_result(message, result)
             except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                mailbox._report_interruption(batch, message, error, work)
+                mailbox._report_interruption(batch, message, error, call)
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                mailbox._outcomes.report_exception(batch, message, error, work)
-            if work.task is not None:
+                mailbox._outcomes.report_exception(batch, message, error, call)
+            if call.task is not None:
                 if mailbox.backlog:
                     del task  # A further reference would prevent the reuse of the task.
-                    batch = await mailbox._handle_backlog(handler, batch, work)
-                mailbox._finished(batch, work)
+                    batch = await mailbox._handle_backlog(handler, batch, call)
+                mailbox._finish_suspended(batch, call)
                 return
             mailbox._starting_batch = None
             if task.cancelling() or not is_unchanged(context, initial_context):
                 return
 
-    def hold_interleaved(self, work: InterleavedHandlers) -> int:
+    def track_interleaved(self, call: InterleavedHandlers) -> int:
         """Track a handler that has suspended in ``run_interleaved``. Returns 1 if it keeps its credit, or else 0."""
         self._starting_batch = None
-        return self._track_suspended(work.batch, work)
+        return self._track_suspended(call.batch, call)
 
-    async def _handle_backlog(self, handler: Handler, batch: Batch, work: RunningHandler) -> Batch:  # noqa: C901
+    async def _handle_backlog(self, handler: Handler, batch: Batch, call: RunningHandler) -> Batch:  # noqa: C901
         """Reuse the task of a handler that has returned for waiting messages. Returns the batch of the last one.
 
         This saves creating a task per message. ``_start_backlog`` later handles whatever this loop leaves.
         """
-        work.batch = batch
+        call.batch = batch
         backlog = self.backlog
         previous = None
         while True:
@@ -591,67 +590,66 @@ class Mailbox:
             needs_memory_check = self._held_credit_bytes or self._unmetered_bytes
             if is_over_limit or is_surplus_task or needs_memory_check:
                 break
-            # A task that zmesh has cancelled ("given up"), or that a handler has changed, cannot be reused.
-            if work.is_given_up or not self._starter.is_reusable(work, self._context):
+            if call.is_cancelled_by_zmesh or not self._starter.is_reusable(call, self._context):
                 break
 
-            needs_bookkeeping = work.key or self._awaited.callbacks or backlog.on_ready
+            needs_bookkeeping = call.key or self._watched.callbacks or backlog.on_ready
             if is_same_batch and not needs_bookkeeping:
                 # This hot path inlines ``_take_next_message`` for two messages of the same batch.
-                work.message = next(waiting.messages)
+                call.message = next(waiting.messages)
                 self._stalled_since = None
                 self.position = waiting.position
                 self._task_reuses += 1
                 backlog.take_message(waiting)
             else:
-                self._take_next_message(work, waiting)
+                self._take_next_message(call, waiting)
                 previous = waiting
             try:
-                result: Any = handler(work.message) if self.batch_handler is None else self._run_prefetching(work)
+                result: Any = handler(call.message) if self.batch_handler is None else self._run_prefetching(call)
                 if self._always_awaitable or (result is not None and inspect.isawaitable(result)):
                     result = await result
-                if result is not None and (type(result) is not bytes or work.message.message_type is QUERY):
-                    self._outcomes.discard_result(work.message, result)
+                if result is not None and (type(result) is not bytes or call.message.message_type is QUERY):
+                    self._outcomes.discard_result(call.message, result)
             except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                self._report_interruption(work.batch, work.message, error, work)
+                self._report_interruption(call.batch, call.message, error, call)
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                self._outcomes.report_exception(work.batch, work.message, error, work)
-        return work.batch
+                self._outcomes.report_exception(call.batch, call.message, error, call)
+        return call.batch
 
     def _is_simple_one_way(self, batch: Batch) -> bool:
         """Whether the messages need no answer, no check of a deadline and no trace."""
         is_traced = self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans)
         return batch.reply_to is None and batch.deadline is None and not (batch.is_durable or is_traced)
 
-    def _take_next_message(self, work: RunningHandler, waiting: Batch) -> None:
-        """Finish the current message of ``work``, and give it the next one from the first batch, ``waiting``."""
-        batch = work.batch
+    def _take_next_message(self, call: RunningHandler, waiting: Batch) -> None:
+        """Finish the current message of ``call``, and give it the next one from the first batch, ``waiting``."""
+        batch = call.batch
         keeps_credit = False
         has_same_credit = batch.credit_window is waiting.credit_window and batch.credit_bytes == waiting.credit_bytes
-        # ``_finished`` must run if ``RunningHandlers`` lists the handler under the old message, or its end is awaited.
-        needs_bookkeeping = work.key or self._awaited.callbacks or self.backlog.on_ready
+        # ``_finish_suspended`` must run if the handler is indexed under the old message, or its end is awaited.
+        needs_bookkeeping = call.key or self._watched.callbacks or self.backlog.on_ready
         if has_same_credit and batch.priority == waiting.priority and not needs_bookkeeping:
             # The new message inherits the slot and the credit of the old one, so its own credit is returned.
-            work.message = next(waiting.messages)
+            call.message = next(waiting.messages)
             self._stalled_since = None
         else:
-            self._finished(batch, work)
-            work.message = next(waiting.messages)
-            work.batch = waiting.rest()
-            work.key = None
-            work.is_buffered = False
-            keeps_credit = self._track_suspended(work.batch, work) > 0
+            self._finish_suspended(batch, call)
+            call.message = next(waiting.messages)
+            call.batch = waiting.copy()
+            call.key = None
+            call.is_buffered = False
+            keeps_credit = self._track_suspended(call.batch, call) > 0
         self.position = waiting.position
         self._task_reuses += 1
         self.backlog.take_message(waiting, keeps_credit=keeps_credit)
 
-    async def _run_prefetching(self, work: RunningHandler) -> None:
+    async def _run_prefetching(self, call: RunningHandler) -> None:
         """Call ``batch_handler`` with the current message, and offer it the simple messages that wait behind it."""
         batches = () if self._batches.peek_if_uniform() is None else takewhile(self._is_simple_one_way, self._batches)
-        prefetch = self._prefetch = Prefetch(work, batches, self._last_prefetched)
+        prefetch = self._prefetch = Prefetch(call, batches, self._last_prefetched)
         timer = asyncio.get_running_loop().call_later(PREFETCH_S, self.end_prefetch)
         try:
-            await self.batch_handler(work.message, prefetch.messages)  # type: ignore[misc]  # The caller checked it.
+            await self.batch_handler(call.message, prefetch.messages)  # type: ignore[misc]  # The caller checked it.
         finally:
             timer.cancel()
             self.end_prefetch()
@@ -667,12 +665,12 @@ class Mailbox:
     def report_dropped_answer(self) -> None:
         self._outcomes.report_dropped_answer()
 
-    async def _answer_for_job(self, batch: Batch, work: RunningHandler) -> None:
+    async def _answer_for_job(self, batch: Batch, call: RunningHandler) -> None:
         with JobWork():  # A job awaits these answers, so even a full Raft store accepts the handler's writes.
-            await self._answer(batch, work)
+            await self._handle_requests(batch, call)
 
-    async def _answer(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # one more call would slow every request
-        """Handle a batch of requests like ``_run``, and send the answers. Expired or cancelled requests are skipped."""
+    async def _handle_requests(self, batch: Batch, call: RunningHandler) -> None:  # noqa: C901  # one more call would slow every request
+        """Handle requests like ``_handle_one_way``, and send the answers. Expired or cancelled requests are skipped."""
         handler = self._handler
         reply_to = batch.reply_to
         deadline = batch.deadline
@@ -684,11 +682,11 @@ class Mailbox:
         clock = self.clock
         in_time_until = inf if deadline is None else deadline
         if batch.is_stream:
-            # Force the call to ``admit`` below, which checks that the handler can resume a stream at an offset.
+            # Force the call to ``accept_or_reject``, which checks that the handler can resume a stream at an offset.
             in_time_until = -inf
         token = DEADLINE.set(deadline) if always_awaitable else None
         task, context = self._starter.current
-        work.initial_context = context.copy()
+        call.initial_context = context.copy()
         try:
             for request in batch.messages:
                 request._deadline = deadline
@@ -696,43 +694,43 @@ class Mailbox:
                 # Usually, no request of the batch was cancelled, lost or sent stream credit while it waited.
                 is_usual = batch.cancelled is None and batch.lost is None and batch.stream_state is None
                 needs_check = not is_usual or now > in_time_until
-                if needs_check and not self._reporter.admit(batch, request, now):
+                if needs_check and not self._reporter.accept_or_reject(batch, request, now):
                     continue
-                message = work.message = request
+                message = call.message = request
                 try:
                     result: Any = handler(message)
                     if always_awaitable:
                         result = await result
                     if batch.is_stream or (type(result) is not bytes and result is not None):
-                        result = await self._produce_reply(batch, reply_to, message, result, work)
-                    if not batch.is_stream and not work.is_orphan:  # An orphan's requester has lost its session.
+                        result = await self._produce_reply(batch, reply_to, message, result, call)
+                    if not batch.is_stream and not call.is_orphan:  # An orphan's requester has lost its session.
                         answer(reply_to, message, result)
                 except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                    self._report_interruption(batch, message, error, work)
+                    self._report_interruption(batch, message, error, call)
                 except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                    self._outcomes.report_exception(batch, message, error, work)
-                if work.task is not None:
-                    self._finished(batch, work)
+                    self._outcomes.report_exception(batch, message, error, call)
+                if call.task is not None:
+                    self._finish_suspended(batch, call)
                     return
                 # This hot path inlines ``is_unchanged``.
                 try:
-                    if context == work.initial_context and not task.cancelling():
+                    if context == call.initial_context and not task.cancelling():
                         continue
                 except Exception:  # noqa: BLE001, S110  # A new value may refuse to be compared.
                     pass
-                work.has_changed_task = True
+                call.has_changed_task = True
                 break
         finally:
             # Reset ``DEADLINE``, so that later handlers do not inherit it. A handler that has suspended needs no reset,
             # because no other handler will run in its task.
-            if token is not None and work.task is None:
+            if token is not None and call.task is None:
                 DEADLINE.reset(token)
         if message is not None and deadline is not None and self.clock() > deadline:
             # The last handler overran its deadline. It never suspended, so it could not be cancelled in time.
             self.failures.answered_late()
 
     async def _produce_reply(
-        self, batch: Batch, reply_to: Outbox, message: ReceivedMessage, result: Any, work: RunningHandler
+        self, batch: Batch, reply_to: Outbox, message: ReceivedMessage, result: Any, call: RunningHandler
     ) -> Any:
         """Produce the reply from a handler's ``result``, which may be an awaitable or a generator.
 
@@ -746,7 +744,7 @@ class Mailbox:
                 return await self._answers.stream(reply_to, message, result)
             return await joined_items(result, self._max_bytes) if is_streamed(result) else result
         finally:
-            if work.task is None:
+            if call.task is None:
                 DEADLINE.reset(token)
 
     # -- stalled and interrupted handlers ------------------------------------------------------------------------------
@@ -774,19 +772,19 @@ class Mailbox:
         self._stalled_since = None
 
     def _report_interruption(
-        self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler
+        self, batch: Batch, message: ReceivedMessage, error: BaseException, call: RunningHandler
     ) -> None:
         """Handle a ``CancelledError``, ``KeyboardInterrupt``, ``SystemExit`` or ``GeneratorExit`` from a handler."""
         if isinstance(error, GeneratorExit):  # The event loop has ended, so nothing can be sent.
             raise error
-        if self._outcomes.was_cancelled(work) and isinstance(error, asyncio.CancelledError):
-            self._reporter.cancelled(batch, message, work)
+        if self._outcomes.was_cancelled(call) and isinstance(error, asyncio.CancelledError):
+            self._reporter.report_cancellation(batch, message, call)
         else:
-            self._reporter.failed(batch, message, error)
+            self._reporter.report_failure(batch, message, error)
         # Free the local variables in the traceback, but only in the next tick, when the handler's task has ended.
         self._starter.call_soon(release_locals, error)
-        if work.task is not None:
-            self._finished(batch, work)
+        if call.task is not None:
+            self._finish_suspended(batch, call)
             raise error
         if not isinstance(error, asyncio.CancelledError):
             raise error
@@ -809,65 +807,65 @@ class Mailbox:
         context.run(DEADLINE.set, batch.deadline)
         on_done = partial(self._send_deferred, batch, reply_to)
         for message in batch.messages:
-            if not self._reporter.admit(batch, message, self.clock()):
+            if not self._reporter.accept_or_reject(batch, message, self.clock()):
                 continue
-            work = RunningHandler(reply_to, message)
+            call = RunningHandler(reply_to, message)
             if batch.is_job_work:
-                work.job_work = JobWork()
-                context.run(JOB_WORK.set, work.job_work)
+                call.job_work = JobWork()
+                context.run(JOB_WORK.set, call.job_work)
             try:
-                reply = handler(work, context.copy(), on_done)
+                reply = handler(call, context.copy(), on_done)
             except (KeyboardInterrupt, SystemExit) as error:
-                self._reporter.failed(batch, message, error)
+                self._reporter.report_failure(batch, message, error)
                 raise
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                self._reporter.failed(batch, message, error)
+                self._reporter.report_failure(batch, message, error)
                 continue
             if isinstance(reply, bytes):
                 self._answers.answer(reply_to, message, reply)
                 continue
-            work.task = reply
-            holding_credit += self._track_suspended(batch, work)
+            call.task = reply
+            holding_credit += self._track_suspended(batch, call)
             if self._is_saturated:
                 break
         self._starting_batch = None
         self.backlog.put_back(batch)
-        if self._awaited.callbacks:
+        if self._watched.callbacks:
             self._report_handled(batch, count)
         return holding_credit + batch.left
 
-    def _send_deferred(self, batch: Batch, reply_to: Outbox, work: RunningHandler, reply: DeferredReply) -> None:
+    def _send_deferred(self, batch: Batch, reply_to: Outbox, call: RunningHandler, reply: DeferredReply) -> None:
         try:
             result = reply.result()
         except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-            self._fail_deferred(batch, work, error)
+            self._fail_deferred(batch, call, error)
             return
         if isinstance(result, bytes):
-            self._answers.answer(reply_to, work.message, result)
-            self._finished(batch, work)
+            self._answers.answer(reply_to, call.message, result)
+            self._finish_suspended(batch, call)
         else:
-            work.task = self._starter.step(self._await_deferred(batch, reply_to, work, result), self._context)
+            call.task = self._starter.step(self._await_deferred(batch, reply_to, call, result), self._context)
 
     async def _await_deferred(
-        self, batch: Batch, reply_to: Outbox, work: RunningHandler, result: Awaitable[bytes]
+        self, batch: Batch, reply_to: Outbox, call: RunningHandler, result: Awaitable[bytes]
     ) -> None:
         try:
             payload = await result
         except GeneratorExit:  # The event loop has ended, so nothing can be sent.
             raise
         except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-            self._fail_deferred(batch, work, error)
+            self._fail_deferred(batch, call, error)
             return
-        if not work.is_orphan:
-            self._answers.answer(reply_to, work.message, payload)
-        self._finished(batch, work)
+        if not call.is_orphan:
+            self._answers.answer(reply_to, call.message, payload)
+        self._finish_suspended(batch, call)
 
-    def _fail_deferred(self, batch: Batch, work: RunningHandler, error: BaseException) -> None:
-        if isinstance(error, asyncio.CancelledError) and self._outcomes.was_cancelled(work):
-            self._reporter.cancelled(batch, work.message, work)
+    def _fail_deferred(self, batch: Batch, call: RunningHandler, error: BaseException) -> None:
+        if isinstance(error, asyncio.CancelledError) and self._outcomes.was_cancelled(call):
+            self._reporter.report_cancellation(batch, call.message, call)
         else:
-            self._outcomes.report_exception(batch, work.message, error, work)
-        self._finished(batch, work)
+            self._outcomes.report_exception(batch, call.message, error, call)
+        self._finish_suspended(batch, call)
         if isinstance(error, KeyboardInterrupt | SystemExit):
             raise error
 
@@ -886,7 +884,7 @@ class Mailbox:
             batch.messages = iter(remaining)
             if remaining and remaining[0]._group is not None:
                 messages = self.backlog.take_out(batch, min(batch.left, batch.end - first))
-                self._awaited.lost(messages, LossCause.OVERFLOW, "its member was stalled")
+                self._watched.lost(messages, LossCause.OVERFLOW, "its member was stalled")
 
     def make_multiplexed(self) -> None:
         """Remove the concurrency limit, so that many logical agents (such as keyed agents) can share this mailbox.
@@ -900,14 +898,14 @@ class Mailbox:
     def pause(self) -> None:
         """Stop starting handlers, because the node shuts down or another takes over. Messages wait in the backlog."""
         self.end_prefetch()
-        self._paused_concurrency = self._concurrency or self._paused_concurrency
+        self._concurrency_before_pause = self._concurrency or self._concurrency_before_pause
         self._concurrency = 0
         self._is_saturated = True
 
     def resume(self, first: list[ReceivedMessage]) -> None:
         """End a pause, if there is one. The messages in ``first`` are handled before those in the backlog."""
         self.end_prefetch()
-        self._concurrency = self._concurrency or self._paused_concurrency
+        self._concurrency = self._concurrency or self._concurrency_before_pause
         self._is_saturated = self._suspended >= self._concurrency
         batch = Batch(iter(first), len(first), UNMETERED, reply_to=None, credit_bytes=0, deadline=None, end=len(first))
         self.backlog.put_back(batch)
@@ -920,7 +918,7 @@ class Mailbox:
         batches = [batch for batch in self.backlog if batch.reply_to is None and not batch.is_durable]
         taken = [message for batch in batches for message in self.backlog.take_out(batch, batch.left)]
         for message in taken:
-            self._awaited.ended(message)
+            self._watched.ended(message)
         return taken
 
     def close(self) -> None:
@@ -932,9 +930,9 @@ class Mailbox:
         self.reader.fail_unfinished_durable()
         if self._starting_batch is not None:
             # A handler has closed its own agent in the middle of a batch. Report the rest of that batch as lost.
-            self._reporter.closed(self._starting_batch)
+            self._reporter.drop_for_closed_agent(self._starting_batch)
         for batch in self.backlog.close():
-            self.backlog.return_credit(batch, self._reporter.closed(batch))
+            self.backlog.return_credit(batch, self._reporter.drop_for_closed_agent(batch))
         self.reader.close()
 
 

@@ -66,14 +66,14 @@ class HandlerOutcomes:
     def was_cancelled(self, work: RunningHandler) -> bool:
         """Whether zmesh has cancelled the handler, because its request was given up or the node shuts down."""
         # Only a handler that has suspended has a task, and can be cancelled.
-        return work.task is not None and (work.is_given_up or self._starter.is_closing)
+        return work.task is not None and (work.is_cancelled_by_zmesh or self._starter.is_closing)
 
     def report_exception(
         self, batch: Batch, message: ReceivedMessage, error: BaseException, work: RunningHandler
     ) -> None:
         """Report a handler's exception. An exception after a cancellation is logged, but not sent to the requester."""
         if not self.was_cancelled(work):
-            self._reporter.failed(batch, message, error)
+            self._reporter.report_failure(batch, message, error)
         else:
             logger.error(
                 "%s raised an exception after it was cancelled (%s)",
@@ -81,6 +81,6 @@ class HandlerOutcomes:
                 for_log(message),
                 exc_info=error,
             )
-            self._reporter.cancelled(batch, message, work)
+            self._reporter.report_cancellation(batch, message, work)
         # The traceback would otherwise keep the handler's local variables in memory.
         release_locals(error)

@@ -1,7 +1,7 @@
 """Serves agents without a handler, which read their messages with ``async for`` and answer with ``Agent.reply``.
 
 A *reader* is a task that iterates over an agent. ``BacklogReader`` gives each waiting message to one reader. A request
-then stays in ``UnansweredRequests`` until it is answered, and a durable message in ``ReadMessages`` until it is
+then stays in ``UnansweredRequests`` until it is answered, and a durable message in ``UnconfirmedMessages`` until it is
 confirmed. The attribute ``_reply_to`` of such a message is set for as long as an answer is owed.
 """
 
@@ -59,19 +59,19 @@ class BacklogReader:
         self._clock = clock
         self._has_handler = has_handler
         self.waiters: deque[asyncio.Future[None]] = deque()
-        self._durable = ReadMessages(self.reply, answers.failure)
+        self._unconfirmed = UnconfirmedMessages(self.reply, answers.failure)
         self.unanswered = UnansweredRequests()
         self._is_closed = False
 
     async def next_message(self) -> AgentMessage | None:
         """The next message for an iterating reader; None once the agent is closed."""
-        self._durable.finish()
+        self._unconfirmed.finish_previous()
         # Tell any source of messages that is waiting for this agent that it can take another one.
         self._backlog.notify_ready()
         while True:
             while self._backlog:
                 batch = self._backlog.first()
-                message = self._take_from(batch)
+                message = self._take_next_wanted(batch)
                 if message is None or not batch.left:
                     self._backlog.remove(batch)
                 if message is not None:
@@ -94,22 +94,29 @@ class BacklogReader:
                     self.wake()  # Pass the wakeup on to another reader.
                 raise
 
-    def _take_from(self, batch: Batch) -> AgentMessage | None:
-        """Take a batch's next message, skipping expired and cancelled ones. Returns None if no message is left."""
+    def _take_next_wanted(self, batch: Batch) -> AgentMessage | None:
+        """Take a batch's next message, skipping expired and cancelled ones. Returns None if no message is left.
+
+        Each message that leaves the backlog is released, which returns its flow control credit to the sender.
+        """
         if batch.deadline is not None and self._clock() > batch.deadline:
-            # ``expired`` empties the batch, and returns its count. ``release`` returns the credit to the sender.
-            self._backlog.release(batch, self._reporter.expired(batch))
+            expired_count = self._reporter.drop_expired(batch)
+            self._backlog.release(batch, expired_count)
         for message in batch.messages:
             batch.left -= 1
             self._backlog.release(batch, 1)
-            # Only messages that need an answer have ``reply_to``. ``admit`` reports those that it turns down.
-            if batch.reply_to is not None and not self._reporter.admit(batch, message, self._clock()):
-                continue
+            needs_answer = batch.reply_to is not None
+            if needs_answer:
+                is_accepted = self._reporter.accept_or_reject(batch, message, self._clock())
+                if not is_accepted:
+                    continue
+
             message._reply_to = batch.reply_to
             if batch.is_durable:
-                self._durable.begin(message)
-            elif batch.reply_to is not None:
-                self.unanswered.begin(message)
+                self._unconfirmed.add(message)
+            elif needs_answer:
+                self.unanswered.add(message)
+            # Without a handler, a message counts as handled as soon as it is read.
             if self._watched.callbacks:
                 self._watched.ended(message)
             return message
@@ -128,19 +135,22 @@ class BacklogReader:
         outbox = message._reply_to
         message._reply_to = None
         if outbox is not None and message._is_stream and not message.is_cancelled:
-            return self.unanswered.until_ended(message, self._stream(outbox, message, payload))
-        self.unanswered.end(message)
-        if message.is_cancelled:
+            return self.unanswered.run_stream(message, self._send_stream(outbox, message, payload))
+        self.unanswered.remove(message)
+        is_cancelled_or_overdue = message.is_cancelled
+        if is_cancelled_or_overdue:
             self._statistics.unwanted_replies += 1
         elif outbox is not None:
             self._answers.answer(outbox, message, payload)
         return None
 
-    async def _stream(self, outbox: Outbox, message: ReceivedMessage, items: Answer) -> None:
+    async def _send_stream(self, outbox: Outbox, message: ReceivedMessage, items: Answer) -> None:
         try:
             await self._answers.stream(outbox, message, items)
         except (Exception, asyncio.CancelledError) as error:
-            if not message._is_cancelled:  # Without a failure, the requester would wait until its timeout.
+            # Unlike the property ``is_cancelled``, this field ignores the deadline.
+            requester_has_cancelled = message._is_cancelled
+            if not requester_has_cancelled:  # Without a failure, the requester would wait until its timeout.
                 self._answers.failure(outbox, message, *(describe_expected(error) or describe_error(error)))
             raise
 
@@ -153,10 +163,10 @@ class BacklogReader:
 
     def reject_durable(self, message_id: str, reason: str) -> None:
         """Make a dead letter of a durable message that its reader cannot decode."""
-        self._durable.reject(message_id, reason)
+        self._unconfirmed.reject(message_id, reason)
 
     def fail_unfinished_durable(self) -> None:
-        for message in self._durable.take_all():
+        for message in self._unconfirmed.take_all():
             self._reporter.report_closed(message, message._reply_to)
 
     def close(self) -> None:
@@ -165,7 +175,7 @@ class BacklogReader:
             self.wake()
 
 
-class ReadMessages:
+class UnconfirmedMessages:
     """Tracks the durable message that each task has read last while it iterates over an agent.
 
     A durable message must be confirmed once it is handled, but an ``async for`` loop has no handler that returns. The
@@ -183,11 +193,11 @@ class ReadMessages:
         self._open: dict[asyncio.Task[Any] | None, ReceivedMessage] = {}
         self._tasks_with_callback: dict[asyncio.Task[Any], None] = {}
 
-    def begin(self, message: ReceivedMessage) -> None:
+    def add(self, message: ReceivedMessage) -> None:
         """Record that the current task has read this message."""
         self._open[asyncio.current_task()] = message
 
-    def finish(self) -> None:
+    def finish_previous(self) -> None:
         """Finish the last message of the current task, and the messages of all tasks that have ended.
 
         Tasks often end after one message, because ``asyncio.wait_for(anext(agent), 1)`` creates a task per call.
@@ -197,18 +207,18 @@ class ReadMessages:
         current = asyncio.current_task()
         for task in list(self._open):
             if task is current or (task is not None and task.done()):
-                self._end(task)
+                self._confirm_or_fail(task)
             elif task is not None and task not in self._tasks_with_callback:
                 self._tasks_with_callback[task] = None
                 task.add_done_callback(self._task_ended)
 
     def _task_ended(self, task: asyncio.Task[Any]) -> None:
-        """Finish the message of a task that has ended. A cancelled task's message is left to the next ``finish``."""
+        """Finish the message of a task that has ended. That of a cancelled task is left to ``finish_previous``."""
         del self._tasks_with_callback[task]
         if not task.cancelled():
-            self._end(task)
+            self._confirm_or_fail(task)
 
-    def _end(self, task: asyncio.Task[Any] | None) -> None:
+    def _confirm_or_fail(self, task: asyncio.Task[Any] | None) -> None:
         """Confirm the last message of a task, or report it as failed if the task has raised an exception."""
         message = self._open.pop(task, None)
         if message is None or message._reply_to is None:
@@ -249,13 +259,13 @@ class UnansweredRequests:
         self._open: dict[tuple[Origin | None, int], ReceivedMessage] = {}
         self._stream_tasks: dict[tuple[Origin | None, int], asyncio.Future[None]] = {}
 
-    def begin(self, message: ReceivedMessage) -> None:
+    def add(self, message: ReceivedMessage) -> None:
         """Add a request that has been read."""
         if len(self._open) >= MAX_UNANSWERED:
             del self._open[next(iter(self._open))]
         self._open[message._origin, message._number] = message
 
-    def end(self, message: ReceivedMessage) -> None:
+    def remove(self, message: ReceivedMessage) -> None:
         """Remove a request that is answered."""
         self._open.pop((message._origin, message._number), None)
 
@@ -265,7 +275,7 @@ class UnansweredRequests:
         self._open.clear()
         return left
 
-    async def until_ended(self, message: ReceivedMessage, answering: Coroutine[Any, Any, None]) -> None:
+    async def run_stream(self, message: ReceivedMessage, answering: Coroutine[Any, Any, None]) -> None:
         """Send a stream as the answer. If the requester gives up, ``answering`` is cancelled."""
         key = (message._origin, message._number)
         self._stream_tasks[key] = asyncio.ensure_future(answering)
@@ -273,11 +283,12 @@ class UnansweredRequests:
             await self._stream_tasks[key]
         except asyncio.CancelledError:
             self._stream_tasks[key].cancel()
-            if not message._is_cancelled:
+            requester_has_cancelled = message._is_cancelled
+            if not requester_has_cancelled:
                 raise
         finally:
             del self._stream_tasks[key]
-            self.end(message)
+            self.remove(message)
 
     def cancel(self, outbox: Outbox, numbers: Iterable[int]) -> list[ReceivedMessage]:
         """Mark requests as cancelled, and stop their streams. Returns the requests that were still unanswered."""

@@ -87,9 +87,9 @@ class RequestControl:
             if batch.reply_to is outbox and batch.agent_id == mailbox.agent_id:
                 cancelled_count = batch.cancel(numbers)
                 # A request that is cancelled near its deadline counts as a timeout.
-                mailbox.failures.given_up(batch.deadline, cancelled_count)
+                mailbox.failures.count_abandoned(batch.deadline, cancelled_count)
         for message in mailbox.reader.unanswered.cancel(outbox, numbers):
-            mailbox.failures.given_up(message._deadline)
+            mailbox.failures.count_abandoned(message._deadline)
 
     def _is_one_way(self, outbox: Outbox, number: int) -> bool:
         """Whether a record that is waiting or being handled is no request, and so may belong to a queue group."""

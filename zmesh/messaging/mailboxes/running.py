@@ -126,8 +126,8 @@ class RunningHandlers:
 
     def give_up(self, work: RunningHandler | None, reason: str = "") -> bool:
         """Cancel a handler, unless it is already cancelled. Returns False if ``work`` is None."""
-        if work is not None and work.task is not None and not work.is_given_up:
-            work.is_given_up = True
+        if work is not None and work.task is not None and not work.is_cancelled_by_zmesh:
+            work.is_cancelled_by_zmesh = True
             work.reason = reason
             work.message._is_cancelled = True
             work.task.cancel()
@@ -177,7 +177,7 @@ class RunningHandlers:
     def _send_keepalive_if_due(self, work: RunningHandler, now: float) -> None:
         stream_state = work.message._stream_state
         outbox = work.reply_to
-        if stream_state is None or outbox is None or work.is_given_up:
+        if stream_state is None or outbox is None or work.is_cancelled_by_zmesh:
             return
         if now >= stream_state.progress_at:
             stream_state.progress_at = now + stream_state.interval_s
@@ -189,7 +189,7 @@ class RunningHandlers:
         self._index_all()
         for work in list(self._by_message.values()):
             deadline = work.message._deadline
-            if deadline is None or work.is_given_up:
+            if deadline is None or work.is_cancelled_by_zmesh:
                 continue
             if deadline < now:
                 self.give_up(work)

@@ -13,7 +13,8 @@ in the simulator. docs/spec/ specifies the formats.
 - ``backpressure``: priority queues, and backpressure for a single full mailbox.
 - ``balancing``: load balancing, circuit breakers, failover and hedging.
 - ``loss_log``: a bounded log of lost messages.
-- ``topics``: reliable publish/subscribe, and retained messages.
+- ``topics``: reliable publish/subscribe.
+- ``replay``: retained messages, and their replay to agents that join late.
 - ``arrivals``: whether a missing frame of a topic may still be in transit.
 - ``topic_codec``: published messages that are sent over a link.
 - ``trees/``: epidemic broadcast trees, and their wire format.

@@ -89,7 +89,7 @@ class CongestionWindow:
     would not show which direction is congested, and a burst of delayed acknowledgements would look like a fast path.
 
     The link reports its frames with ``sent`` and ``acknowledged``, and reads three results: ``window_bytes`` is the
-    window, payloads above ``whole_bytes`` must be split, and ``chunk_bytes`` is the size of their pieces.
+    window, payloads above ``max_unchunked_bytes`` must be split, and ``chunk_bytes`` is the size of their pieces.
 
     If the peer stops acknowledging, the window becomes unlimited, so that a short outage does not block senders that
     still have credit. This does not apply to a path that is known to be slow, where late acknowledgements are normal.
@@ -109,9 +109,9 @@ class CongestionWindow:
         "_slow_since",
         "_valid_from",
         "chunk_bytes",
+        "max_unchunked_bytes",
         "measured",
         "measured_from_bytes",
-        "whole_bytes",
         "window_bytes",
     )
 
@@ -165,7 +165,7 @@ class CongestionWindow:
         # With full-size chunks, a payload may be slightly larger (``LAST_CHUNK_BYTES``) and still be sent whole. That
         # avoids a tiny extra chunk.
         is_fast = self.chunk_bytes == ATTACHMENT_BYTES
-        self.whole_bytes = LAST_CHUNK_BYTES if is_fast else max(self.chunk_bytes, MIN_WHOLE_BYTES)
+        self.max_unchunked_bytes = LAST_CHUNK_BYTES if is_fast else max(self.chunk_bytes, MIN_WHOLE_BYTES)
 
     # -- measuring -----------------------------------------------------------------------------------------------------
 

@@ -7,18 +7,15 @@ subscriber is behind and silent, the publisher sends it a *reminder* (TAIL) with
 
 Apart from the held frames, the publishing node keeps a *history* of its recent frames, which can also serve repairs.
 
-``TopicPublisher`` and ``TopicSubscriber`` are the two sides. ``RetainedStore`` stores the last messages for agents that
-join late, and ``ReplayMachine`` fetches them.
-
-Each of these four classes has a section below, which can be read by itself. In names, a *record* is a message, and a
-*group* is a topic.
+``TopicPublisher`` and ``TopicSubscriber`` are the two sides. Each has a section below, which can be read by itself.
+In names, a *record* is a message, and a *group* is a topic. ``replay.py`` serves agents that join late.
 """
 
 from __future__ import annotations
 
 import enum
 from bisect import bisect_left
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Collection, Sequence
 from operator import attrgetter
 from typing import Final, Generic, TypeVar
@@ -26,7 +23,6 @@ from typing import Final, Generic, TypeVar
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.model import Encoding
 
 # -- the publisher -----------------------------------------------------------------------------------------------------
 #
@@ -144,7 +140,7 @@ class TopicPublisher:
     __slots__ = (
         "_are_all_listening",
         "_away",
-        "_held",
+        "_held_frames",
         "_lag_s",
         "_past",
         "_window",
@@ -169,11 +165,11 @@ class TopicPublisher:
         self._away = away
         self._lag_s = max(LAG_LIMIT_S, least_wait_s)
         self._window = window_bytes
-        self._held: deque[HeldFrame] = deque()
+        self._held_frames: deque[HeldFrame] = deque()
         self.subscribers: dict[str, _Subscriber] = {}
         # While this is false, some subscriptions may not have reached the publish socket: see ``send_directly``.
         self._are_all_listening = True
-        self.held_bytes = 0  # The total size of the frames in ``_held``.
+        self.held_bytes = 0  # The total size of the frames in ``_held_frames``.
         self.next_record = past.next_record  # The next published message gets this number.
         self.was_published_to = False
         self._past = past
@@ -181,7 +177,7 @@ class TopicPublisher:
     @property
     def room_bytes(self) -> int:
         """How many bytes may be published before the slowest subscriber must catch up."""
-        if len(self._held) >= MAX_HELD_FRAMES:
+        if len(self._held_frames) >= MAX_HELD_FRAMES:
             return 0
         return self._window - self.held_bytes
 
@@ -223,7 +219,7 @@ class TopicPublisher:
 
     def slow_subscribers(self) -> list[str]:
         """The subscribers that are no longer waited for, or that hold more than half of the window."""
-        is_filling = 2 * self.held_bytes > self._window or 2 * len(self._held) > MAX_HELD_FRAMES
+        is_filling = 2 * self.held_bytes > self._window or 2 * len(self._held_frames) > MAX_HELD_FRAMES
         acked = self.acked
         return [
             node_id
@@ -231,9 +227,9 @@ class TopicPublisher:
             if subscriber.lagging or (is_filling and subscriber.position == acked < self.next_record)
         ]
 
-    def large_at(self, position: int) -> LargeFrame | None:
+    def large_frame_at(self, position: int) -> LargeFrame | None:
         """The held frame with this number, if it is a large one."""
-        for held in self._held:
+        for held in self._held_frames:
             if held.first == position and isinstance(held.data, LargeFrame):
                 return held.data
             if held.first >= position:
@@ -259,7 +255,7 @@ class TopicPublisher:
                 subscriber.progress_at = now
                 subscriber.tail_at = now + TAIL_WAIT.first_s
         if is_waited_for:
-            self._held.append(HeldFrame(self.next_record, count, data, now))
+            self._held_frames.append(HeldFrame(self.next_record, count, data, now))
             self.held_bytes += len(data)
         self.next_record += count
         self.was_published_to = True
@@ -316,10 +312,10 @@ class TopicPublisher:
 
         Returns (number of the first message, number of the oldest that can still be sent). Those in between are lost.
         """
-        held = {frame.first: frame for frame in (*frames, *self._held)}
-        self._held = deque(held[number] for number in sorted(held))
-        self.held_bytes = sum(len(frame.data) for frame in self._held)
-        oldest = next((frame.first for frame in self._held if frame.at >= since), self.next_record)
+        held = {frame.first: frame for frame in (*frames, *self._held_frames)}
+        self._held_frames = deque(held[number] for number in sorted(held))
+        self.held_bytes = sum(len(frame.data) for frame in self._held_frames)
+        oldest = next((frame.first for frame in self._held_frames if frame.at >= since), self.next_record)
         subscriber = self.subscribers[node_id]
         subscriber.position = min(subscriber.position, oldest)
         subscriber.progress_at = now
@@ -328,7 +324,7 @@ class TopicPublisher:
 
     def drop_frames(self) -> None:
         """Drop the held frames. A subscriber that asks for them is told that they are gone."""
-        self._held.clear()
+        self._held_frames.clear()
         self.held_bytes = 0
 
     def remove(self, node_id: str) -> None:
@@ -354,7 +350,7 @@ class TopicPublisher:
             if subscriber.position < end:
                 self.release()
                 return False
-        self._held.clear()
+        self._held_frames.clear()
         self.held_bytes = 0
         return True
 
@@ -367,22 +363,9 @@ class TopicPublisher:
         subscriber = self._get_or_add_subscriber(now, node_id, position)
         if position >= self.next_record:
             return ()
-        # Choose ``recent``, the part of the history from which this subscriber may be repaired.
-        if subscriber.lagging and subscriber.has_skipped:
-            # This node has lost messages and still lags, so it would drop most of a large repair. It gets frames from
-            # the history only if a few of them close its gap completely.
-            recent = history[-MAX_LATE_FRAMES:]
-            missing_bytes = sum(len(frame.data) for frame in recent if frame.first >= position)
-            if not recent or recent[0].first > position or missing_bytes > self._window // LATE_WINDOW_DIVISOR:
-                recent = ()
-        elif is_continuing:
-            recent = history
-        else:
-            # This node may have rejoined, and mistaken the start of its old subscription for that of the new one. Its
-            # position would then be too early, so it gets only the last few seconds of the history.
-            recent = history[bisect_left(history, now - LAG_LIMIT_S, key=attrgetter("at")) :]
+        recent = self._usable_history(now, subscriber, position, history, is_continuing=is_continuing)
         # Both lists end with the newest frame, so the longer one reaches further back.
-        available = self._held if len(recent) <= len(self._held) else recent
+        available = self._held_frames if len(recent) <= len(self._held_frames) else recent
         frames = tuple(held.data for held in available if held.first >= position)
         oldest = available[0].first if available else self.next_record
         if oldest > position:
@@ -390,13 +373,31 @@ class TopicPublisher:
             return (NotifySubscriber(node_id, PublisherSignal.GONE, oldest), SendRepair(node_id, frames))
         return (SendRepair(node_id, frames),)
 
+    def _usable_history(
+        self, now: float, subscriber: _Subscriber, position: int, history: Sequence[HeldFrame], *, is_continuing: bool
+    ) -> Sequence[HeldFrame]:
+        """Return the part of the history from which this subscriber may be repaired."""
+        if subscriber.lagging and subscriber.has_skipped:
+            # This node has lost messages and still lags, so it would drop most of a large repair. It gets frames from
+            # the history only if a few of them close its gap completely.
+            recent = history[-MAX_LATE_FRAMES:]
+            missing_bytes = sum(len(frame.data) for frame in recent if frame.first >= position)
+            if not recent or recent[0].first > position or missing_bytes > self._window // LATE_WINDOW_DIVISOR:
+                return ()
+            return recent
+        if is_continuing:
+            return history
+        # This node may have rejoined, and mistaken the start of its old subscription for that of the new one. Its
+        # position would then be too early, so it gets only the last few seconds of the history.
+        return history[bisect_left(history, now - LAG_LIMIT_S, key=attrgetter("at")) :]
+
     def handle_timeout(self, now: float) -> tuple[PublisherEffect, ...]:
         """Remind subscribers that are behind. Stop waiting for those that stay behind."""
         effects: list[PublisherEffect] = []
         for node_id, subscriber in self.subscribers.items():
             if subscriber.position >= self.next_record:
                 continue
-            if not subscriber.lagging and now >= self._lag_at(subscriber):
+            if not subscriber.lagging and now >= self._lag_deadline(subscriber):
                 subscriber.lagging = True
                 effects.append(SubscriberLagging(node_id))
             if now >= self._tail_due(subscriber):
@@ -411,10 +412,10 @@ class TopicPublisher:
 
     def next_deadline(self) -> float | None:
         waiting = [s for s in self.subscribers.values() if s.position < self.next_record]
-        lag_ends = (self._lag_at(s) for s in waiting if not s.lagging)
+        lag_ends = (self._lag_deadline(s) for s in waiting if not s.lagging)
         return min((*map(self._tail_due, waiting), *lag_ends), default=None)
 
-    def _lag_at(self, subscriber: _Subscriber) -> float:
+    def _lag_deadline(self, subscriber: _Subscriber) -> float:
         lag_at = subscriber.progress_at + self._lag_s
         if subscriber.is_invited:
             lag_at += CONNECT_LIMIT_S
@@ -447,7 +448,7 @@ class TopicPublisher:
     def release(self) -> None:
         """Drop the frames that no subscriber needs, and those of dead ones if they take too much room."""
         acked = self.acked
-        held = self._held
+        held = self._held_frames
         acked_with_away = acked  # Unlike ``acked``, this also covers the subscribers that are away.
         if self._away:
             acked_with_away = min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
@@ -527,17 +528,17 @@ class TopicSubscriber(Generic[T]):
     Frames that arrive after a gap are buffered until it is repaired, or until the publisher declares it gone and it is
     counted as lost. Position reports act as acknowledgements and as credit: they are withheld while handlers hold half
     of the window (``is_full``). If the publisher stops waiting, handlers may come to hold ``ROOM_WINDOWS`` windows.
-    They then have no *room* (``_has_no_room``), and new frames are dropped, to be requested later.
+    They are then overloaded, and new frames are dropped, to be requested later.
     """
 
     __slots__ = (
         "_buffered",
         "_buffered_bytes",
         "_overflowed_below",
-        "_position_at",
         "_repair_at",
-        "_repair_end",
         "_repair_wait_s",
+        "_report_at",
+        "_requested_below",
         "_unreported_bytes",
         "_urgent_bytes",
         "_window",
@@ -561,9 +562,9 @@ class TopicSubscriber(Generic[T]):
         self._buffered_bytes = 0
         self._overflowed_below = 0  # The last frame that was dropped for lack of room ended at this number.
         self._repair_at: float | None = None  # The missing messages are requested at this time.
-        self._repair_end = 0  # ``known_end`` had this value when a repair was last requested.
+        self._requested_below = 0  # ``known_end`` had this value when a repair was last requested.
         self._repair_wait_s = REPAIR_WAIT.first_s
-        self._position_at: float | None = None  # The position is reported at this time.
+        self._report_at: float | None = None  # The position is reported at this time.
         self._unreported_bytes = 0
         # The last frame has brought so many unreported bytes that the position is due without ``POSITION_DELAY_S``.
         self.is_report_due = False
@@ -573,7 +574,7 @@ class TopicSubscriber(Generic[T]):
         if self.take_next(now, first, count, size):
             return [Deliver(frame)]
         self.known_end = max(self.known_end, first + count)
-        if self._has_no_room:
+        if self._is_overloaded:
             self._overflowed_below = self.known_end
             self._update_repair_timer(now)
             return []
@@ -618,11 +619,11 @@ class TopicSubscriber(Generic[T]):
             return self.receive(now, first, count, size, frame)
         # The frame may overtake others only if the frame ``after`` has been delivered, in order or ahead of its turn.
         is_next = after < expected or (after in buffered and buffered[after].frame is None)
-        exceeds_reserve = self._has_no_room and self._urgent_bytes >= URGENT_BYTES
+        exceeds_reserve = self._is_overloaded and self._urgent_bytes >= URGENT_BYTES
         # An urgent frame leaves only a small placeholder in the buffer, so a higher limit applies to it.
         if not is_next or exceeds_reserve or len(buffered) >= MAX_BUFFERED_FRAMES + MAX_HELD_FRAMES:
             return self.receive(now, first, count, size, frame)
-        if self._has_no_room:
+        if self._is_overloaded:
             self._urgent_bytes += size
         else:
             self._urgent_bytes = 0
@@ -652,7 +653,7 @@ class TopicSubscriber(Generic[T]):
         self.known_end = max(self.known_end, position)
         if self.expected is not None:
             self._update_repair_timer(now)
-            self._position_at = now
+            self._report_at = now
 
     def receive_gone(self, now: float, position: int) -> list[SubscriberEffect[T]]:
         """Count messages below ``position`` as lost: the publisher no longer holds them.
@@ -663,7 +664,7 @@ class TopicSubscriber(Generic[T]):
         while self.expected is not None and self.expected < position:
             hole_end = min([position, *self._buffered])
             effects.append(Lost(hole_end - self.expected))
-            self._advance(now, hole_end, 0)
+            self._advance(now, hole_end, size=0)
             self._deliver_buffered(now, effects)
         return effects
 
@@ -679,22 +680,22 @@ class TopicSubscriber(Generic[T]):
     def released(self, now: float, size: int) -> None:
         """Record that handlers have finished with ``size`` bytes."""
         self.held_bytes -= size
-        if self._position_at is None:
-            self._position_at = now
+        if self._report_at is None:
+            self._report_at = now
 
     def handle_timeout(self, now: float) -> list[SubscriberEffect[T]]:
         """Request missing messages, or report the position."""
         if self.expected is None:
             return []
-        if self._repair_at is not None and now >= self._repair_at and not self._has_no_room:
-            is_repeated = self.expected < self._repair_end
+        if self._repair_at is not None and now >= self._repair_at and not self._is_overloaded:
+            is_repeated = self.expected < self._requested_below
             self._repair_wait_s = REPAIR_WAIT.longer(self._repair_wait_s) if is_repeated else REPAIR_WAIT.first_s
             self._repair_at = now + self._repair_wait_s
-            self._repair_end = self.known_end
+            self._requested_below = self.known_end
             return [ReportPosition(self.expected, repair=True)]
         # Withholding the position makes the publisher wait, which provides the backpressure.
-        if self._position_at is not None and now >= self._position_at and not self.is_full:
-            self._position_at = None
+        if self._report_at is not None and now >= self._report_at and not self.is_full:
+            self._report_at = None
             self._unreported_bytes = 0
             return [ReportPosition(self.expected, repair=False)]
         return []
@@ -704,17 +705,17 @@ class TopicSubscriber(Generic[T]):
 
         Returns 0 if there is nothing to report, if messages are missing, or if backpressure withholds the report.
         """
-        if self._repair_at is not None or self._position_at is None or self.expected is None:
+        if self._repair_at is not None or self._report_at is None or self.expected is None:
             return 0
         if self.held_bytes and self.is_full:
             return 0
-        self._position_at = None
+        self._report_at = None
         self._unreported_bytes = 0
         return self.expected
 
     def next_deadline(self) -> float | None:
-        repair_at = None if self._has_no_room else self._repair_at
-        position_at = None if self.is_full else self._position_at
+        repair_at = None if self._is_overloaded else self._repair_at
+        position_at = None if self.is_full else self._report_at
         if repair_at is None:
             return position_at
         return repair_at if position_at is None else min(repair_at, position_at)
@@ -722,7 +723,7 @@ class TopicSubscriber(Generic[T]):
     @property
     def is_settled(self) -> bool:
         """Whether all known messages are here and handled, and the publisher has been told so."""
-        is_waiting = self._repair_at is not None or self._position_at is not None or self.held_bytes > 0
+        is_waiting = self._repair_at is not None or self._report_at is not None or self.held_bytes > 0
         return self.expected is not None and not is_waiting
 
     @property
@@ -731,7 +732,7 @@ class TopicSubscriber(Generic[T]):
         return self.held_bytes >= self._window // 2
 
     @property
-    def _has_no_room(self) -> bool:
+    def _is_overloaded(self) -> bool:
         """Whether handlers hold so much that new frames must be dropped.
 
         ``held_bytes`` counts a message once for each handler that has it, although it is in memory only once.
@@ -742,14 +743,14 @@ class TopicSubscriber(Generic[T]):
         """Move the position to ``expected``, past ``size`` bytes, and schedule its report to the publisher."""
         self.expected = expected
         if self._repair_at is not None:  # While the missing frames keep arriving, they are only slow.
-            wait_s = self._repair_wait_s if expected < self._repair_end else GAP_WAIT_S
+            wait_s = self._repair_wait_s if expected < self._requested_below else GAP_WAIT_S
             self._repair_at = now + wait_s
         self._unreported_bytes += size
         self.is_report_due = self._unreported_bytes >= self._window // POSITION_WINDOW_DIVISOR
         if self.is_report_due:
-            self._position_at = now
-        elif self._position_at is None:
-            self._position_at = now + POSITION_DELAY_S
+            self._report_at = now
+        elif self._report_at is None:
+            self._report_at = now + POSITION_DELAY_S
 
     def _start_of_contiguous(self, end: int) -> int:
         """The first number of the buffered frames that reach up to ``end`` without a gap: they can be delivered."""
@@ -785,229 +786,3 @@ class TopicSubscriber(Generic[T]):
             self._repair_at = None
         elif self._repair_at is None:
             self._repair_at = now + GAP_WAIT_S
-
-
-# -- retained messages: the last ones of each key, for agents that join late -------------------------------------------
-
-# A page of this size is well below the limit of a frame, and takes each event loop about a millisecond.
-PAGE_BYTES: Final = 256 * 1024
-# Each record counts as this many bytes more than its payload and key.
-RECORD_BYTES: Final = 200
-
-
-class RetainedMessage(Struct, frozen=True):
-    """A message as it was published. ``timestamp`` is in ms since the epoch; ``key`` is "" if it has none."""
-
-    number: int
-    timestamp: int
-    from_agent: int
-    key: str
-    payload: bytes
-    encoding: Encoding = Encoding.BYTES
-    # This is the value of the message's ``CLASSES_HEADER``, which names the classes of a typed event.
-    classes: str = ""
-
-    @property
-    def size(self) -> int:
-        return len(self.payload) + len(self.key) + len(self.classes) + RECORD_BYTES
-
-
-class ReplayPage(Struct, frozen=True):
-    """All retained messages with numbers from ``first`` to below ``until``, in order."""
-
-    first: int
-    until: int
-    records: Sequence[RetainedMessage]
-
-
-class RetainedStore:
-    """Keeps the newest messages of each key. ``last`` is how many. Messages without a key share the key "".
-
-    Beyond ``limit_bytes`` or ``max_keys``, the oldest messages of all are evicted.
-    """
-
-    __slots__ = ("_by_key", "_limit_bytes", "_max_keys", "_records", "evicted", "last", "size")
-
-    def __init__(self, last: int, limit_bytes: int, max_keys: int) -> None:
-        self.last = last
-        self._limit_bytes = limit_bytes
-        self._max_keys = max_keys
-        # The records are in the order of their numbers, which are the keys.
-        self._records: OrderedDict[int, RetainedMessage] = OrderedDict()
-        self._by_key: dict[str, deque[int]] = {}
-        self.size = 0  # The records take about this many bytes.
-        self.evicted = 0  # This many records were removed because of the limit on bytes or keys.
-
-    def __len__(self) -> int:
-        return len(self._records)
-
-    def add(self, record: RetainedMessage) -> None:
-        """Add a record, whose number is the highest so far. If its key has too many, the key's oldest is removed."""
-        numbers = self._by_key.setdefault(record.key, deque())
-        if len(numbers) >= self.last:
-            self.size -= self._records.pop(numbers.popleft()).size
-        numbers.append(record.number)
-        self._records[record.number] = record
-        self.size += record.size
-        while self.size > self._limit_bytes or len(self._by_key) > self._max_keys:
-            self._evict_oldest()
-
-    def last_of(self, key: str) -> RetainedMessage | None:
-        if key not in self._by_key:
-            return None
-        newest = self._by_key[key][-1]
-        return self._records[newest]
-
-    def discard(self, key: str, until: int) -> None:
-        """Remove a key's records up to and including number ``until``."""
-        while key in self._by_key and self._by_key[key][0] <= until:
-            self.size -= self._records.pop(self._by_key[key].popleft()).size
-            if not self._by_key[key]:
-                del self._by_key[key]
-
-    def last_records(self, count: int) -> list[RetainedMessage]:
-        return list(self._records.values())[-count:]
-
-    def page_of_last(self, count: int, end: int) -> ReplayPage:
-        """The first page of the last ``count`` records; ``end`` is the number that the next record will have."""
-        numbers = list(self._records)
-        return self._page(numbers, max(0, len(numbers) - count), end, None)
-
-    def page_from(self, first: int, end: int) -> ReplayPage:
-        """A page of the records from number ``first`` on."""
-        numbers = list(self._records)
-        return self._page(numbers, bisect_left(numbers, first), end, first)
-
-    def _page(self, numbers: Sequence[int], index: int, end: int, first: int | None) -> ReplayPage:
-        records: list[RetainedMessage] = []
-        size = 0
-        for number in numbers[index:]:
-            record = self._records[number]
-            if records and size + record.size > PAGE_BYTES:
-                end = number
-                break
-            records.append(record)
-            size += record.size
-        if first is None:
-            first = records[0].number if records else end
-        return ReplayPage(first, end, records)
-
-    def _evict_oldest(self) -> None:
-        _, record = self._records.popitem(last=False)
-        self.size -= record.size
-        self.evicted += 1
-        numbers = self._by_key[record.key]
-        # The oldest record of all is also the oldest of its key.
-        numbers.popleft()
-        if not numbers:
-            del self._by_key[record.key]
-
-
-# -- replay: an agent that joins late fetches retained messages before it gets live ones -------------------------------
-#
-# ``live_from`` is the number of the agent's first live message. Retained messages below it are requested page by page,
-# each page repeatedly until it arrives. Meanwhile the driver holds live messages back. Retained messages from
-# ``live_from`` on are skipped, since they also arrive live: so there is no gap, and no message arrives twice.
-#
-# A message that is published after the agent has joined, but before the publisher answers, may replace a retained one.
-# It arrives live, but is now the retained value too. So live messages below ``retained_until`` may be marked as
-# retained.
-
-# A request without an answer is repeated with this backoff.
-ASK_AGAIN: Final = Backoff(0.5, 2.0)
-# If a page has not arrived after this time, the replay fails, and the live messages are delivered.
-GIVE_UP_S: Final = 10.0
-
-
-class ReplayRequest(Struct, frozen=True):
-    """Ask the publisher for the last ``last`` retained messages, or, if that is 0, for those from ``first`` on."""
-
-    last: int
-    first: int
-
-
-class ReplayMachine:
-    """Fetches the retained messages of one topic of one publisher, for one agent."""
-
-    __slots__ = (
-        "_ask_at",
-        "_last",
-        "_wait_s",
-        "give_up_at",
-        "has_failed",
-        "held_bytes",
-        "is_done",
-        "live_from",
-        "next_first",
-        "retained_until",
-    )
-
-    def __init__(self, last: int) -> None:
-        """Prepare to fetch the ``last`` newest messages. ``last`` is at least 1."""
-        self._last = last
-        # The next page begins at this number, which is unknown until the first page has arrived.
-        self.next_first: int | None = None
-        self._ask_at: float | None = None
-        self.give_up_at: float | None = None  # This deadline is set when a page is first requested.
-        self._wait_s = ASK_AGAIN.first_s
-        self.live_from: int | None = None
-        # All messages below this number were published before the publisher's first answer.
-        self.retained_until = 0
-        # The handler has yet to finish this many bytes of retained messages.
-        self.held_bytes = 0
-        self.is_done = False
-        # If true, messages are missing because the publisher has not answered.
-        self.has_failed = False
-
-    def begin(self, now: float, live_from: int) -> None:
-        """Start fetching. Live messages begin at ``live_from``; if that is 1, no earlier message exists."""
-        self.live_from = live_from
-        if live_from <= 1:
-            self.is_done = True
-            return
-        self._want_next_page(now)
-
-    def receive(self, now: float, last: int, page: ReplayPage) -> Sequence[RetainedMessage]:
-        """Process a page, and return the records for the agent. ``last`` is that of the request that it answers."""
-        # The first page is requested by a count, ``last``. Later ones are requested by number, with a ``last`` of 0.
-        is_first_page = self.next_first is None and last != 0 and last == self._last
-        is_next_page = last == 0 and page.first == self.next_first
-        is_expected = (is_first_page or is_next_page) and page.first <= page.until
-        if self.is_done or self.live_from is None or not is_expected:
-            return ()
-        if self.next_first is None and page.records:
-            self.retained_until = page.until
-        self.next_first = page.until
-        if page.until >= self.live_from:
-            self.is_done = True
-            self._ask_at = None
-        else:
-            self._want_next_page(now)
-        return [record for record in page.records if record.number < self.live_from]
-
-    def released(self, size: int) -> None:
-        """Record that the handler has finished with ``size`` bytes."""
-        self.held_bytes -= size
-
-    def handle_timeout(self, now: float) -> ReplayRequest | None:
-        """Request the next page when half of the last one is handled, and again while it does not arrive."""
-        if self.is_done or self._ask_at is None or now < self._ask_at or self.held_bytes > PAGE_BYTES // 2:
-            return None
-        if self.give_up_at is None:
-            self.give_up_at = now + GIVE_UP_S
-        if now >= self.give_up_at:
-            self.is_done = self.has_failed = True
-            return None
-        self._ask_at = now + self._wait_s
-        self._wait_s = ASK_AGAIN.longer(self._wait_s)
-        if self.next_first is None:
-            return ReplayRequest(last=self._last, first=0)
-        return ReplayRequest(last=0, first=self.next_first)
-
-    def next_deadline(self) -> float | None:
-        return None if self.held_bytes > PAGE_BYTES // 2 else self._ask_at
-
-    def _want_next_page(self, now: float) -> None:
-        self._ask_at = now
-        self._wait_s = ASK_AGAIN.first_s
-        self.give_up_at = None

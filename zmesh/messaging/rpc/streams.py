@@ -131,7 +131,7 @@ class Stream:
         if granted is not None and self._opened is not None and not self._opened.future.done():
             route = self._opened.route
             credit = encode_credit(granted.items, granted.size)
-            route.outbox.append_about(Kind.CREDIT, route, self._opened.number, credit)
+            route.outbox.append_for_request(Kind.CREDIT, route, self._opened.number, credit)
         return item
 
     async def _advance(self) -> None:

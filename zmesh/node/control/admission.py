@@ -34,7 +34,7 @@ from zmesh.transport.zeromq import (
     SocketMonitor,
     has_input,
     peer_address,
-    read_turns,
+    read_budget,
     shut_down,
 )
 
@@ -272,8 +272,8 @@ class ZapHandler:
 
     def handle(self) -> None:
         """Answer the waiting ZAP requests."""
-        # ``read_turns`` ends after a short time, so that a flood of requests cannot delay this thread's timers.
-        for _ in read_turns():
+        # ``read_budget`` ends after a short time, so that a flood of requests cannot delay this thread's timers.
+        for _ in read_budget():
             if not has_input(self.socket):
                 return
             frames = self.socket.recv_multipart()

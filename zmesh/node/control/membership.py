@@ -78,7 +78,7 @@ from zmesh.security import CertificateRefused, VerifiedCertificate
 from zmesh.security.crypto.certificates import StatementSigner
 from zmesh.security.rulings_file import Rulings
 from zmesh.transport.interfaces import ControlAddress, NetworkPath
-from zmesh.transport.zeromq import has_input, read_turns
+from zmesh.transport.zeromq import has_input, read_budget
 
 # When an expelled name is admitted again, its frames are dropped for this much longer, to drain its old connections.
 DRAIN_S: Final = 0.5
@@ -174,7 +174,7 @@ class MembershipDriver:
         self.machine = Membership(
             own, settings, signer, context.random, record=encode_record(record), rulings=self.rulings
         )
-        self.machine.state.is_excused = self._is_excused
+        self.machine.state.cannot_dial_this_node = self._is_excused
         self.enforcer = RulingEnforcer(context, self.rulings, listener.notify)
         self._routes = PeerRoutes(
             context.links,
@@ -239,7 +239,7 @@ class MembershipDriver:
 
     def awaited(self) -> set[str]:
         """Return the nodes that are expected to appear in the registry soon. This method is thread-safe."""
-        awaited = self._notices.awaited().union(self.machine.hosts())
+        awaited = self._notices.awaited().union(self.machine.seed_names())
         if len(self.view) == 1:
             awaited.update(self._join_batcher.held())
         return awaited
@@ -274,7 +274,7 @@ class MembershipDriver:
 
     def handle_frames(self) -> None:
         """Receive the waiting frames of members."""
-        for _ in read_turns():
+        for _ in read_budget():
             if not has_input(self._router):
                 self._reactor.drained(self._router)
                 return
@@ -383,7 +383,7 @@ class MembershipDriver:
 
     def own_deadline(self) -> float:
         """Return the next deadline of the driver's own timers, ignoring those of the protocol."""
-        if self.machine.left:
+        if self.machine.has_left:
             return inf
         return earliest(self._probes.next_deadline(), self._join_batcher.due, *self._readmit_at.values())
 
@@ -561,7 +561,7 @@ class MembershipDriver:
             member = state.member(node_id)
             if member is not None and member.contact.machine != self.record.machine:
                 self._routes.find_again(member.contact)
-        for alive in list(state.lost.values())[-MAX_LOST_TO_REDIAL:]:
+        for alive in list(state.presumed_dead.values())[-MAX_LOST_TO_REDIAL:]:
             self._listener.start_handshake(alive.contact)
 
     def superseded(self, above: int) -> bool:

@@ -170,7 +170,7 @@ async def test_a_damaged_message_is_reported_and_counted_and_the_others_continue
         assert (await anext(a.incidents())).kind == "corrupt_message"
         assert a.statistics().lost_damaged == 1
         outbox = outbox_of(a)
-        await until(lambda: outbox.held_bytes == outbox.machine.out_bytes("a") == 0, "nothing is out")
+        await until(lambda: outbox.held_bytes == outbox.machine.unacked_bytes("a") == 0, "nothing is out")
 
 
 @in_loop

@@ -20,7 +20,7 @@ from zmesh.messaging.protocol.durable.effects import (
     SequenceKey,
     parts_by_attempts,
 )
-from zmesh.messaging.protocol.durable.receiver import ATTEMPTS, COUNTED_AT_START, RETRY, UNDO_WAIT_S, DurableReceiver
+from zmesh.messaging.protocol.durable.receiver import ATTEMPTS, RETRY, SUSPECTED_AT_START, UNDO_WAIT_S, DurableReceiver
 
 AGENT = 7
 SEQUENCE = SequenceKey(b"j" * 16, AGENT, 1)
@@ -28,7 +28,7 @@ SEQUENCE = SequenceKey(b"j" * 16, AGENT, 1)
 
 def check_new(machine: DurableReceiver, number: int, after: int, sequence: SequenceKey = SEQUENCE) -> str:
     """What the machine says of one message."""
-    new = machine.first_new(sequence, number, number, after)
+    new = machine.accept_new(sequence, number, number, after)
     return "gap" if new is None else "new" if new == number else "duplicate"
 
 
@@ -36,7 +36,7 @@ def batched(
     machine: DurableReceiver, number: int, after: int, sequence: SequenceKey = SEQUENCE
 ) -> tuple[SequenceKey, int | None]:
     """The same, as ``answers`` wants it."""
-    return sequence, machine.first_new(sequence, number, number, after)
+    return sequence, machine.accept_new(sequence, number, number, after)
 
 
 def handled(machine: DurableReceiver, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
@@ -206,7 +206,7 @@ def test_a_message_that_was_never_checked_cannot_be_stored(machine: DurableRecei
 
 def test_the_head_of_a_sequence_is_delivered_and_the_next_when_it_succeeded(machine: DurableReceiver) -> None:
     machine.serve(0.0, AGENT, 5)
-    assert keep(machine, row(1), row(2)) == (DeliverSpan(row(1), 1, must_count_first=False),)
+    assert keep(machine, row(1), row(2)) == (DeliverSpan(row(1), 1, must_record_attempt=False),)
     assert handled(machine, 1.0, row(1)) == (
         DeleteMessages((row(1),), RemovalCause.HANDLED),
         DeliverSpan(row(2), 1, False),
@@ -269,7 +269,7 @@ def part(of: ReceivedSpan, first: int, last: int) -> ReceivedSpan:
 
 
 def keep_span(machine: DurableReceiver, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
-    assert machine.first_new(span.sequence, span.first, span.last, 0) == span.first
+    assert machine.accept_new(span.sequence, span.first, span.last, 0) == span.first
     return machine.stored(0.0, [span])
 
 
@@ -281,14 +281,14 @@ def test_of_successive_messages_the_last_ones_may_be_new(
     machine: DurableReceiver, first: int, last: int, after: int, new: int | None
 ) -> None:
     machine.restore(0.0, {SEQUENCE: 5}, [])
-    assert machine.first_new(SEQUENCE, first, last, after) == new
+    assert machine.accept_new(SEQUENCE, first, last, after) == new
     assert machine.duplicates == (0 if new is None else new - first)
 
 
 def test_a_span_is_delivered_and_ends_as_one(machine: DurableReceiver) -> None:
     five = span(1, 5)
     machine.serve(0.0, AGENT, 1)
-    assert keep_span(machine, five) == (DeliverSpan(five, 1, must_count_first=False),)
+    assert keep_span(machine, five) == (DeliverSpan(five, 1, must_record_attempt=False),)
     assert machine.handled(0.0, five, 5) == (DeleteMessages((five,), RemovalCause.HANDLED),)
 
 
@@ -302,7 +302,7 @@ def test_where_the_handler_waits_the_rest_waits_behind_higher_priorities(machine
     assert keep(machine, urgent) == ()
     effects = machine.handled(1.0, five, 2)
     assert effects == (DeleteMessages((part(five, 2, 2),), RemovalCause.HANDLED), DeliverSpan(urgent, 1, False))
-    assert handled(machine, 1.0, urgent)[1:] == (DeliverSpan(part(five, 3, 5), 1, must_count_first=False),)
+    assert handled(machine, 1.0, urgent)[1:] == (DeliverSpan(part(five, 3, 5), 1, must_record_attempt=False),)
 
 
 def test_a_message_that_fails_is_tried_again_by_itself_before_the_rest(machine: DurableReceiver) -> None:
@@ -313,9 +313,9 @@ def test_a_message_that_fails_is_tried_again_by_itself_before_the_rest(machine: 
     assert machine.failed(0.0, five, "boom") == ()
     third, rest = part(five, 3, 3), part(five, 4, 5)
     for attempt in range(2, ATTEMPTS + 1):
-        assert run_until_it_does(machine)[1] == (DeliverSpan(third, attempt, must_count_first=True),)
+        assert run_until_it_does(machine)[1] == (DeliverSpan(third, attempt, must_record_attempt=True),)
         effects = machine.failed(0.0, third, "boom")
-    assert effects == (MakeDeadLetter(third, "boom", ATTEMPTS), DeliverSpan(rest, 1, must_count_first=False))
+    assert effects == (MakeDeadLetter(third, "boom", ATTEMPTS), DeliverSpan(rest, 1, must_record_attempt=False))
 
 
 def test_the_rest_of_a_span_expires_while_its_handler_waits(machine: DurableReceiver) -> None:
@@ -350,7 +350,7 @@ def test_attempts_wait_twice_as_long_each_time_half_of_it_random(machine: Durabl
     for attempt in range(1, ATTEMPTS):
         assert machine.failed(now, row(1), "boom") == ()
         then, effects = run_until_it_does(machine)
-        assert effects == (DeliverSpan(row(1), attempt + 1, must_count_first=True),)
+        assert effects == (DeliverSpan(row(1), attempt + 1, must_record_attempt=True),)
         waits.append(then - now)
         now = then
     assert waits == pytest.approx([0.75 * min(0.1 * 2**n, RETRY.longest_s) for n in range(1, ATTEMPTS)])
@@ -456,7 +456,7 @@ def test_what_has_expired_takes_no_memory_behind_what_has_not(machine: DurableRe
 def test_the_journal_is_gone_on_with_and_each_attempt_counted_first(machine: DurableReceiver) -> None:
     machine.restore(0.0, {SEQUENCE: 9}, [row(8), row(9)])
     assert check_new(machine, 9, 0) == "duplicate"
-    assert machine.serve(0.0, AGENT, 1) == (DeliverSpan(row(8), 1, must_count_first=True),)
+    assert machine.serve(0.0, AGENT, 1) == (DeliverSpan(row(8), 1, must_record_attempt=True),)
 
 
 def test_a_message_that_was_being_handled_when_the_process_died_waits_for_its_next_attempt(
@@ -467,21 +467,21 @@ def test_a_message_that_was_being_handled_when_the_process_died_waits_for_its_ne
     assert machine.restore(0.0, {SEQUENCE: 9}, [tried, row(9)]) == ()
     then, effects = run_until_it_does(machine)
     assert then == pytest.approx(0.3)
-    assert effects == (DeliverSpan(tried, 3, must_count_first=True),)
+    assert effects == (DeliverSpan(tried, 3, must_record_attempt=True),)
 
 
 def test_what_is_far_behind_at_the_start_was_never_delivered_and_is_not_counted_first(
     machine: DurableReceiver,
 ) -> None:
-    rows = [row(number) for number in range(1, COUNTED_AT_START + 3)]
+    rows = [row(number) for number in range(1, SUSPECTED_AT_START + 3)]
     machine.restore(0.0, {SEQUENCE: len(rows)}, rows)
     effects = machine.serve(0.0, AGENT, 1)
     counted = []
     for _ in rows:
         (handed,) = (effect for effect in effects if isinstance(effect, DeliverSpan))
-        counted.append(handed.must_count_first)
+        counted.append(handed.must_record_attempt)
         effects = handled(machine, 0.0, handed.span)
-    assert counted == [True] * COUNTED_AT_START + [False] * 2
+    assert counted == [True] * SUSPECTED_AT_START + [False] * 2
 
 
 def test_a_message_tried_more_often_than_allowed_now_is_a_dead_letter() -> None:
@@ -537,7 +537,7 @@ def test_a_replayed_letter_comes_last_and_is_counted_first(machine: DurableRecei
     keep(machine, row(2))
     machine.readmit(0.0, [row(1)])
     assert handed_out(machine.serve(0.0, AGENT, 1)) == [2]
-    assert handled(machine, 0.0, row(2))[-1] == DeliverSpan(row(1), 1, must_count_first=True)
+    assert handled(machine, 0.0, row(2))[-1] == DeliverSpan(row(1), 1, must_record_attempt=True)
 
 
 def test_the_rest_of_a_span_is_delivered_until_its_expiry(machine: DurableReceiver) -> None:

@@ -146,16 +146,16 @@ def test_a_large_message_goes_in_a_batch_of_its_own(machine: DurableSender) -> N
 def test_at_most_1_mib_is_out_to_a_node(machine: DurableSender) -> None:
     sent = numbers(machine.append(0.0, [(span(number), HALF, None) for number in range(1, 100)]))
     assert len(sent) == 2 * WINDOW_BYTES // BATCH_BYTES
-    assert machine.out_bytes("b") == WINDOW_BYTES
+    assert machine.unacked_bytes("b") == WINDOW_BYTES
     assert numbers(machine.acked(0.0, "b", [(AGENT, PRIORITY, 2)])) == [sent[-1] + 1, sent[-1] + 2]
-    assert machine.out_bytes("b") == WINDOW_BYTES
+    assert machine.unacked_bytes("b") == WINDOW_BYTES
 
 
 def test_a_message_of_1_mib_goes_when_nothing_else_is_out(machine: DurableSender) -> None:
     assert numbers(machine.append(0.0, [(span(1), 10, None), (span(2), WINDOW_BYTES, None)])) == [1]
     assert numbers(machine.acked(0.0, "b", [(AGENT, PRIORITY, 1)])) == [2]
     assert numbers(machine.acked(0.0, "b", [(AGENT, PRIORITY, 2)])) == []
-    assert machine.out_bytes("b") == 0
+    assert machine.unacked_bytes("b") == 0
 
 
 def waiting_for_b(sequences: Iterable[tuple[int, int]], count: int, size: int) -> DurableSender:
@@ -366,9 +366,9 @@ def test_a_node_may_acknowledge_more_than_was_sent_again_after_a_restart() -> No
 def test_a_damaged_message_takes_no_room_at_the_end_of_its_sequence(machine: DurableSender) -> None:
     append(machine, 1, 2, 3)
     assert machine.withdraw(0.0, span(3)) == ()
-    assert machine.out_bytes("b") == 2 * (10 + RECORD_BYTES)
+    assert machine.unacked_bytes("b") == 2 * (10 + RECORD_BYTES)
     assert forgotten(machine.acked(0.0, "b", [(AGENT, PRIORITY, 2)]), RemovalCause.ACKED) == [1, 2]
-    assert machine.out_bytes("b") == 0
+    assert machine.unacked_bytes("b") == 0
     assert numbers(machine.set_location(0.0, AGENT, "c")) == []
     assert numbers(append(machine, 4)) == [4], "nothing is out to the node before"
 
@@ -466,7 +466,7 @@ def test_every_message_ends_once_and_the_nodes_see_them_in_order(actions: list[t
             around.keep(3)
     assert sorted(around.ended) == list(range(1, around.number + 1))
     machine = around.machine
-    assert machine.waiting == machine.out_bytes("b") == machine.out_bytes("c") == 0
+    assert machine.waiting == machine.unacked_bytes("b") == machine.unacked_bytes("c") == 0
 
 
 # -- several things at once --------------------------------------------------------------------------------------------
@@ -503,8 +503,8 @@ def test_a_late_answer_ends_what_waits_again_and_has_not_expired(machine: Durabl
 def test_a_waiting_message_that_is_withdrawn_neither_expires_nor_makes_room(machine: DurableSender) -> None:
     machine.append(0.0, [(span(1), WINDOW_BYTES, 5.0)])
     append(machine, 2, 3, expires_at=5.0)
-    before = machine.out_bytes("b")
-    assert (machine.withdraw(0.0, span(2)), machine.out_bytes("b")) == ((), before)
+    before = machine.unacked_bytes("b")
+    assert (machine.withdraw(0.0, span(2)), machine.unacked_bytes("b")) == ((), before)
     assert forgotten(machine.handle_timeout(5.0), RemovalCause.EXPIRED) == [3]
 
 

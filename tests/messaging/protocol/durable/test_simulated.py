@@ -41,8 +41,8 @@ def test_everything_accepted_is_handled_or_given_up(seed: int) -> None:
 
 
 class StoresDuplicates(DurableReceiver):
-    def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
-        new = super().first_new(sequence, first, last, after)
+    def accept_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
+        new = super().accept_new(sequence, first, last, after)
         if new == last + 1:
             self.sequences[sequence].uncommitted.append(last)
             return first
@@ -50,18 +50,18 @@ class StoresDuplicates(DurableReceiver):
 
 
 class StoresBehindGaps(DurableReceiver):
-    def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
-        return super().first_new(sequence, first, last, 0)
+    def accept_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
+        return super().accept_new(sequence, first, last, 0)
 
 
 class ChecksByCommits(DurableReceiver):
     """Checks by what is committed alone."""
 
-    def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
+    def accept_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
         state = self.sequences.get(sequence)
         if state is not None:
             state.accepted = state.last
-        return super().first_new(sequence, first, last, after)
+        return super().accept_new(sequence, first, last, after)
 
 
 class CountsOnTheOneBeforeIt(DurableSender):
@@ -98,10 +98,10 @@ class HandsOutTwoAtOnce(DurableReceiver):
     def can_deliver(self, sequence: InboundSequence) -> bool:
         return True
 
-    def settle(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
+    def advance(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
         for sequence in self.sequences.values():
             self.wake(sequence)
-        return super().settle(now, effects)
+        return super().advance(now, effects)
 
 
 class HandsOutTheNextMeanwhile(DurableReceiver):
@@ -110,15 +110,15 @@ class HandsOutTheNextMeanwhile(DurableReceiver):
     def can_deliver(self, sequence: InboundSequence) -> bool:
         if sequence.retry_at is not None and len(sequence.waiting) > 1:
             sequence.waiting.rotate(-1)
-            return sequence.out is None
+            return sequence.delivering is None
         return super().can_deliver(sequence)
 
 
 class CountsAfterwards(DurableReceiver):
-    def settle(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
+    def advance(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
         return tuple(
-            DeliverSpan(e.span, e.attempt, must_count_first=False) if isinstance(e, DeliverSpan) else e
-            for e in super().settle(now, effects)
+            DeliverSpan(e.span, e.attempt, must_record_attempt=False) if isinstance(e, DeliverSpan) else e
+            for e in super().advance(now, effects)
         )
 
 

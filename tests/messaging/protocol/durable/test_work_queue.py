@@ -43,14 +43,14 @@ def span(first: int, last: int, agent: int = AGENT) -> SentSpan:
 def test_spans_are_kept_until_all_of_them_has_ended() -> None:
     work = AssignedWork()
     for each in (span(1, 4), span(5, 8), span(9, 12)):
-        work.stored(each, "b")
-    assert work.ended(AGENT, 1, 6) == [span(1, 4)]
-    assert (work.first_left(span(5, 8)), work.first_left(span(9, 12))) == (7, 9)
+        work.mark_stored(each, "b")
+    assert work.pop_ended(AGENT, 1, 6) == [span(1, 4)]
+    assert (work.first_unfinished(span(5, 8)), work.first_unfinished(span(9, 12))) == (7, 9)
     assert work.sequences() == [(AGENT, 1, 12)]
-    assert work.beyond(AGENT, 1, 8) == [span(9, 12)], "the node had said that it has this"
+    assert work.spans_after(AGENT, 1, 8) == [span(9, 12)], "the node had said that it has this"
     assert work.remove(span(5, 8)) == "b"
-    assert work.ended(AGENT, 1, 12) == [span(9, 12)]
-    assert (work.sequences(), work.ended(AGENT, 1, 12)) == ([], [])
+    assert work.pop_ended(AGENT, 1, 12) == [span(9, 12)]
+    assert (work.sequences(), work.pop_ended(AGENT, 1, 12)) == ([], [])
 
 
 def test_an_agent_is_waited_for_longer_if_its_node_may_only_be_cut_off() -> None:
@@ -151,18 +151,18 @@ def test_numbers_are_cut_where_the_ranges_begin_and_end(first: int, more: int, s
 
 def test_a_late_ack_takes_back_nothing_that_has_ended() -> None:
     work = AssignedWork()
-    work.stored(span(1, 8), "b")
-    assert work.ended(AGENT, 1, 6) == work.ended(AGENT, 1, 3) == []
-    assert (work.first_left(span(1, 8)), work.beyond(AGENT, 1, 7)) == (7, [span(1, 8)])
+    work.mark_stored(span(1, 8), "b")
+    assert work.pop_ended(AGENT, 1, 6) == work.pop_ended(AGENT, 1, 3) == []
+    assert (work.first_unfinished(span(1, 8)), work.spans_after(AGENT, 1, 7)) == (7, [span(1, 8)])
     work.remove(span(1, 8))
-    assert (work.first_left(span(1, 8)), span(1, 8) in work) == (1, False)
+    assert (work.first_unfinished(span(1, 8)), span(1, 8) in work) == (1, False)
 
 
 def test_an_absence_starts_again_for_an_agent_that_had_no_work_meanwhile() -> None:
     absences = AbsenceTracker(silent_s=1.0)
     for agent in (1, 2):
         assert not absences.must_reassign(0.0, agent, Reachability.ABSENT)
-    absences.keep([1])
+    absences.keep_only([1])
     assert [absences.must_reassign(1.0, agent, Reachability.ABSENT) for agent in (1, 2)] == [True, False]
 
 
@@ -206,7 +206,7 @@ def test_what_is_left_of_a_span_keeps_its_expiry_and_is_counted_first() -> None:
     machine.restore(0.0, {SEQUENCE: 5}, [ReceivedSpan(SEQUENCE, 1, 5, 5, expires_at=9.0)])
     machine.keep_assigned(0.0, SEQUENCE, 5, [(2, 2), (4, 4)], always)
     (handing_out,) = machine.serve(0.0, AGENT, 1)
-    assert (handing_out.span.first, handing_out.must_count_first) == (2, True)
+    assert (handing_out.span.first, handing_out.must_record_attempt) == (2, True)
     assert machine.handle_timeout(9.0) == (
         DeleteMessages((ReceivedSpan(SEQUENCE, 4, 4, 5, 9.0),), RemovalCause.EXPIRED),
     )

@@ -278,7 +278,7 @@ def test_a_node_that_meets_only_new_nodes_for_2_s_is_not_new_any_more() -> None:
 def test_a_neighbour_that_is_held_back_gets_nothing_and_then_all_positions() -> None:
     machine = node("a", "b")
     push(machine, "a", 1)
-    machine.hold_back("b")
+    machine.pause("b")
     assert push(machine, "a", 2) == [DeliverBroadcast(frame(2))]
     assert machine.receive(1.0, "b", Graft("o", 7, 1)) == []
     assert run(machine, 5.0) == []

@@ -73,7 +73,7 @@ class NoRepair(Plumtree):
 
 class GivingUpAtOnce(TreeRepair):
     def ask(self, now: float, tree: OriginTree) -> None:
-        if any(position > tree.expected for position in tree.gone.values()):
+        if any(position > tree.expected for position in tree.gone_below.values()):
             self.give_up(now, tree)
         super().ask(now, tree)
 

@@ -77,7 +77,7 @@ def test_a_fast_path_has_a_window_of_4_mib_after_two_round_trips() -> None:
         path.drain()
     assert CREDIT_BYTES <= path.window.window_bytes < 1.2 * CREDIT_BYTES
     path.run(1)
-    assert (path.window.chunk_bytes, path.window.whole_bytes) == (MIB, LAST_CHUNK_BYTES)
+    assert (path.window.chunk_bytes, path.window.max_unchunked_bytes) == (MIB, LAST_CHUNK_BYTES)
 
 
 def test_a_queue_on_the_way_back_does_not_shrink_the_window() -> None:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from zmesh.messaging.protocol.topics import (
+from zmesh.messaging.protocol.replay import (
     GIVE_UP_S,
     PAGE_BYTES,
     RECORD_BYTES,

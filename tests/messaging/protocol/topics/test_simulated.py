@@ -110,7 +110,7 @@ class IgnoresTail(TopicSubscriber[Published]):
 class TakesEverything(TopicSubscriber[Published]):
     """Hands on whatever comes, though its handlers have stopped and the publisher does not wait for them."""
 
-    _has_no_room = False
+    _is_overloaded = False
 
 
 class BeginsAtATail(TopicSubscriber[Published]):

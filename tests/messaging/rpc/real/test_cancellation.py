@@ -191,7 +191,7 @@ async def test_nobody_cancels_the_requests_of_another_node(home: Path) -> None:
         (route,) = [pending.route for pending in link.requests.values()]
         for named in range(number + 10):
             if named not in link.requests:
-                link.append_about(Kind.CANCEL, route, named)
+                link.append_for_request(Kind.CANCEL, route, named)
         await (await eight.send(9, b"behind it")).delivered(PATIENCE_S)
         await until(lambda: len(handler.begun) == 3, "the word has come")
         assert handler.cancelled == []

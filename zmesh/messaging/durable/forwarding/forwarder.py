@@ -491,7 +491,7 @@ class Forwarder:
         if self._link is None:
             self._server = best.node_id
             self._link = self._link_to(best.node_id)
-            self._times_forgotten = self._link.times_forgotten
+            self._times_forgotten = self._link.peer_session_resets
             self._may_have_new_receivers = True
             self._next_move_at = 0.0
         elif tiers[machine_of(best.node_id)] < tiers[machine_of(self._server)]:
@@ -510,7 +510,7 @@ class Forwarder:
         if awaits_answer and self._runtime.clock() > self._answer_deadline:
             self._avoided_until[self._server] = self._runtime.clock() + AVOID_S
             self._overdue_server = self._server
-        is_open = link.closed is None and link.times_forgotten == self._times_forgotten
+        is_open = link.closed is None and link.peer_session_resets == self._times_forgotten
         node = self._registry.table.nodes.get(self._server)
         if not (is_open and node is not None and self._can_serve(node.record)):
             raise PeerLost(f"node {self._server} stores no more durable messages for this node")

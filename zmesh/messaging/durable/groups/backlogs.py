@@ -179,7 +179,7 @@ class QueueBacklogs:
     def must_wait(self, stored: StoredSpan) -> bool:
         """Whether new events go to their queue's backlog, and not to the member that was chosen for them."""
         has_backlog = self._workload.work_of(address_of(stored.target)) > 0
-        is_claimed_by_backlog = stored.to_agent in self._workload.awaited
+        is_claimed_by_backlog = stored.to_agent in self._workload.claimed_members
         return has_backlog or is_claimed_by_backlog or self._workload.room(stored.to_agent) <= 0
 
     def is_catching_up(self, stored: StoredSpan) -> bool:
@@ -204,12 +204,12 @@ class QueueBacklogs:
 
         Returns (row, copy) pairs. Each copy is addressed to the chosen member, and the caller must commit it.
         """
-        unclaimed = [agent_id for agent_id in heir.members if agent_id not in self._workload.awaited]
+        unclaimed = [agent_id for agent_id in heir.members if agent_id not in self._workload.claimed_members]
         if backlog.is_searched(heir.pattern) or not unclaimed:
             return []
         # Claim these members for this backlog, so that newer events cannot take room that appears during the awaits
         # below.
-        self._workload.awaited.update(unclaimed)
+        self._workload.claimed_members.update(unclaimed)
         if all(self._workload.room(agent_id) <= 0 for agent_id in unclaimed):
             return []
 
@@ -340,7 +340,7 @@ class QueueBacklogs:
     def _end(self, backlog: QueueBacklog) -> None:
         del self.all[backlog.sequence]
         self._active.pop(backlog, None)
-        self._workload.awaited.difference_update(member for heir in backlog.heirs for member in heir.members)
+        self._workload.claimed_members.difference_update(member for heir in backlog.heirs for member in heir.members)
 
     async def holds(self, message_id: str) -> bool:
         """Whether a message waits here. ``message_id`` must be the id of a durable message."""

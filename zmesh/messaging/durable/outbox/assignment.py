@@ -113,7 +113,7 @@ class Assigner:
 
     def ack_arrived(self) -> None:
         # The ack may have made room at a member for which older events are waiting.
-        if self._workload.awaited:
+        if self._workload.claimed_members:
             self.assign_soon()
         self._progress_made.set()
 
@@ -147,7 +147,7 @@ class Assigner:
         try:
             while self._is_assignment_due and not (self.is_closed or self._pause_lock.locked()):
                 # Each step decides afresh which members must keep their room for older events.
-                self._workload.awaited.clear()
+                self._workload.claimed_members.clear()
 
                 # First move the work of lost agents. Another step follows if any span was dropped or moved. Planning
                 # itself drops the spans of groups that have ended.

@@ -267,7 +267,7 @@ class KeptMessages:
 
     def _find(self, key: LetterKey) -> SentSpan | None:
         """Return the span that contains a message, whether or not its receiver has acknowledged it."""
-        assigned = self._assigned.within(key.to_agent, key.priority, key.number, key.number)
+        assigned = self._assigned.spans_overlapping(key.to_agent, key.priority, key.number, key.number)
         queued = takewhile(lambda span: span.first <= key.number, self._machine.spans_of(key.to_agent, key.priority))
         for span in chain(assigned, queued):
             if key.number <= span.last and key_in_span(self._spans.stored[span], key.number) == key:

@@ -72,7 +72,7 @@ class DurableBatchQueue:
         # The last batch was sent over this link.
         self.link: Outbox | None = None
         # A link counts how often its peer has given up the session. This was the count when the last batch was sent.
-        self.times_forgotten = 0
+        self.peer_session_resets = 0
         # A callback or a task is sending this queue's batches, or is about to.
         self.is_busy = False
 
@@ -80,7 +80,7 @@ class DurableBatchQueue:
     def is_lost(self) -> bool:
         """Whether either side has given up the session of the last batch, so that no ack may come."""
         link = self.link
-        return link is not None and (link.closed is not None or link.times_forgotten != self.times_forgotten)
+        return link is not None and (link.closed is not None or link.peer_session_resets != self.peer_session_resets)
 
 
 class Shipper:
@@ -248,7 +248,7 @@ class Shipper:
     def assign(self, span: SentSpan, node_id: str) -> None:
         """Record that the node of the agent has stored these messages, which stay here until they have ended."""
         stored = self._spans.stored[span]
-        self.backlog.assigned.stored(span, node_id)
+        self.backlog.assigned.mark_stored(span, node_id)
         stored.node = node_id
         if not stored.target:
             self._spans.mark_kept(span)
@@ -382,7 +382,7 @@ class Shipper:
             self._link_lost(node_id, queue)  # This resends everything from the old link, and this batch.
             return None
         queue.link = link
-        queue.times_forgotten = link.times_forgotten
+        queue.peer_session_resets = link.peer_session_resets
 
         # A batch passes between nodes, not agents, so the route's other fields are unused.
         route = Route(link, Kind.DURABLE_BATCH, 0, 0, 0, 0, 0)

@@ -336,7 +336,7 @@ class QueueSender:
         first = to_return[0]
         if first.outbox is not None and first.outbox.closed is None:
             # For a queued message, CANCEL asks the member to return that message and all later ones.
-            first.outbox.append_about(Kind.CANCEL, self._route(first, member, first.outbox), first.number)
+            first.outbox.append_for_request(Kind.CANCEL, self._route(first, member, first.outbox), first.number)
 
     def _fair_share(self, member: Destination, messages: Sequence[QueuedMessage]) -> int:
         """Return how many messages a stalled member may keep. If it has 10, and its substitute has 4, it keeps 7."""

@@ -179,18 +179,18 @@ class DeliverSpan(Struct, frozen=True):
     If the handler suspends, the driver must deliver no more of these messages, and must report the progress to
     ``DurableReceiver.handled``.
 
-    If ``must_count_first`` is true, the driver must commit the attempt count to the journal before the handler starts.
-    This keeps a message that crashes its process from being retried forever.
+    If ``must_record_attempt`` is true, the driver must commit the attempt count to the journal before the handler
+    starts. This keeps a message that crashes its process from being retried forever.
 
     First attempts usually skip that commit, so after a crash the journal does not show which message was running. A
-    restarted node therefore suspects the oldest ``COUNTED_AT_START`` messages of each sequence, and sets
-    ``must_count_first`` for them. That catches the culprit only if fewer handled messages precede it in the journal.
+    restarted node therefore suspects the oldest ``SUSPECTED_AT_START`` messages of each sequence, and sets
+    ``must_record_attempt`` for them. That catches the culprit only if fewer handled messages precede it in the journal.
     So the driver must commit the deletion of handled messages before that many pile up.
     """
 
     span: ReceivedSpan
     attempt: int  # The first attempt is 1.
-    must_count_first: bool
+    must_record_attempt: bool
 
 
 class DeleteMessages(Struct, frozen=True):

@@ -1,21 +1,21 @@
 """``DurableReceiver`` decides which messages in a receiver's journal are delivered to handlers.
 
-It works on *spans*: ranges of consecutive messages that share a row of the journal. A span is *out* while a handler
-has it. A message has *ended* once it needs no further delivery. A *sequence* is the ordered stream from one sender's
-journal to one agent, at one priority. The *driver* is the code that calls this state machine, and does the I/O.
+It works on *spans*: ranges of consecutive messages that share a row of the journal. A message has *ended* once it needs
+no further delivery. A *sequence* is the ordered stream from one sender's journal to one agent, at one priority. The
+*driver* is the code that calls this state machine, and does the I/O.
 
 A span passes through these steps:
 
-1. ``first_new`` accepts it, and the driver commits it to the journal.
+1. ``accept_new`` accepts it, and the driver commits it to the journal.
 2. ``stored`` queues it behind the earlier spans of its sequence.
-3. ``settle`` returns a ``DeliverSpan`` effect once the agent has a free concurrency slot.
+3. ``advance`` returns a ``DeliverSpan`` effect once the agent has a free concurrency slot.
 4. The driver reports ``handled``, which deletes it, or ``failed``, which leads to a retry or a dead letter.
 
-A sender may reassign waiting messages to another agent. They are then *cut* from their sequence.
+A sender may reassign waiting messages to another agent. They are then removed from their sequence.
 
 A message whose handler crashes the process must not be retried forever, so attempts are counted in the journal. A
-commit before every attempt would be too slow. It is therefore required (``must_count_first``) only for retries, and for
-*poison candidates*: messages that may have been running when a process died.
+commit before every attempt would be too slow. It is therefore required (``must_record_attempt``) only for retries, and
+for *poison candidates*: messages that may have been running when a process died.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ from zmesh.messaging.protocol.durable.effects import (
 if TYPE_CHECKING:
     import random
 
-# This is higher than any message number in practice, and so means "no limit".
-ANY_NUMBER: Final = 1 << 62
+# This is higher than any message number in practice.
+MAX_MESSAGE_NUMBER: Final = 1 << 62
 # By default, a message becomes a dead letter after this many failed attempts.
 ATTEMPTS: Final = 10
 # Failed messages are retried with this exponential backoff. Half of each delay is random jitter.
@@ -61,26 +61,26 @@ ISOLATION_S: Final = 5.0
 # After a crash, the node cannot tell which message was being handled, because first attempts are normally not recorded.
 # So at startup, the node suspects this many of the oldest messages in each sequence. It records their attempts in the
 # journal before the handler starts.
-COUNTED_AT_START: Final = 4096
+SUSPECTED_AT_START: Final = 4096
 
 
 class PendingSpan:
     """A range of messages in the receiver's journal that still have to be handled."""
 
-    __slots__ = ("attempts", "is_gone", "is_out", "is_poison_candidate", "must_count_first", "span")
+    __slots__ = ("attempts", "has_ended", "is_being_handled", "is_poison_candidate", "must_record_attempt", "span")
 
-    def __init__(self, span: ReceivedSpan, *, must_count_first: bool) -> None:
+    def __init__(self, span: ReceivedSpan, *, must_record_attempt: bool) -> None:
         self.span = span
         self.attempts = span.attempts
         # If true, the next attempt must be recorded in the journal before the handler starts.
-        self.must_count_first = must_count_first
+        self.must_record_attempt = must_record_attempt
         # If true, these messages may have crashed a process that was handling them.
-        self.is_poison_candidate = must_count_first
-        self.is_out = False
-        self.is_gone = False  # The span has ended. It may stay in its queue until it reaches the front.
+        self.is_poison_candidate = must_record_attempt
+        self.is_being_handled = False
+        self.has_ended = False  # An ended span may stay in its queue until it reaches the front.
 
 
-class _PostponedCut(NamedTuple):
+class _PostponedRemoval(NamedTuple):
     """The arguments of a call to ``DurableReceiver.keep_assigned``, which explains them."""
 
     last: int
@@ -94,12 +94,12 @@ class InboundSequence:
     __slots__ = (
         "accepted",
         "agent",
-        "gone",
+        "delivering",
+        "expired_count",
         "is_gap_reported",
         "key",
         "last",
-        "out",
-        "postponed_cut",
+        "postponed_removal",
         "queue",
         "rejected_from",
         "retry_at",
@@ -126,35 +126,34 @@ class InboundSequence:
         # receiver asks the sender to resend the uncommitted messages.
         self.rolled_back_to = -1
         self.waiting: deque[PendingSpan] = deque()
-        # This counts the spans in ``waiting`` that have expired (``is_gone``), and are not removed yet.
-        self.gone = 0
-        # These are the messages that the handler is working on.
-        self.out: PendingSpan | None = None
+        # This counts the spans in ``waiting`` that have expired (``has_ended``), and are not removed yet.
+        self.expired_count = 0
+        self.delivering: PendingSpan | None = None
         # After a failure, the first message is not retried before this time.
         self.retry_at: float | None = None
         # ``keep_assigned`` cannot delete messages while the handler has them. It saves its arguments here, so that the
         # deletion can be done when the handler finishes.
-        self.postponed_cut: _PostponedCut | None = None
+        self.postponed_removal: _PostponedRemoval | None = None
         # Delivery is paused until this time, while the sender is asked whether it has reassigned the waiting messages.
         self.suspended_until: float | None = None
 
     def head(self) -> PendingSpan | None:
         """Return the first waiting span, after removing the ended spans in front of it."""
         waiting = self.waiting
-        while waiting and waiting[0].is_gone:
+        while waiting and waiting[0].has_ended:
             waiting.popleft()
-            self.gone -= 1
+            self.expired_count -= 1
         return waiting[0] if waiting else None
 
-    def drop(self, pending: PendingSpan) -> None:
+    def mark_expired(self, pending: PendingSpan) -> None:
         """Count a waiting span as expired, and compact the queue once half of the queue has expired."""
-        self.gone += 1
+        self.expired_count += 1
         if self.waiting and self.waiting[0] is pending:
             self.retry_at = None
         # Up to ``SPARE`` obsolete entries are not worth a compaction.
-        if self.gone > SPARE and self.gone * 2 > len(self.waiting):
-            self.waiting = deque(pending for pending in self.waiting if not pending.is_gone)
-            self.gone = 0
+        if self.expired_count > SPARE and self.expired_count * 2 > len(self.waiting):
+            self.waiting = deque(pending for pending in self.waiting if not pending.has_ended)
+            self.expired_count = 0
 
 
 class ReceivingAgent:
@@ -180,7 +179,7 @@ class ReceivingAgent:
     def has_messages(self) -> bool:
         return self.running > 0 or any(sequence.head() is not None for queue in self._queues for sequence in queue)
 
-    def next(self) -> InboundSequence | None:
+    def pop_ready_sequence(self) -> InboundSequence | None:
         """Pop the next sequence, highest priority first. Returns None if no sequence waits, or the agent is busy."""
         if self.running >= self.slots:
             return None
@@ -207,9 +206,9 @@ class DurableReceiver:
     Its methods return effects, which the driver must carry out in order.
 
     The driver names a sequence by its ``SequenceKey``, and an ``InboundSequence`` holds its state. The driver checks
-    arriving messages with ``first_new``, and commits the new ones to the journal. After that check, another copy counts
-    as a duplicate, but only committed messages are acknowledged and delivered. The driver must commit a sequence's
-    messages in order, and stop at the first commit that fails.
+    arriving messages with ``accept_new``, and commits the new ones to the journal. After that check, another copy
+    counts as a duplicate, but only committed messages are acknowledged and delivered. The driver must commit a
+    sequence's messages in order, and stop at the first commit that fails.
 
     Messages are also handled in order. A message waits until every earlier message of its sequence has succeeded or
     failed permanently. A retry does not delay other sequences.
@@ -223,14 +222,14 @@ class DurableReceiver:
         self.duplicates = 0
         self.gaps = 0
         self._random = random
-        self._attempts = attempts
+        self._max_attempts = attempts
         self.sequences: dict[SequenceKey, InboundSequence] = {}
         # A sequence that is not in ``sequences`` has no messages, and only its last number is kept.
         self._last_numbers: MutableMapping[tuple[bytes, int, int], int] = {}
         self._agents: dict[int, ReceivingAgent] = {}
-        # This heap has (time, serial number, action, argument) entries. ``settle`` calls ``action(now, argument)``.
+        # This heap has (time, serial number, action, argument) entries. ``advance`` calls ``action(now, argument)``.
         self.timers: list[tuple[float, int, Callable[[float, Any], Iterable[ReceiverEffect]], Any]] = []
-        # These agents may be ready for another delivery. ``settle`` checks each of them.
+        # These agents may be ready for another delivery. ``advance`` checks each of them.
         self._agents_to_check: dict[ReceivingAgent, None] = {}
         self._serial = 0
         # This counts the unfinished spans with an expiry time, to decide when to compact ``timers``.
@@ -240,7 +239,7 @@ class DurableReceiver:
         self._running_candidates: dict[InboundSequence, bool] = {}
         # The next message of each of these sequences is a poison candidate that waits for the running candidates.
         # Running such messages separately shows which one causes the crash.
-        self._blocked: dict[InboundSequence, None] = {}
+        self._blocked_candidates: dict[InboundSequence, None] = {}
         # Until this time, a last attempt also blocks the candidates without recorded attempts (see ``ISOLATION_S``).
         self._isolated_until = 0.0
 
@@ -254,7 +253,7 @@ class DurableReceiver:
         ``lasts`` maps each sequence to its highest message number. ``forget_idle`` updates it.
 
         One of the oldest messages may have crashed the previous process. To limit such crashes, each attempt to deliver
-        those messages is recorded before the handler starts (see ``COUNTED_AT_START``).
+        those messages is recorded before the handler starts (see ``SUSPECTED_AT_START``).
         """
         self._last_numbers = lasts
         effects: list[ReceiverEffect] = []
@@ -266,17 +265,19 @@ class DurableReceiver:
                 raise InternalError(f"{span} is beyond the last sequence number of its stream")
             # A message with no attempts left becomes a dead letter. Postpone that if the sender may have reassigned the
             # message to another node, because both nodes could then create a dead letter.
-            if span.attempts >= self._attempts and not span.is_reassignable:
-                effects.append(MakeDeadLetter(span, _no_attempts_text(span.attempts, self._attempts), span.attempts))
+            if span.attempts >= self._max_attempts and not span.is_reassignable:
+                effects.append(
+                    MakeDeadLetter(span, _no_attempts_text(span.attempts, self._max_attempts), span.attempts)
+                )
                 continue
             # If the first message of a sequence has been tried before, its backoff starts again.
-            if 0 < span.attempts < self._attempts and not sequence.waiting:
+            if 0 < span.attempts < self._max_attempts and not sequence.waiting:
                 self._retry_later(now, sequence, span.attempts)
             count = restored_counts.get(span.sequence, 0)
             restored_counts[span.sequence] = count + span.length
-            may_have_crashed = count < COUNTED_AT_START or span.attempts != 0
-            self._enqueue(sequence, PendingSpan(span, must_count_first=may_have_crashed))
-        return self.settle(now, effects)
+            may_have_crashed = count < SUSPECTED_AT_START or span.attempts != 0
+            self._enqueue(sequence, PendingSpan(span, must_record_attempt=may_have_crashed))
+        return self.advance(now, effects)
 
     def forget_idle(self) -> None:
         """Free the state of the idle sequences, and keep only the last message number of each."""
@@ -296,12 +297,12 @@ class DurableReceiver:
     def readmit(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """Queue dead letters that are being retried, behind the messages that are already waiting."""
         for span in spans:
-            self._enqueue(self._sequence_of(span.sequence), PendingSpan(span, must_count_first=True))
-        return self.settle(now, [])
+            self._enqueue(self._sequence_of(span.sequence), PendingSpan(span, must_record_attempt=True))
+        return self.advance(now, [])
 
     def upcoming(self, sequence: SequenceKey, limit: int) -> list[ReceivedSpan]:
         """Return up to ``limit`` spans from the front of a sequence's delivery queue."""
-        return [pending.span for pending in islice(self.sequences[sequence].waiting, limit) if not pending.is_gone]
+        return [pending.span for pending in islice(self.sequences[sequence].waiting, limit) if not pending.has_ended]
 
     def accepted(self, sequence: SequenceKey) -> int:
         """Return the sequence's highest message number, including messages that are still being committed."""
@@ -313,7 +314,7 @@ class DurableReceiver:
         state = self.sequences.get(sequence)
         return state.last if state is not None else self._last_numbers.get(sequence, 0)
 
-    def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
+    def accept_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
         """Accept the new messages among ``first`` to ``last``, and return the number of the first of them.
 
         Returns ``last + 1`` if all are duplicates. ``after`` is the number of the preceding message. If that message is
@@ -347,7 +348,7 @@ class DurableReceiver:
     def answers(self, checked: Iterable[tuple[SequenceKey, int | None]]) -> tuple[AckStored | Gap, ...]:
         """Return the acknowledgements and gap reports for a received batch. Call this after committing the batch.
 
-        ``checked`` has a pair (sequence, result of ``first_new``) for each span in the batch.
+        ``checked`` has a pair (sequence, result of ``accept_new``) for each span in the batch.
         """
         acked: dict[SequenceKey, None] = {}
         gaps: dict[SequenceKey, None] = {}
@@ -372,8 +373,8 @@ class DurableReceiver:
                 check(False, f"{span} was committed before earlier messages of its stream")
             state.uncommitted.popleft()
             state.last = span.last
-            self._enqueue(state, PendingSpan(span, must_count_first=span.attempts != 0 or span.is_poison_candidate))
-        return self.settle(now, [])
+            self._enqueue(state, PendingSpan(span, must_record_attempt=span.attempts != 0 or span.is_poison_candidate))
+        return self.advance(now, [])
 
     def undo(self, now: float, spans: Iterable[ReceivedSpan]) -> None:
         """Forget ``spans``, because committing them to the journal has failed.
@@ -402,7 +403,7 @@ class DurableReceiver:
         found = self._agent(agent)
         found.slots = slots
         self._agents_to_check[found] = None
-        return self.settle(now, [])
+        return self.advance(now, [])
 
     def handled(
         self,
@@ -418,7 +419,7 @@ class DurableReceiver:
         Set ``has_begun_next`` if the handler has started on the next message. Without that flag, the remaining messages
         of ``span`` are requeued.
         """
-        sequence, pending = self._delivered(span)
+        sequence, pending = self._delivery_of(span)
         effects: list[ReceiverEffect] = [DeleteMessages((pending.span._replace(last=last),), cause)]
         if last == pending.span.last:
             self._mark_ended(pending)
@@ -427,34 +428,31 @@ class DurableReceiver:
             pending.span = pending.span._replace(first=last + 1)
             pending.attempts = 1 if has_begun_next else 0
             if not has_begun_next:
-                self._end_delivery(sequence, pending)
+                self._end_delivery(sequence, requeue=pending)
                 if pending.span.expires_at is not None and pending.span.expires_at <= now:
                     effects += self._expire(now, (sequence, pending))
-        if sequence.out is None:
-            effects += self._apply_postponed_cut(sequence)
-        return self.settle(now, effects)
+        if sequence.delivering is None:
+            effects += self._apply_postponed_removal(sequence)
+        return self.advance(now, effects)
 
     def lost(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
         """Skip an undeliverable span, and deliver the next. This does not delete the span from the journal."""
-        sequence, pending = self._delivered(span)
+        sequence, pending = self._delivery_of(span)
         self._mark_ended(pending)
         self._end_delivery(sequence)
-        return self.settle(now, [])
+        return self.advance(now, [])
 
     def failed(self, now: float, span: ReceivedSpan, error: str) -> tuple[ReceiverEffect, ...]:
         """Record that the handler has raised an error for the first unhandled message of a span."""
-        sequence, pending = self._delivered(span)
+        sequence, pending = self._delivery_of(span)
         first = pending.span.first
         last = pending.span.last
         expires_at = pending.span.expires_at
         # Only the first message has failed. Split it off, and requeue the others without counting an attempt.
         if first < last:
-            remainder = PendingSpan(pending.span._replace(first=first + 1), must_count_first=False)
-            pending.span = pending.span._replace(last=first)
-            sequence.waiting.appendleft(remainder)
-            self._schedule_expiry(sequence, remainder)
+            self._requeue_after(sequence, pending, first)
         effects: list[ReceiverEffect] = []
-        if pending.attempts >= self._attempts or error.startswith(UNDECODABLE):
+        if pending.attempts >= self._max_attempts or error.startswith(UNDECODABLE):
             effects.append(MakeDeadLetter(pending.span, error, pending.attempts))
         elif expires_at is not None and expires_at <= now:
             effects.append(DeleteMessages((pending.span,), RemovalCause.EXPIRED))
@@ -463,12 +461,12 @@ class DurableReceiver:
             self._end_delivery(sequence)
         else:
             # Retry the message. Its handler has ended without a crash, so it is no longer a poison candidate.
-            pending.must_count_first = True
+            pending.must_record_attempt = True
             pending.is_poison_candidate = False
-            self._end_delivery(sequence, pending)
+            self._end_delivery(sequence, requeue=pending)
             self._retry_later(now, sequence, pending.attempts)
-        effects += self._apply_postponed_cut(sequence)
-        return self.settle(now, effects)
+        effects += self._apply_postponed_removal(sequence)
+        return self.advance(now, effects)
 
     # -- messages that their sender may have given to another agent ----------------------------------------------------
 
@@ -478,7 +476,7 @@ class DurableReceiver:
         Returns False if the sequence has no messages.
         """
         state = self.sequences.get(sequence)
-        if state is None or (state.head() is None and state.out is None):
+        if state is None or (state.head() is None and state.delivering is None):
             return False
         state.suspended_until = now + wait_s
         self._schedule(state.suspended_until, self._end_suspension, state)
@@ -505,26 +503,26 @@ class DurableReceiver:
         state = self.sequences.get(sequence)
         if state is None:
             return ()
-        effects = self._cut(state, last, left, is_covered)
-        if state.out is not None:
-            # The messages in ``state.out`` cannot be deleted while the handler has them. Save the arguments, so that
-            # ``_apply_postponed_cut`` can repeat the deletion when the handler finishes.
-            state.postponed_cut = _PostponedCut(last, left, is_covered)
+        effects = self._remove_reassigned(state, last, left, is_covered)
+        if state.delivering is not None:
+            # The messages in ``state.delivering`` cannot be deleted while the handler has them. Save the arguments, so
+            # that ``_apply_postponed_removal`` can repeat the deletion when the handler finishes.
+            state.postponed_removal = _PostponedRemoval(last, left, is_covered)
         state.suspended_until = None
         self.wake(state)
-        return self.settle(now, effects)
+        return self.advance(now, effects)
 
     def waiting_spans(self, sequence: SequenceKey) -> Iterator[ReceivedSpan]:
         """Yield a sequence's messages that are waiting for delivery, as ranges, in order."""
         if (state := self.sequences.get(sequence)) is not None:
-            yield from (pending.span for pending in state.waiting if not pending.is_gone)
+            yield from (pending.span for pending in state.waiting if not pending.has_ended)
 
     def unended_spans(self, sequence: SequenceKey) -> list[ReceivedSpan]:
         """Return the span that is being handled, if any, followed by the spans that wait for delivery."""
         state = self.sequences.get(sequence)
         spans = list(self.waiting_spans(sequence))
-        if state is not None and state.out is not None:
-            spans.insert(0, state.out.span)
+        if state is not None and state.delivering is not None:
+            spans.insert(0, state.delivering.span)
         return spans
 
     def blocked_after(self, now: float, sequence: SequenceKey, for_s: float) -> int | None:
@@ -536,12 +534,12 @@ class DurableReceiver:
         - Its next message is suspected of crashing a process, and must wait for other suspect messages to finish.
         """
         state = self.sequences.get(sequence)
-        if state is None or state.out is not None:
+        if state is None or state.delivering is not None:
             return None
         head = state.head()
         if head is None:
             return None
-        if state in self._blocked:
+        if state in self._blocked_candidates:
             return head.span.first - 1
         return head.span.last if state.retry_at is not None and state.retry_at >= now + for_s else None
 
@@ -550,28 +548,25 @@ class DurableReceiver:
 
         Call ``suspend`` first, to keep the requeued messages from being delivered immediately.
         """
-        sequence, pending = self._delivered(span)
+        sequence, pending = self._delivery_of(span)
         if last < pending.span.first:
             # None of the messages is delivered, so take the attempt back, and requeue the whole span.
             pending.attempts -= 1
-            pending.must_count_first = pending.attempts != 0 or pending.is_poison_candidate
-            self._end_delivery(sequence, pending)
+            pending.must_record_attempt = pending.attempts != 0 or pending.is_poison_candidate
+            self._end_delivery(sequence, requeue=pending)
         elif last < pending.span.last:
-            remainder = PendingSpan(pending.span._replace(first=last + 1), must_count_first=False)
-            pending.span = pending.span._replace(last=last)
-            sequence.waiting.appendleft(remainder)
-            self._schedule_expiry(sequence, remainder)
+            self._requeue_after(sequence, pending, last)
 
     def give_away(
         self, now: float, sequence: SequenceKey, spans: Container[ReceivedSpan]
     ) -> tuple[ReceiverEffect, ...]:
         """Delete ``spans``, which this node has reassigned to other agents. Then resume delivering the rest."""
         state = self._sequence_of(sequence)
-        # No number and no range is exempt, so exactly the given spans are cut.
-        effects = self._cut(state, ANY_NUMBER, (), spans.__contains__)
+        # No number and no range is exempt, so exactly the given spans are removed.
+        effects = self._remove_reassigned(state, MAX_MESSAGE_NUMBER, (), spans.__contains__)
         state.suspended_until = None
         self.wake(state)
-        return self.settle(now, effects)
+        return self.advance(now, effects)
 
     def unserved(self) -> list[int]:
         """Return the agents that have waiting messages, but no handler on this node."""
@@ -580,13 +575,13 @@ class DurableReceiver:
     def is_served(self, agent_id: int) -> bool:
         return agent_id in self._agents and self._agents[agent_id].slots > 0
 
-    def _apply_postponed_cut(self, sequence: InboundSequence) -> list[ReceiverEffect]:
+    def _apply_postponed_removal(self, sequence: InboundSequence) -> list[ReceiverEffect]:
         """Drop the messages that the sender reassigned to other agents while the handler was running."""
-        cut = sequence.postponed_cut
-        sequence.postponed_cut = None
-        return self._cut(sequence, *cut) if cut is not None else []
+        removal = sequence.postponed_removal
+        sequence.postponed_removal = None
+        return self._remove_reassigned(sequence, *removal) if removal is not None else []
 
-    def _cut(
+    def _remove_reassigned(
         self,
         state: InboundSequence,
         last: int,
@@ -598,9 +593,9 @@ class DurableReceiver:
         head = state.head()
         waiting = state.waiting
         state.waiting = deque()
-        state.gone = 0
+        state.expired_count = 0
         for pending in waiting:
-            if pending.is_gone:
+            if pending.has_ended:
                 continue
             if pending.span.first > last or not is_covered(pending.span):
                 state.waiting.append(pending)
@@ -615,11 +610,11 @@ class DurableReceiver:
             for begin, end, is_kept in parts:
                 part = pending.span._replace(first=begin, last=end)
                 if is_kept:
-                    state.waiting.append(PendingSpan(part, must_count_first=pending.must_count_first))
+                    state.waiting.append(PendingSpan(part, must_record_attempt=pending.must_record_attempt))
                     self._schedule_expiry(state, state.waiting[-1])
                 else:
                     effects.append(DeleteMessages((part,), RemovalCause.MOVED))
-        if head is not None and head.is_gone:
+        if head is not None and head.has_ended:
             state.retry_at = None
         return effects
 
@@ -628,7 +623,7 @@ class DurableReceiver:
         state = self.sequences.get(sequence)
         if state is None:
             return self.last(sequence)
-        first = state.out if state.out is not None else state.head()
+        first = state.delivering if state.delivering is not None else state.head()
         return state.last if first is None else min(state.last, first.span.first - 1)
 
     def _end_suspension(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
@@ -641,7 +636,7 @@ class DurableReceiver:
 
     def handle_timeout(self, now: float) -> tuple[ReceiverEffect, ...]:
         """Drop expired messages, start due retries, and request again the messages that could not be stored."""
-        return self.settle(now, [])
+        return self.advance(now, [])
 
     def next_deadline(self) -> float | None:
         if not self.timers:
@@ -665,11 +660,11 @@ class DurableReceiver:
 
     def _expire(self, now: float, expired: tuple[InboundSequence, PendingSpan]) -> Iterable[ReceiverEffect]:
         sequence, pending = expired
-        if pending.is_gone or pending.is_out:
+        if pending.has_ended or pending.is_being_handled:
             # Messages that are being handled are checked for expiry when their handler finishes.
             return ()
         self._mark_ended(pending)
-        sequence.drop(pending)
+        sequence.mark_expired(pending)
         self.wake(sequence)
         return (DeleteMessages((pending.span,), RemovalCause.EXPIRED),)
 
@@ -691,7 +686,7 @@ class DurableReceiver:
 
     # -- starting deliveries -------------------------------------------------------------------------------------------
 
-    def settle(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
+    def advance(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
         """Fire the due timers, start all possible deliveries, and return ``effects`` with the new effects added."""
         timers = self.timers
         while timers:
@@ -707,42 +702,42 @@ class DurableReceiver:
 
     def _deliver(self, now: float, agent: ReceivingAgent) -> Iterator[DeliverSpan | MakeDeadLetter]:
         """Start deliveries to an agent until its slots are full, or no sequence has a message ready."""
-        while (sequence := agent.next()) is not None:
+        while (sequence := agent.pop_ready_sequence()) is not None:
             pending = sequence.head()
             if pending is None or not self.can_deliver(sequence):
                 # ``wake`` queues the sequence again when it has a message that can be delivered.
                 continue
-            if pending.attempts >= self._attempts:
+            if pending.attempts >= self._max_attempts:
                 self._mark_ended(sequence.waiting.popleft())
                 self.wake(sequence)
                 yield MakeDeadLetter(
-                    pending.span, _no_attempts_text(pending.attempts, self._attempts), pending.attempts
+                    pending.span, _no_attempts_text(pending.attempts, self._max_attempts), pending.attempts
                 )
                 continue
             if pending.is_poison_candidate and not self._admit_candidate(now, sequence, pending):
                 continue
             sequence.waiting.popleft()
-            sequence.out = pending
+            sequence.delivering = pending
             agent.running += 1
-            pending.is_out = True
+            pending.is_being_handled = True
             pending.attempts += 1
-            must_count_first = pending.must_count_first
+            must_record_attempt = pending.must_record_attempt
             # Clear the flag, so that the rest of the span does not wait for another commit if it is requeued.
-            pending.must_count_first = False
-            yield DeliverSpan(pending.span, pending.attempts, must_count_first=must_count_first)
+            pending.must_record_attempt = False
+            yield DeliverSpan(pending.span, pending.attempts, must_record_attempt=must_record_attempt)
 
     def _admit_candidate(self, now: float, sequence: InboundSequence, pending: PendingSpan) -> bool:
         """Try to start delivering a poison candidate. Returns False, and blocks its sequence, if it must wait.
 
         A candidate gets its last attempt alone, so that it is not blamed for another message's crash.
         """
-        is_last_attempt = pending.attempts > 0 and pending.attempts == self._attempts - 1
+        is_last_attempt = pending.attempts > 0 and pending.attempts == self._max_attempts - 1
         # Checking the first entry is enough, because a last attempt starts only while no other candidate runs.
         is_other_on_last_attempt = next(iter(self._running_candidates.values()), False)
         would_not_be_alone = is_last_attempt and self._running_candidates
         would_disturb_other = is_other_on_last_attempt and (pending.attempts or now < self._isolated_until)
         if would_not_be_alone or would_disturb_other:
-            self._blocked[sequence] = None
+            self._blocked_candidates[sequence] = None
             return False
         self._running_candidates[sequence] = is_last_attempt
         if is_last_attempt:
@@ -751,14 +746,16 @@ class DurableReceiver:
         return True
 
     def _wake_blocked(self, _now: float = 0.0, _: None = None) -> Iterable[ReceiverEffect]:
-        blocked = self._blocked
-        self._blocked = {}
+        blocked = self._blocked_candidates
+        self._blocked_candidates = {}
         for sequence in blocked:
             self.wake(sequence)
         return ()
 
     def can_deliver(self, sequence: InboundSequence) -> bool:
-        return sequence.out is None and sequence.retry_at is None and sequence.suspended_until is None
+        return sequence.delivering is None and sequence.retry_at is None and sequence.suspended_until is None
+
+    # -- sequences and their queues ------------------------------------------------------------------------------------
 
     def _sequence_of(self, key: SequenceKey) -> InboundSequence:
         found = self.sequences.get(key)
@@ -783,6 +780,13 @@ class DurableReceiver:
         self._schedule_expiry(sequence, pending)
         self.wake(sequence)
 
+    def _requeue_after(self, sequence: InboundSequence, pending: PendingSpan, last: int) -> None:
+        """Shorten ``pending`` to end at number ``last``, and put its other messages at the front of the queue."""
+        remainder = PendingSpan(pending.span._replace(first=last + 1), must_record_attempt=False)
+        pending.span = pending.span._replace(last=last)
+        sequence.waiting.appendleft(remainder)
+        self._schedule_expiry(sequence, remainder)
+
     def _schedule_expiry(self, sequence: InboundSequence, pending: PendingSpan) -> None:
         """Start the expiry timer of a span, if the span has an expiry time."""
         if pending.span.expires_at is not None:
@@ -790,30 +794,30 @@ class DurableReceiver:
             self._schedule(pending.span.expires_at, self._expire, (sequence, pending))
 
     def _mark_ended(self, pending: PendingSpan) -> None:
-        pending.is_gone = True
+        pending.has_ended = True
         if pending.span.expires_at is not None:
             self._expiring -= 1
 
-    def _delivered(self, span: ReceivedSpan) -> tuple[InboundSequence, PendingSpan]:
+    def _delivery_of(self, span: ReceivedSpan) -> tuple[InboundSequence, PendingSpan]:
         """Look up the delivery state of ``span``, which must be with a handler now."""
         sequence = self.sequences.get(span.sequence)
-        pending = sequence.out if sequence is not None else None
+        pending = sequence.delivering if sequence is not None else None
         if sequence is None or pending is None or pending.span.last != span.last:
             raise InternalError(f"{span} was marked as finished, but was never delivered")
         return sequence, pending
 
-    def _end_delivery(self, sequence: InboundSequence, pending: PendingSpan | None = None) -> None:
-        """End a sequence's current delivery, and free the concurrency slot. If ``pending`` is given, requeue it."""
-        if sequence.out is not None:
-            sequence.out.is_out = False
-            sequence.out = None
+    def _end_delivery(self, sequence: InboundSequence, *, requeue: PendingSpan | None = None) -> None:
+        """End a sequence's current delivery, and free the concurrency slot."""
+        if sequence.delivering is not None:
+            sequence.delivering.is_being_handled = False
+            sequence.delivering = None
         sequence.agent.running -= 1
         # Blocked poison candidates may start once a last attempt has ended, or no other candidate is running.
         was_last_attempt = self._running_candidates.pop(sequence, None)
         if was_last_attempt is not None and (was_last_attempt or not self._running_candidates):
             self._wake_blocked()
-        if pending is not None:
-            sequence.waiting.appendleft(pending)
+        if requeue is not None:
+            sequence.waiting.appendleft(requeue)
         self.wake(sequence)
 
 
@@ -822,4 +826,4 @@ def _is_obsolete_expiry(argument: object) -> bool:
     if not isinstance(argument, tuple):
         return False
     _, pending = argument
-    return bool(pending.is_gone)
+    return bool(pending.has_ended)

@@ -1,7 +1,6 @@
 """``DurableSender`` decides when each message in a sender's journal is sent, and to which node.
 
-It works on *spans*: ranges of consecutive messages in a *sequence*, the stream to one agent at one priority. A span is
-*out* while it awaits an acknowledgement.
+It works on *spans*: ranges of consecutive messages in a *sequence*, the stream to one agent at one priority.
 """
 
 from __future__ import annotations
@@ -42,14 +41,14 @@ class OutboxState(enum.Enum):
     """Whether a range of messages is waiting to be sent, awaits an acknowledgement, or needs no further sending."""
 
     WAITING = "waiting"
-    OUT = "out"
-    GONE = "gone"
+    UNACKED = "unacked"
+    ENDED = "ended"
 
 
 # These aliases are for speed: each lookup of an enum member costs 100 ns in CPython 3.11.
 WAITING = OutboxState.WAITING
-OUT = OutboxState.OUT
-GONE = OutboxState.GONE
+UNACKED = OutboxState.UNACKED
+ENDED = OutboxState.ENDED
 
 
 class OutboxEntry:
@@ -65,18 +64,18 @@ class OutboxEntry:
 
 
 class OutboundSequence:
-    """The sender's queue for one agent and priority. Unsent messages are in ``waiting``, unacked ones in ``out``."""
+    """The sender's queue for one agent and priority."""
 
     __slots__ = (
-        "gone",
+        "expired_count",
         "is_paused",
         "max_sent",
         "newest",
         "next_node",
         "node",
-        "out",
         "priority",
         "to_agent",
+        "unacked",
         "waiting",
     )
 
@@ -84,9 +83,9 @@ class OutboundSequence:
         self.to_agent = to_agent
         self.priority = priority
         self.waiting: deque[OutboxEntry] = deque()
-        self.out: deque[OutboxEntry] = deque()
+        self.unacked: deque[OutboxEntry] = deque()
         # This counts the spans in ``waiting`` that have expired and are not removed yet.
-        self.gone = 0
+        self.expired_count = 0
         # This is the highest message number that has been queued so far.
         self.newest = 0
         # If true, nothing is sent, and acknowledgements are ignored. The sender pauses while it renumbers messages,
@@ -102,31 +101,31 @@ class OutboundSequence:
     def has_waiting(self) -> bool:
         """Drop expired spans from the front of ``waiting``, and return whether any span remains."""
         waiting = self.waiting
-        while waiting and waiting[0].state is GONE:
+        while waiting and waiting[0].state is ENDED:
             waiting.popleft()
-            self.gone -= 1
+            self.expired_count -= 1
         return bool(waiting)
 
-    def drop(self, slack: int) -> None:
+    def mark_expired(self, slack: int) -> None:
         """Count a waiting span as expired, and remove such spans once they exceed ``slack`` and half the queue."""
-        self.gone += 1
-        if self.gone > slack and self.gone * 2 > len(self.waiting):
-            self.waiting = deque(entry for entry in self.waiting if entry.state is not GONE)
-            self.gone = 0
+        self.expired_count += 1
+        if self.expired_count > slack and self.expired_count * 2 > len(self.waiting):
+            self.waiting = deque(entry for entry in self.waiting if entry.state is not ENDED)
+            self.expired_count = 0
 
 
 class ReceivingNode:
     """Builds the batches for one node. Higher priorities go first, and sequences of equal priority take turns."""
 
-    __slots__ = ("_batch_count", "_last_assigned", "_queues", "node_id", "out", "out_bytes")
+    __slots__ = ("_batch_count", "_last_assigned", "_queues", "node_id", "unacked", "unacked_bytes")
 
     def __init__(self, node_id: str, last_assigned: Callable[[int, int], int]) -> None:
         """``DurableSender.__init__`` explains ``last_assigned``."""
         self._last_assigned = last_assigned
         self.node_id = node_id
         # These sequences have spans that the node has not acknowledged yet.
-        self.out: dict[OutboundSequence, None] = {}
-        self.out_bytes = 0
+        self.unacked: dict[OutboundSequence, None] = {}
+        self.unacked_bytes = 0
         # Each priority has a round-robin queue of the sequences that have messages to send.
         self._queues: dict[int, OrderedDict[OutboundSequence, None]] = {}
         self._batch_count = 0
@@ -163,7 +162,7 @@ class ReceivingNode:
 
     def _fill_batch(self, spans: list[SentSpan], afters: list[int]) -> None:
         """Collect one batch in ``spans``. For each span, ``afters`` gets the number of the preceding message."""
-        room_bytes = min(BATCH_BYTES, WINDOW_BYTES - self.out_bytes)
+        room_bytes = min(BATCH_BYTES, WINDOW_BYTES - self.unacked_bytes)
         for priority in self._priority_order():
             queue = self._queues[priority]
             while queue:
@@ -175,12 +174,12 @@ class ReceivingNode:
                 if cost > room_bytes:
                     # The span does not fit, so it normally waits for a later batch. A span larger than ``BATCH_BYTES``
                     # would never fit, so it gets a batch of its own.
-                    exceeds_window = self.out_bytes and self.out_bytes + cost > WINDOW_BYTES
+                    exceeds_window = self.unacked_bytes and self.unacked_bytes + cost > WINDOW_BYTES
                     if spans or exceeds_window:
                         return
                     room_bytes = cost
                 quantum = room_bytes if len(queue) == 1 else max(cost, min(room_bytes, QUANTUM_BYTES))
-                room_bytes -= self._take(sequence, quantum, spans, afters)
+                room_bytes -= self._add_to_batch(sequence, quantum, spans, afters)
                 if sequence.waiting:
                     queue.move_to_end(sequence)
                 else:
@@ -188,30 +187,30 @@ class ReceivingNode:
                 if room_bytes < RECORD_BYTES:
                     return
 
-    def _take(self, sequence: OutboundSequence, budget: int, spans: list[SentSpan], afters: list[int]) -> int:
+    def _add_to_batch(self, sequence: OutboundSequence, budget: int, spans: list[SentSpan], afters: list[int]) -> int:
         """Add up to ``budget`` bytes of waiting messages to the batch ``spans``. Returns the bytes added."""
         waiting = sequence.waiting
-        out = sequence.out
+        unacked = sequence.unacked
         used = 0
-        after = out[-1].span.last if out else self._last_assigned(sequence.to_agent, sequence.priority)
+        after = unacked[-1].span.last if unacked else self._last_assigned(sequence.to_agent, sequence.priority)
         while waiting:
             entry = waiting[0]
-            if entry.state is GONE:
+            if entry.state is ENDED:
                 waiting.popleft()
-                sequence.gone -= 1
+                sequence.expired_count -= 1
                 continue
             if used + entry.cost > budget:
                 break
             used += entry.cost
-            entry.state = OUT
-            out.append(waiting.popleft())
+            entry.state = UNACKED
+            unacked.append(waiting.popleft())
             spans.append(entry.span)
             afters.append(after)
             after = entry.span.last
         sequence.node = self
         sequence.max_sent = max(sequence.max_sent, after)
-        self.out[sequence] = None
-        self.out_bytes += used
+        self.unacked[sequence] = None
+        self.unacked_bytes += used
         return used
 
 
@@ -302,7 +301,7 @@ class DurableSender:
     def forget_idle(self) -> None:
         """Stop tracking the agents and nodes without pending messages. Later acknowledgements for them are ignored."""
         for agent, sequences in list(self._sequences_by_agent.items()):
-            if not any(sequence.out or sequence.has_waiting() for sequence in sequences):
+            if not any(sequence.unacked or sequence.has_waiting() for sequence in sequences):
                 del self._sequences_by_agent[agent]
                 self._locations.pop(agent, None)
                 for sequence in sequences:
@@ -323,7 +322,7 @@ class DurableSender:
             if sequence is not None:
                 self._end_acknowledged(sequence, last, spans)
                 touched.append(sequence)
-        return (*_forget(spans, RemovalCause.ACKED), *self.advance(now, touched))
+        return (*_forget_effects(spans, RemovalCause.ACKED), *self.advance(now, touched))
 
     def gap(self, now: float, node_id: str, to_agent: int, priority: int, last: int) -> tuple[SenderEffect, ...]:
         """Resend the messages that follow number ``last``, because the node has reported them missing.
@@ -337,8 +336,8 @@ class DurableSender:
         self._end_acknowledged(sequence, last, spans)
         expired = self._requeue_unacked(sequence, now)
         return (
-            *_forget(spans, RemovalCause.ACKED),
-            *_forget(expired, RemovalCause.EXPIRED),
+            *_forget_effects(spans, RemovalCause.ACKED),
+            *_forget_effects(expired, RemovalCause.EXPIRED),
             *self.advance(now, (sequence,)),
         )
 
@@ -347,11 +346,11 @@ class DurableSender:
         node = self._nodes.get(node_id)
         if node is None:
             return ()
-        sequences = list(node.out)
+        sequences = list(node.unacked)
         expired: list[SentSpan] = []
         for sequence in sequences:
             expired += self._requeue_unacked(sequence, now)
-        return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, sequences))
+        return (*_forget_effects(expired, RemovalCause.EXPIRED), *self.advance(now, sequences))
 
     def put_back(self, now: float, spans: Sequence[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
         """Resend messages that the receiver acknowledged but later lost. They go to the front of the queue."""
@@ -365,18 +364,21 @@ class DurableSender:
             sequence.max_sent = max(sequence.max_sent, span.last)
             if expires_at is not None:
                 self._schedule_expiry(entry, expires_at)
-        return (*_forget(expired, RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
+        return (*_forget_effects(expired, RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
 
     def set_paused(self, now: float, to_agent: int, priority: int, *, is_paused: bool) -> tuple[SenderEffect, ...]:
         """Pause or resume sending to an agent at one priority. Either way, unacknowledged messages are requeued."""
         sequence = self._sequence(to_agent, priority)
         sequence.is_paused = is_paused
-        return (*_forget(self._requeue_unacked(sequence, now), RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
+        return (
+            *_forget_effects(self._requeue_unacked(sequence, now), RemovalCause.EXPIRED),
+            *self.advance(now, (sequence,)),
+        )
 
     def spans_of(self, to_agent: int, priority: int) -> Iterator[SentSpan]:
         """Yield the unacknowledged spans for an agent and priority, in order."""
         if (sequence := self.sequences.get((to_agent, priority))) is not None:
-            yield from (entry.span for entry in chain(sequence.out, sequence.waiting) if entry.state is not GONE)
+            yield from (entry.span for entry in chain(sequence.unacked, sequence.waiting) if entry.state is not ENDED)
 
     def max_sent_to(self, node_id: str, to_agent: int, priority: int) -> int | None:
         """Return the highest message number that may have been sent to an agent at this priority.
@@ -391,16 +393,16 @@ class DurableSender:
     def withdraw(self, now: float, span: SentSpan) -> tuple[SenderEffect, ...]:
         """Remove ``span`` from the send queue, without deleting its messages from the journal."""
         sequence = self.sequences[span.to_agent, span.priority]
-        for queue in (sequence.out, sequence.waiting):
-            entry = next((entry for entry in queue if entry.span == span and entry.state is not GONE), None)
+        for queue in (sequence.unacked, sequence.waiting):
+            entry = next((entry for entry in queue if entry.span == span and entry.state is not ENDED), None)
             if entry is None:
                 continue
             queue.remove(entry)
-            self._mark_gone(entry)
-            if queue is sequence.out and sequence.node is not None:
-                sequence.node.out_bytes -= entry.cost
+            self._mark_ended(entry)
+            if queue is sequence.unacked and sequence.node is not None:
+                sequence.node.unacked_bytes -= entry.cost
                 if not queue:
-                    sequence.node.out.pop(sequence, None)
+                    sequence.node.unacked.pop(sequence, None)
         return self.advance(now, (sequence,))
 
     def handle_timeout(self, now: float) -> tuple[SenderEffect, ...]:
@@ -413,16 +415,19 @@ class DurableSender:
         return expires_at
 
     def is_out(self, to_agent: int, priority: int, number: int) -> bool:
+        """Whether the message has been sent, and awaits its acknowledgement."""
         sequence = self.sequences.get((to_agent, priority))
         return (
             sequence is not None
-            and bool(sequence.out)
-            and sequence.out[0].span.first <= number <= sequence.out[-1].span.last
+            and bool(sequence.unacked)
+            and sequence.unacked[0].span.first <= number <= sequence.unacked[-1].span.last
         )
 
     def is_all_acked(self, agent: int) -> bool:
         """Whether the agent's node has acknowledged all messages for the agent."""
-        return not any(sequence.out or sequence.has_waiting() for sequence in self._sequences_by_agent.get(agent, ()))
+        return not any(
+            sequence.unacked or sequence.has_waiting() for sequence in self._sequences_by_agent.get(agent, ())
+        )
 
     def is_unsent(self, span: SentSpan) -> bool:
         """Whether the span was never sent, so that no node can have stored it."""
@@ -432,12 +437,12 @@ class DurableSender:
     @property
     def waiting(self) -> int:
         """The number of spans that are waiting to be sent."""
-        return sum(len(sequence.waiting) - sequence.gone for sequence in self.sequences.values())
+        return sum(len(sequence.waiting) - sequence.expired_count for sequence in self.sequences.values())
 
-    def out_bytes(self, node_id: str) -> int:
+    def unacked_bytes(self, node_id: str) -> int:
         """Return the size of a node's unacknowledged messages, including ``RECORD_BYTES`` of overhead for each."""
         node = self._nodes.get(node_id)
-        return node.out_bytes if node is not None else 0
+        return node.unacked_bytes if node is not None else 0
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
@@ -463,42 +468,42 @@ class DurableSender:
 
     def _end_acknowledged(self, sequence: OutboundSequence, last: int, spans: list[SentSpan]) -> None:
         """Finish the spans that the node has acknowledged, and append them to ``spans``."""
-        out = sequence.out
+        unacked = sequence.unacked
         node = sequence.node
-        while out and out[0].span.last <= last:
-            entry = out.popleft()
+        while unacked and unacked[0].span.last <= last:
+            entry = unacked.popleft()
             if node is not None:
-                node.out_bytes -= entry.cost
-            self._mark_gone(entry)
+                node.unacked_bytes -= entry.cost
+            self._mark_ended(entry)
             spans.append(entry.span)
-        if not out and node is not None:
-            node.out.pop(sequence, None)
+        if not unacked and node is not None:
+            node.unacked.pop(sequence, None)
             # A late acknowledgement may also cover messages that were requeued when the session was lost.
             waiting = sequence.waiting
             while waiting and waiting[0].span.last <= last:
                 entry = waiting.popleft()
-                if entry.state is GONE:
-                    sequence.gone -= 1
+                if entry.state is ENDED:
+                    sequence.expired_count -= 1
                     continue
-                self._mark_gone(entry)
+                self._mark_ended(entry)
                 spans.append(entry.span)
 
     def _requeue_unacked(self, sequence: OutboundSequence, now: float) -> list[SentSpan]:
         """Requeue the sequence's unacknowledged spans. Expired spans are dropped and returned."""
         expired = []
         node = sequence.node
-        while sequence.out:
-            entry = sequence.out.pop()
+        while sequence.unacked:
+            entry = sequence.unacked.pop()
             if node is not None:
-                node.out_bytes -= entry.cost
+                node.unacked_bytes -= entry.cost
             if entry.expires_at is not None and entry.expires_at <= now:
-                self._mark_gone(entry)
+                self._mark_ended(entry)
                 expired.append(entry.span)
             else:
                 entry.state = WAITING
                 sequence.waiting.appendleft(entry)
         if node is not None:
-            node.out.pop(sequence, None)
+            node.unacked.pop(sequence, None)
         expired.reverse()
         return expired
 
@@ -516,7 +521,7 @@ class DurableSender:
             location = None if sequence.is_paused else self._locations.get(sequence.to_agent)
             # Send nothing while the agent's node is unknown, or while its previous node has unacknowledged messages.
             has_moved = sequence.node is not None and sequence.node.node_id != location
-            if location is None or (has_moved and sequence.out):
+            if location is None or (has_moved and sequence.unacked):
                 sequence.next_node = None
                 continue
             node = self._nodes.get(location)
@@ -539,12 +544,12 @@ class DurableSender:
         # Finished spans stay in the heap. Remove them once they outnumber the others by more than ``SPARE``.
         if len(self.expiries) > 2 * self._expiring + SPARE:
             self.expiries = [
-                (due_at, serial, queued) for due_at, serial, queued in self.expiries if queued.state is not GONE
+                (due_at, serial, queued) for due_at, serial, queued in self.expiries if queued.state is not ENDED
             ]
             heapify(self.expiries)
 
-    def _mark_gone(self, entry: OutboxEntry) -> None:
-        entry.state = GONE
+    def _mark_ended(self, entry: OutboxEntry) -> None:
+        entry.state = ENDED
         if entry.expires_at is not None:
             self._expiring -= 1
 
@@ -558,11 +563,11 @@ class DurableSender:
                 break
             heappop(expiries)
             if entry.state is WAITING:
-                self._mark_gone(entry)
-                self.sequences[entry.span.to_agent, entry.span.priority].drop(SPARE)
+                self._mark_ended(entry)
+                self.sequences[entry.span.to_agent, entry.span.priority].mark_expired(SPARE)
                 spans.append(entry.span)
-        return _forget(spans, RemovalCause.EXPIRED)
+        return _forget_effects(spans, RemovalCause.EXPIRED)
 
 
-def _forget(spans: list[SentSpan], cause: RemovalCause) -> tuple[SenderEffect, ...]:
+def _forget_effects(spans: list[SentSpan], cause: RemovalCause) -> tuple[SenderEffect, ...]:
     return (ForgetMessages(tuple(spans), cause),) if spans else ()

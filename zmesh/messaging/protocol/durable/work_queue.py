@@ -19,12 +19,13 @@ from itertools import takewhile
 from typing import Final
 
 from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
-from zmesh.messaging.protocol.durable.receiver import ANY_NUMBER
+from zmesh.messaging.protocol.durable.receiver import MAX_MESSAGE_NUMBER
 
 # A member of a queue group gets twice as many messages in advance as it has finished in one measuring period, within
 # these limits. Further messages wait on the sender, from where they can go to any member.
 MIN_PREFETCH: Final = 2
 MAX_PREFETCH: Final = 4096
+UNLIMITED_PREFETCH: Final = 1 << 62
 
 
 class WorkBacklog:
@@ -32,6 +33,11 @@ class WorkBacklog:
 
     The counts decide which agent is the least busy, and how many items a member of a queue gets in advance: its
     *prefetch*, as in AMQP, except that it follows the member's speed.
+
+    An item is counted in two stages, and ``work_of`` is the sum of both:
+
+    1. From ``reserve`` to ``unreserve``, it is only a count. It awaits its commit, or a member of its queue with room.
+    2. From ``add`` to ``remove``, it is committed for one agent, and its span is in ``spans``.
     """
 
     def __init__(self) -> None:
@@ -42,21 +48,20 @@ class WorkBacklog:
         self.finished: Counter[int] = Counter()  # Counts those that have ended since ``update_prefetch``.
         self.is_draining = False  # While the node leaves, the prefetch is unlimited.
         # Older messages are waiting for these members to have room, so newer messages must not take that room.
-        self.awaited: set[int] = set()
-        # This counts the messages that are not in ``spans``: they are uncommitted, or wait for a member of their queue.
-        self._reserved: Counter[int] = Counter()
-        self._finished_before: Counter[int] = Counter()  # ``finished`` had these values in the previous period.
+        self.claimed_members: set[int] = set()
+        self._reserved_items: Counter[int] = Counter()
+        self._finished_last_period: Counter[int] = Counter()
 
     def work_of(self, agent_id: int) -> int:
         """How many unfinished work items an agent has, with those that are not committed yet."""
-        return self.unfinished[agent_id] + self._reserved[agent_id]
+        return self.unfinished[agent_id] + self._reserved_items[agent_id]
 
     def reserve(self, agent_id: int, count: int) -> None:
         """Count items for an agent until their commit, so that the next choice of an agent sees them."""
-        self._reserved[agent_id] += count
+        self._reserved_items[agent_id] += count
 
     def unreserve(self, agent_id: int, count: int) -> None:
-        _subtract(self._reserved, agent_id, count)
+        _subtract(self._reserved_items, agent_id, count)
 
     def add(self, span: SentSpan, target: str) -> None:
         self.spans.setdefault((span.to_agent, span.priority, target), {})[span] = None
@@ -69,7 +74,7 @@ class WorkBacklog:
         if not spans:
             del self.spans[span.to_agent, span.priority, target]
 
-    def spans_of(self, to_agent: int, priority: int, last: int = ANY_NUMBER) -> list[SentSpan]:
+    def spans_of(self, to_agent: int, priority: int, last: int = MAX_MESSAGE_NUMBER) -> list[SentSpan]:
         """The spans of one sequence for all targets, without those that begin after ``last``, if that is given."""
         found: list[SentSpan] = []
         for (its_agent, its_priority, _), spans in self.spans.items():
@@ -80,19 +85,19 @@ class WorkBacklog:
     def room(self, agent_id: int) -> int:
         """How many more messages a member of a queue may get now. It can be negative."""
         if self.is_draining:
-            return ANY_NUMBER  # This huge number means "no limit".
+            return UNLIMITED_PREFETCH
         # The current period may have only just begun, so take the better of this period and the previous one.
-        finished = max(self.finished[agent_id], self._finished_before[agent_id])
+        finished = max(self.finished[agent_id], self._finished_last_period[agent_id])
         prefetch = min(max(2 * finished, MIN_PREFETCH), MAX_PREFETCH)
         return prefetch - self.work_of(agent_id)
 
     def least_busy(self, members: Iterable[int]) -> int | None:
         """The member with the least work, among those that have room."""
-        return min((one for one in members if self.room(one) > 0), key=self.work_of, default=None)
+        return min((member for member in members if self.room(member) > 0), key=self.work_of, default=None)
 
     def update_prefetch(self) -> None:
         """Begin the next period in which the members' speed is measured."""
-        self._finished_before = self.finished
+        self._finished_last_period = self.finished
         self.finished = Counter()
 
 
@@ -109,8 +114,7 @@ class AssignedWork:
     def __init__(self) -> None:
         # For each sequence, this maps a span to the node that stores it.
         self._stored: dict[OutboxKey, OrderedDict[SentSpan, str]] = {}
-        # All messages of a sequence up to this number have ended.
-        self._ended: dict[OutboxKey, int] = {}
+        self._ended_up_to: dict[OutboxKey, int] = {}
 
     def __contains__(self, span: SentSpan) -> bool:
         return span in self._stored.get(span.sequence, ())
@@ -119,17 +123,17 @@ class AssignedWork:
         """Return (agent, priority, last stored number) for each sequence that has unfinished spans."""
         return [(*key, next(reversed(spans)).last) for key, spans in self._stored.items()]
 
-    def stored(self, span: SentSpan, node_id: str) -> None:
+    def mark_stored(self, span: SentSpan, node_id: str) -> None:
         """Record that the agent's node has stored the span."""
         self._stored.setdefault(span.sequence, OrderedDict())[span] = node_id
 
-    def ended(self, to_agent: int, priority: int, last: int) -> list[SentSpan]:
-        """Record that all messages of a sequence up to ``last`` have ended. Returns the finished spans."""
+    def pop_ended(self, to_agent: int, priority: int, last: int) -> list[SentSpan]:
+        """Record that a sequence has ended up to number ``last``. Remove and return the spans that this finishes."""
         key = to_agent, priority
         spans = self._stored.get(key)
         if spans is None:
             return []
-        self._ended[key] = max(last, self._ended.get(key, 0))
+        self._ended_up_to[key] = max(last, self._ended_up_to.get(key, 0))
         finished = []
         while spans and next(iter(spans)).last <= last:
             span, _ = spans.popitem(last=False)
@@ -137,11 +141,11 @@ class AssignedWork:
         self._forget_if_empty(key)
         return finished
 
-    def beyond(self, to_agent: int, priority: int, last: int) -> list[SentSpan]:
-        """The sequence's spans after ``last``, which the node had reported as stored, and now reports as missing."""
+    def spans_after(self, to_agent: int, priority: int, last: int) -> list[SentSpan]:
+        """The sequence's spans that have a message with a number above ``last``."""
         return [span for span in self._stored.get((to_agent, priority), ()) if span.last > last]
 
-    def within(self, to_agent: int, priority: int, first: int, last: int) -> Iterator[SentSpan]:
+    def spans_overlapping(self, to_agent: int, priority: int, first: int, last: int) -> Iterator[SentSpan]:
         """Yield the sequence's spans that overlap the numbers ``first`` to ``last``."""
         spans = takewhile(lambda span: span.first <= last, self._stored.get((to_agent, priority), ()))
         return (span for span in spans if span.last >= first)
@@ -160,9 +164,9 @@ class AssignedWork:
         spans = self._stored.get((to_agent, priority))
         return next(reversed(spans)).last if spans else 0
 
-    def first_left(self, span: SentSpan) -> int:
+    def first_unfinished(self, span: SentSpan) -> int:
         """The number of the span's first message that is not known to have ended."""
-        return max(span.first, self._ended.get(span.sequence, 0) + 1)
+        return max(span.first, self._ended_up_to.get(span.sequence, 0) + 1)
 
     def remove(self, span: SentSpan) -> str:
         """Remove a span that another agent has taken over. Returns the node that still stores it."""
@@ -173,7 +177,7 @@ class AssignedWork:
     def _forget_if_empty(self, key: OutboxKey) -> None:
         if not self._stored[key]:
             del self._stored[key]
-            self._ended.pop(key, None)
+            self._ended_up_to.pop(key, None)
 
 
 class Reachability(enum.Enum):
@@ -205,11 +209,11 @@ class AbsenceTracker:
         timeout_s = self._silent_s if reachability is Reachability.SILENT else min(ABSENT_S, self._silent_s)
         return now - self._since.setdefault(agent, now) >= timeout_s
 
-    def heard_of(self, agent: int) -> None:
+    def restart_timeout(self, agent: int) -> None:
         """Restart the timeout, because the agent's node is about to continue its work."""
         self._since.pop(agent, None)
 
-    def keep(self, agents: Iterable[int]) -> None:
+    def keep_only(self, agents: Iterable[int]) -> None:
         """Keep tracking only ``agents``, because the others have no work left."""
         self._since = {agent: self._since[agent] for agent in agents if agent in self._since}
 

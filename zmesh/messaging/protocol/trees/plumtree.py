@@ -137,44 +137,43 @@ TreeEffect = SendTo | DeliverBroadcast | LostBroadcasts
 class Neighbours:
     """The set of this node's neighbours, which also collects the effects of the current input.
 
-    A neighbour is *open* unless it is held back because it does not read its messages. Messages to a neighbour that is
-    not open are dropped. Holding back a neighbour is unrelated to holding frames.
+    A neighbour is active, or paused because it does not read its messages. Messages to a paused one are dropped.
     """
 
-    __slots__ = ("_effects", "_is_open")
+    __slots__ = ("_effects", "_is_active")
 
     def __init__(self) -> None:
-        self._is_open: dict[str, bool] = {}
+        self._is_active: dict[str, bool] = {}
         self._effects: list[TreeEffect] = []
 
     def __contains__(self, name: object) -> bool:
-        return name in self._is_open
+        return name in self._is_active
 
     @property
     def names(self) -> tuple[str, ...]:
-        return tuple(self._is_open)
+        return tuple(self._is_active)
 
     def add(self, name: str) -> None:
-        """Add a neighbour, or stop holding it back."""
-        self._is_open[name] = True
+        """Add a neighbour, or resume it."""
+        self._is_active[name] = True
 
     def drop(self, name: str) -> bool:
         """Remove a neighbour. Returns whether it was one."""
-        return self._is_open.pop(name, None) is not None
+        return self._is_active.pop(name, None) is not None
 
-    def is_open(self, name: str) -> bool:
-        """Whether this is a neighbour that is not held back."""
-        return self._is_open.get(name, False)
+    def is_active(self, name: str) -> bool:
+        """Whether this is a neighbour that is not paused."""
+        return self._is_active.get(name, False)
 
-    def hold_back(self, name: str) -> bool:
-        """Send nothing more to a neighbour. Returns whether it was open before."""
-        was_open = self.is_open(name)
-        if was_open:
-            self._is_open[name] = False
-        return was_open
+    def pause(self, name: str) -> bool:
+        """Send nothing more to a neighbour. Returns whether it was active before."""
+        was_active = self.is_active(name)
+        if was_active:
+            self._is_active[name] = False
+        return was_active
 
     def send(self, name: str, message: TreeMessage) -> None:
-        if self._is_open.get(name):
+        if self._is_active.get(name):
             self._effects.append(SendTo(name, message))
 
     def add_effect(self, effect: TreeEffect) -> None:
@@ -206,20 +205,20 @@ class OriginTree:
 
     __slots__ = (
         "announce_at",
-        "asked",
         "children",
         "expected",
-        "floods",
-        "gone",
-        "heard",
+        "floods_next_frame",
+        "gone_below",
+        "graft_at",
         "held",
         "held_bytes",
         "hops",
         "incarnation",
-        "missing_at",
+        "last_grafted",
         "origin",
         "parent",
         "pruned",
+        "reports",
         "retry_at",
     )
 
@@ -234,18 +233,18 @@ class OriginTree:
         self.parent: str | None = None
         self.children: dict[str, None] = dict.fromkeys(children)
         # If true, the next frame goes to all neighbours, which builds the tree.
-        self.floods = False
+        self.floods_next_frame = False
         # These neighbours were sent a Prune, but may not have received it yet.
         self.pruned: dict[str, None] = {}
         # This has what each neighbour has last reported about this origin.
-        self.heard: dict[str, _Reported] = {}
+        self.reports: dict[str, _Reported] = {}
         # Maps a neighbour to the number below which it holds no frames.
-        self.gone: dict[str, int] = {}
+        self.gone_below: dict[str, int] = {}
         # This neighbour was sent the last Graft, and has until ``retry_at`` to answer.
-        self.asked: str | None = None
+        self.last_grafted: str | None = None
         self.retry_at = 0.0
         # At this time, announced messages that have still not arrived are requested.
-        self.missing_at: float | None = None
+        self.graft_at: float | None = None
         # At this time, the position is announced to the neighbours that are not children.
         self.announce_at: float | None = None
         self.held: deque[BroadcastFrame] = deque()
@@ -254,13 +253,13 @@ class OriginTree:
     def restart(self, incarnation: int) -> None:
         """Continue as a later incarnation of the same node."""
         self.incarnation = incarnation
-        self.floods = True
-        self.heard.clear()
+        self.floods_next_frame = True
+        self.reports.clear()
 
     @property
     def known_end(self) -> int:
         """The highest position that a neighbour has reported."""
-        return max((reported.position for reported in self.heard.values()), default=0)
+        return max((reported.position for reported in self.reports.values()), default=0)
 
     @property
     def oldest_held(self) -> int:
@@ -275,24 +274,26 @@ class OriginTree:
         """Remove a neighbour that is gone, or has started again."""
         self.children.pop(neighbour, None)
         self.pruned.pop(neighbour, None)
-        self.heard.pop(neighbour, None)
-        self.gone.pop(neighbour, None)
-        if self.asked == neighbour:
-            self.asked = None
+        self.reports.pop(neighbour, None)
+        self.gone_below.pop(neighbour, None)
+        if self.last_grafted == neighbour:
+            self.last_grafted = None
             self.retry_at = 0.0
         if self.parent == neighbour:
             self.parent = None
 
     def is_behind(self, neighbour: str) -> bool:
         """Whether to announce the position: the neighbour is no child, and has not reported at least the same one."""
-        return neighbour not in self.children and self.heard.get(neighbour, _NOTHING_REPORTED).position < self.expected
+        return (
+            neighbour not in self.children and self.reports.get(neighbour, _NOTHING_REPORTED).position < self.expected
+        )
 
     def candidates(self) -> list[str]:
         """The neighbours that may hold the missing messages, the nearest to the origin first."""
         found = [
             (reported.hops, order, name)
-            for order, (name, reported) in enumerate(self.heard.items())
-            if reported.position > self.expected and self.gone.get(name, 0) <= self.expected
+            for order, (name, reported) in enumerate(self.reports.items())
+            if reported.position > self.expected and self.gone_below.get(name, 0) <= self.expected
         ]
         return [name for _, _, name in sorted(found)]
 
@@ -424,7 +425,7 @@ class TreeRepair:
 
     def __init__(self, neighbours: Neighbours, hold: HeldFrames, announcer: Announcer, settings: TreeSettings) -> None:
         self._neighbours = neighbours
-        self._hold = hold
+        self._held_frames = hold
         self._announcer = announcer
         self._settings = settings
         # These trees have missing messages.
@@ -432,14 +433,14 @@ class TreeRepair:
 
     def prune(self, tree: OriginTree, neighbour: str) -> None:
         """Tell a neighbour not to push this origin's frames."""
-        if self._neighbours.is_open(neighbour):
+        if self._neighbours.is_active(neighbour):
             tree.pruned[neighbour] = None
             tree.children.pop(neighbour, None)
             self._neighbours.send(neighbour, Prune(tree.origin, tree.incarnation))
 
     def graft(self, now: float, tree: OriginTree, neighbour: str) -> None:
         """Ask a neighbour to push this origin's frames, beginning with the first missing one."""
-        tree.asked = neighbour
+        tree.last_grafted = neighbour
         tree.retry_at = now + self._settings.graft_retry_s
         tree.pruned.pop(neighbour, None)
         tree.children.pop(neighbour, None)
@@ -448,7 +449,7 @@ class TreeRepair:
 
     def fill_gap(self, now: float, tree: OriginTree, sender: str) -> None:
         """Request the frames before one that was pushed too early: the sender has them, or will answer Gone."""
-        if tree.asked != sender or now >= tree.retry_at:
+        if tree.last_grafted != sender or now >= tree.retry_at:
             self.graft(now, tree, sender)
 
     def update_timer(self, now: float, tree: OriginTree) -> None:
@@ -456,14 +457,14 @@ class TreeRepair:
         if tree.known_end > tree.expected:
             self.wait_until(tree, now + self._settings.graft_wait_s)
         else:
-            tree.missing_at = None
+            tree.graft_at = None
             self._waiting.pop(tree, None)
 
-    def announced(self, now: float, tree: OriginTree) -> None:
+    def handle_announcement(self, now: float, tree: OriginTree) -> None:
         """React to a neighbour with messages that are missing here. If there is a parent, it may still push them."""
         if tree.parent is None and now >= tree.retry_at:
             self.ask(now, tree)
-        elif tree.missing_at is None:
+        elif tree.graft_at is None:
             self.wait_until(tree, now + self._settings.graft_wait_s)
 
     def try_shortcut(self, now: float, tree: OriginTree, neighbour: str, hops: int) -> None:
@@ -476,12 +477,12 @@ class TreeRepair:
             tree.parent = neighbour
             self.update_timer(now, tree)
 
-    def orphaned(self, now: float, tree: OriginTree) -> None:
+    def replace_parent(self, now: float, tree: OriginTree) -> None:
         """Replace a lost parent.
 
         The new one must be no further from the origin than this node, so that it is not a descendant.
         """
-        near = [(reported.hops, name) for name, reported in tree.heard.items() if reported.hops <= tree.hops]
+        near = [(reported.hops, name) for name, reported in tree.reports.items() if reported.hops <= tree.hops]
         if tree.candidates():
             self.ask(now, tree)
         elif near:
@@ -497,37 +498,37 @@ class TreeRepair:
         if not candidates:
             self.update_timer(now, tree)
             return
-        # Prefer a neighbour that is open, and that was not asked last time.
-        open_ones = [name for name in candidates if self._neighbours.is_open(name)]
-        others = [name for name in open_ones if name != tree.asked]
-        preferred = others or open_ones or candidates
+        # Prefer a neighbour that is active, and that was not asked last time.
+        active = [name for name in candidates if self._neighbours.is_active(name)]
+        others = [name for name in active if name != tree.last_grafted]
+        preferred = others or active or candidates
         self.graft(now, tree, preferred[0])
 
     def handle_timeout(self, now: float) -> None:
         """Request announced messages that have not arrived."""
         for tree in list(self._waiting):
-            if tree.missing_at is None:
+            if tree.graft_at is None:
                 # The tree's incarnation has ended.
                 del self._waiting[tree]
-            elif tree.missing_at <= now:
+            elif tree.graft_at <= now:
                 self.ask(now, tree)
 
     def next_deadline(self) -> float | None:
-        times = (tree.missing_at for tree in self._waiting)
+        times = (tree.graft_at for tree in self._waiting)
         return min((at for at in times if at is not None), default=None)
 
     def wait_until(self, tree: OriginTree, until: float) -> None:
-        tree.missing_at = until
+        tree.graft_at = until
         self._waiting[tree] = None
 
     def give_up(self, now: float, tree: OriginTree) -> None:
         """Count the missing messages as lost, up to the oldest one that a neighbour still holds."""
-        oldest = min(position for position in tree.gone.values() if position > tree.expected)
+        oldest = min(position for position in tree.gone_below.values() if position > tree.expected)
         self._neighbours.add_effect(
             LostBroadcasts(tree.origin, tree.incarnation, tree.expected, oldest - tree.expected)
         )
         # The held frames must not have a gap.
-        self._hold.clear(tree)
+        self._held_frames.clear(tree)
         tree.expected = oldest
         self._announcer.schedule(now, tree)
 
@@ -537,7 +538,7 @@ class OriginTrees:
 
     def __init__(self, own: OriginTree, hold: HeldFrames, limit: int) -> None:
         self._own = own
-        self._hold = hold
+        self._held_frames = hold
         self._limit = limit
         self._by_origin: dict[str, OriginTree] = {own.origin: own}
         # Counts the messages about an earlier incarnation, or about an origin beyond the limit.
@@ -572,20 +573,20 @@ class OriginTrees:
         return tree
 
     def end(self, tree: OriginTree) -> None:
-        self._hold.clear(tree)
-        tree.missing_at = tree.announce_at = None
+        self._held_frames.clear(tree)
+        tree.graft_at = tree.announce_at = None
         del self._by_origin[tree.origin]
 
     def adopt(self, origin: str, incarnation: int, position: int) -> None:
         """Record that messages below ``position`` were received by PUB/SUB."""
         tree = self.known(origin, incarnation)
         if self.is_newer(origin, incarnation):
-            tree = self.begin(origin, incarnation, position, ())
+            tree = self.begin(origin, incarnation, position, children=())
             if tree is not None:
-                tree.floods = True
+                tree.floods_next_frame = True
         elif tree is not None and position > tree.expected:
             # The held frames must not have a gap.
-            self._hold.clear(tree)
+            self._held_frames.clear(tree)
             tree.expected = position
 
     def positions(self) -> tuple[OriginPosition, ...]:
@@ -624,22 +625,22 @@ class Plumtree:
     def __init__(self, node_id: str, incarnation: int, settings: TreeSettings | None = None) -> None:
         self.node_id = node_id
         self.settings = settings or TreeSettings()
-        self.own = OriginTree(node_id, incarnation, 1, ())
-        self.own.floods = True
+        self.own = OriginTree(node_id, incarnation, expected=1, children=())
+        self.own.floods_next_frame = True
         self.dropped_duplicates = 0
         # A new node skips what was broadcast before it joined. It is new until an older node has sent its positions, or
-        # until ``_settled_at``.
+        # until ``_new_until``.
         self.is_new = True
         self.neighbours = Neighbours()
-        self._hold = self.hold_class(self.settings)
-        self.trees = OriginTrees(self.own, self._hold, self.settings.max_origins)
+        self._held_frames = self.hold_class(self.settings)
+        self.trees = OriginTrees(self.own, self._held_frames, self.settings.max_origins)
         self._announcer = self.announcer_class(self.neighbours, self.settings.announce_delay_s)
-        self._repair = self.repair_class(self.neighbours, self._hold, self._announcer, self.settings)
-        self._settled_at: float | None = None
+        self._repair = self.repair_class(self.neighbours, self._held_frames, self._announcer, self.settings)
+        self._new_until: float | None = None
 
     @property
     def held_bytes(self) -> int:
-        return self._hold.held_bytes
+        return self._held_frames.held_bytes
 
     def position_of(self, origin: str, incarnation: int) -> int:
         """The number of the next message expected of that incarnation; 0 if the incarnation is unknown."""
@@ -661,17 +662,17 @@ class Plumtree:
         self._drop(now, neighbour)
         return self.neighbours.take_effects()
 
-    def hold_back(self, neighbour: str) -> None:
+    def pause(self, neighbour: str) -> None:
         """Send nothing more to a neighbour that does not read its messages."""
-        if self.neighbours.hold_back(neighbour):
+        if self.neighbours.pause(neighbour):
             for tree in self.trees:
                 tree.children.pop(neighbour, None)
                 tree.pruned.pop(neighbour, None)
-                tree.heard.pop(neighbour, None)
+                tree.reports.pop(neighbour, None)
 
     def resume(self, neighbour: str) -> list[TreeEffect]:
         """Continue with a neighbour that has room again. It gets all positions, and requests what it lacks."""
-        if neighbour in self.neighbours and not self.neighbours.is_open(neighbour):
+        if neighbour in self.neighbours and not self.neighbours.is_active(neighbour):
             self.neighbours.add(neighbour)
             self.neighbours.send(neighbour, Positions(PositionsKind.UPDATE, self.trees.positions()))
         return self.neighbours.take_effects()
@@ -679,7 +680,7 @@ class Plumtree:
     def _drop(self, now: float, neighbour: str) -> None:
         if self.neighbours.drop(neighbour):
             for tree in self.trees.remove_neighbour(neighbour):
-                self._repair.orphaned(now, tree)
+                self._repair.replace_parent(now, tree)
 
     # -- origins -------------------------------------------------------------------------------------------------------
 
@@ -695,7 +696,7 @@ class Plumtree:
         self.is_new = False
         self.trees.adopt(origin, incarnation, position)
 
-    def settle(self) -> None:
+    def mark_established(self) -> None:
         """Record that this node is not new: it skips no messages of the origins that it learns of."""
         self.is_new = False
 
@@ -706,7 +707,7 @@ class Plumtree:
             if before is not None:
                 self._end(before)
             others = (name for name in self.neighbours.names if name != sender)
-            return self.trees.begin(origin, incarnation, 1, others)
+            return self.trees.begin(origin, incarnation, position=1, children=others)
         tree = self.trees.known(origin, incarnation)
         if tree is None:
             self.trees.dropped_stale += 1
@@ -723,7 +724,7 @@ class Plumtree:
         """Give this node a new incarnation. Other nodes see another origin, but the numbers continue."""
         # Saving the position is only a precaution: neither call below changes it.
         expected = self.own.expected
-        self._hold.clear(self.own)
+        self._held_frames.clear(self.own)
         self.own.restart(incarnation)
         self.own.expected = expected
 
@@ -739,8 +740,8 @@ class Plumtree:
     def receive(self, now: float, sender: str, message: TreeMessage) -> list[TreeEffect]:
         """Process a message from a neighbour. Messages from other nodes are ignored."""
         if sender in self.neighbours:
-            if self._settled_at is None:
-                self._settled_at = now + self.settings.settle_s
+            if self._new_until is None:
+                self._new_until = now + self.settings.settle_s
             _RECEIVERS[type(message)](self, now, sender, message)
         return self.neighbours.take_effects()
 
@@ -751,8 +752,8 @@ class Plumtree:
         tree = self._tree_for(frame.origin, frame.incarnation, sender)
         if tree is None or tree is self.own:
             return
-        if frame.end > tree.heard.get(sender, _NOTHING_REPORTED).position:
-            tree.heard[sender] = _Reported(frame.end, hops - 1)
+        if frame.end > tree.reports.get(sender, _NOTHING_REPORTED).position:
+            tree.reports[sender] = _Reported(frame.end, hops - 1)
         if frame.first < tree.expected:
             self.dropped_duplicates += 1
             if sender != tree.parent and sender not in tree.pruned:
@@ -770,13 +771,13 @@ class Plumtree:
         """Accept the next frame of an origin: hold it, push it to the children, and announce it to other neighbours."""
         tree.expected = frame.end
         tree.hops = hops
-        if tree.floods and self.neighbours.names:
-            tree.floods = False
+        if tree.floods_next_frame and self.neighbours.names:
+            tree.floods_next_frame = False
             tree.children.update((name, None) for name in self.neighbours.names if name != sender)
-        self._hold.add(now, tree, frame)
+        self._held_frames.add(now, tree, frame)
         gossip = Gossip(frame, hops + 1)
         for child in tree.children:
-            if child != sender and tree.heard.get(child, _NOTHING_REPORTED).position < frame.end:
+            if child != sender and tree.reports.get(child, _NOTHING_REPORTED).position < frame.end:
                 self.neighbours.send(child, gossip)
         self._announcer.schedule(now, tree)
         self._repair.update_timer(now, tree)
@@ -791,12 +792,12 @@ class Plumtree:
     def _receive_graft(self, _now: float, sender: str, graft: Graft) -> None:
         """Make the sender a child, and send it the frames that it lacks. Answer ``Gone`` if they are not held."""
         tree = self.trees.known(graft.origin, graft.incarnation)
-        if tree is None or not self.neighbours.is_open(sender):
+        if tree is None or not self.neighbours.is_active(sender):
             return
         if tree.parent == sender:
             tree.parent = None
         # A Graft does not say how far its sender is from the origin, so assume the worst.
-        tree.heard[sender] = _Reported(graft.position, MAX_HOPS)
+        tree.reports[sender] = _Reported(graft.position, MAX_HOPS)
         if graft.position < tree.oldest_held:
             tree.children.pop(sender, None)
             self.neighbours.send(sender, Gone(tree.origin, tree.incarnation, tree.oldest_held))
@@ -809,9 +810,9 @@ class Plumtree:
     def _receive_gone(self, now: float, sender: str, gone: Gone) -> None:
         tree = self.trees.known(gone.origin, gone.incarnation)
         if tree is not None and gone.position > tree.expected and tree is not self.own:
-            tree.gone[sender] = gone.position
-            reported = tree.heard.get(sender, _NOTHING_REPORTED)
-            tree.heard[sender] = _Reported(max(gone.position, reported.position), reported.hops)
+            tree.gone_below[sender] = gone.position
+            reported = tree.reports.get(sender, _NOTHING_REPORTED)
+            tree.reports[sender] = _Reported(max(gone.position, reported.position), reported.hops)
             self._repair.ask(now, tree)
 
     # -- positions -----------------------------------------------------------------------------------------------------
@@ -826,9 +827,9 @@ class Plumtree:
         for entry in positions.entries:
             if is_from_older_node and self.is_new:
                 self._begin_at(now, entry)
-            self._take_position(now, sender, entry)
+            self._receive_position(now, sender, entry)
         for tree in orphans:
-            self._repair.orphaned(now, tree)
+            self._repair.replace_parent(now, tree)
         if is_hello:
             reported = {(entry.origin, entry.incarnation): entry.position for entry in positions.entries}
             lacking = tuple(
@@ -843,11 +844,11 @@ class Plumtree:
     def _begin_at(self, now: float, entry: OriginPosition) -> None:
         """Begin at the position of an older node, because this node is new."""
         if self.trees.is_newer(entry.origin, entry.incarnation):
-            begun = self.trees.begin(entry.origin, entry.incarnation, entry.position, ())
+            begun = self.trees.begin(entry.origin, entry.incarnation, entry.position, children=())
             if begun is not None:
                 self._announcer.schedule(now, begun)
 
-    def _take_position(self, now: float, sender: str, entry: OriginPosition) -> None:
+    def _receive_position(self, now: float, sender: str, entry: OriginPosition) -> None:
         """Record a neighbour's position for one origin, which may reveal missing frames or a shorter path."""
         origin = entry.origin
         incarnation = entry.incarnation
@@ -855,11 +856,11 @@ class Plumtree:
         tree = self._tree_for(origin, incarnation, sender)
         if tree is None:
             return
-        tree.heard[sender] = _Reported(entry.position, hops)
+        tree.reports[sender] = _Reported(entry.position, hops)
         if tree is self.own:
             return
         if entry.position > tree.expected:
-            self._repair.announced(now, tree)
+            self._repair.handle_announcement(now, tree)
         elif entry.position == tree.expected:
             self._repair.try_shortcut(now, tree, sender, hops)
 
@@ -867,18 +868,18 @@ class Plumtree:
 
     def handle_timeout(self, now: float) -> list[TreeEffect]:
         """Announce positions, request missing messages, and drop old frames."""
-        if self._settled_at is not None and now >= self._settled_at:
+        if self._new_until is not None and now >= self._new_until:
             self.is_new = False
         self._announcer.handle_timeout(now)
         self._repair.handle_timeout(now)
-        self._hold.trim(now)
+        self._held_frames.trim(now)
         return self.neighbours.take_effects()
 
     def next_deadline(self) -> float | None:
-        parts = (self._announcer, self._repair, self._hold)
+        parts = (self._announcer, self._repair, self._held_frames)
         times = [part.next_deadline() for part in parts]
         if self.is_new:
-            times.append(self._settled_at)
+            times.append(self._new_until)
         return min((at for at in times if at is not None), default=None)
 
 

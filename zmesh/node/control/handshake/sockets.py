@@ -37,9 +37,9 @@ from zmesh.transport.zeromq import (
     NoMoreFiles,
     SocketMonitor,
     connect,
+    detect_file_limit,
     has_input,
     monitored,
-    needs_files,
 )
 
 _Address = tuple[str, int]
@@ -167,7 +167,7 @@ class HandshakeSockets:
         identity = self._identity
         address = (host, self._dials[dial].port)
         try:
-            with needs_files():
+            with detect_file_limit():
                 # ``gate_public`` is the CURVE server key that the introduction ports of all nodes share.
                 socket = client_socket(
                     self._context, identity.curve_public, identity.curve_secret, identity.gate_public
