@@ -97,11 +97,10 @@ class _BinaryStarServer(DirectServer[BinaryStarRequest]):
         configs[CLIENTS] = SocketConfig(
             zmq.ROUTER,
             bind=[clients],
-            names_callers=True,  # The routing ids carry the names of authenticated clients.
+            puts_names_in_routing_ids=True,
             options=options,
             max_frame_bytes=max_frame_bytes,
-            # A codec can decode a large frame from a memoryview, which saves a copy.
-            gives_views=self._codec.has_values,
+            zero_copy_receive=self._codec.encodes_values,
         )
         self._drive(self._machine, configs, context)
 
@@ -131,10 +130,12 @@ class BinaryStarServer(_BinaryStarServer, PollableHandle[BinaryStarRequest]):
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         for request in self._driver.items(for_s):
-            if self._machine.screen_request(request):
-                with self._driver.handling(request, request.address[0]):
-                    frames = handler.call(list(request.body), request.token)
-                self._driver.act(self._machine.reply, request, frames)
+            if not self._machine.may_serve(request):
+                self._machine.hold_or_drop(request)
+                continue
+            with self._driver.handling(request, request.address[0]):
+                frames = handler.call(list(request.body), request.token)
+            self._driver.act(self._machine.reply, request, frames)
 
 
 @exported_from("zmesh.patterns")
@@ -150,10 +151,12 @@ class AsyncBinaryStarServer(_BinaryStarServer, AsyncHandle[BinaryStarRequest]):
         handler = RequestHandler(handle, self._codec, raise_errors)
         while True:
             request = await self._driver.next()
-            if self._machine.screen_request(request):
-                with self._driver.handling(request, request.address[0]):
-                    frames = await handler.call_async(list(request.body), request.token)
-                self._driver.act(self._machine.reply, request, frames)
+            if not self._machine.may_serve(request):
+                self._machine.hold_or_drop(request)
+                continue
+            with self._driver.handling(request, request.address[0]):
+                frames = await handler.call_async(list(request.body), request.token)
+            self._driver.act(self._machine.reply, request, frames)
 
 
 class _BinaryStarClient(Handle[list[bytes]]):
@@ -289,8 +292,8 @@ STATES: Final = StateTable(
 class _HeldWork(NamedTuple):
     """The requests and replies that a server holds back while it finds out whether its peer has taken over."""
 
-    # The server had this fencing token when it stepped down. If it sees a higher one, it drops the work.
-    token: int
+    # If the server sees a higher fencing token than this, it drops the work.
+    token_at_step_down: int
     # The server became active with this token. A request with a lower one is left over from an earlier active period.
     lowest_valid_token: int
     # Whether the peer was already silent before the suspension. If so, further silence lets the work continue.
@@ -334,33 +337,34 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         waiting: int = 1000,
         holds_data: bool = False,
     ) -> None:
-        self.state = STATES.first
-        self.refused = 0  # Counts invalid messages.
-        self.dropped = 0  # Counts requests that arrived while the server was inactive or overloaded.
-        # The highest fencing token that this server has issued or seen. While the server is active, that is its own
-        # token, which it passes to its request handler.
-        self.token = 0
         self._is_primary = is_primary
-        self._started_at_ms = started_at_ms
-        self._pulse = setting("pulse", pulse, Pulse())
-        self._max_unanswered = waiting
-        self._unanswered = 0
-        self._started_at = 0.0
-        self.peer_heard_at = 0.0
-        self._status_sent_at = 0.0
-        # This is true from a suspension until the connection to the peer has been replaced.
-        self._must_reconnect = False
-        self._reconnected_at = 0.0
-        # These are this server's current status number, and the last one that it has received from its peer.
-        self._status_number = 0
-        self._peer_status_number = 0
-        self._has_reported_conflict = False
         self._holds_data = holds_data
-        # These three serve the recovery from a suspension: this server's claim, the peer's latest claim message, and
-        # the work that waits for the outcome.
+        self._pulse = setting("pulse", pulse, Pulse())
+        self._started_at_unix_ms = started_at_ms
+        self._started_at = 0.0
+
+        self.state = STATES.first
+        # This is the highest fencing token that this server has issued or seen. On an active server, it is its own.
+        self.highest_token = 0
+        self._status_number = 0
+        self._status_sent_at = 0.0
+
+        # These describe the peer, and the connection to it.
+        self.peer_heard_at = 0.0
+        self._peer_status_number = 0
+        self._reconnected_at = 0.0
+        self._has_reported_misconfiguration = False
+
+        # These serve the recovery from a suspension.
+        self._must_reconnect = False
         self._is_claiming = False
         self._last_peer_claim = b""
         self._held: _HeldWork | None = None
+
+        self._max_unanswered = waiting
+        self._unanswered = 0
+        self.refused = 0  # Counts invalid messages.
+        self.dropped = 0  # Counts requests that arrived while the server was inactive or overloaded.
 
     # -- inputs from the driver ----------------------------------------------------------------------------------------
 
@@ -371,11 +375,11 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._drop_held()
         self._started_at = self.peer_heard_at = self._status_sent_at = now
         # This status number is higher than any from before a restart, which lets the peer notice the restart.
-        self.token = self._status_number = self._next_number(now)
+        self.highest_token = self._status_number = self._next_status_number(now)
         return self._send_status(now)
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[BinaryStarRequest]]:
-        effects = self.check_suspended(now)
+        effects = self.recover_if_suspended(now)
         if socket == OWN_STATUS:
             # The peer has just subscribed, so send it the current status, unless ``effects`` already does that.
             return effects or self._send_status(now)
@@ -384,7 +388,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return [*effects, *self._receive_status(now, frames)]
 
     def handle_timeout(self, now: float) -> list[Effect[BinaryStarRequest]]:
-        effects = self.check_suspended(now)
+        effects = self.recover_if_suspended(now)
         if effects or now < self.next_deadline():
             return effects
         if self._held is not None and self._held.was_peer_silent:
@@ -409,7 +413,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._unanswered += 1
         # The return address begins with the routing id, and ends with an empty frame.
         body_start = frames.index(b"", 1) + 1
-        request = BinaryStarRequest(self.token, frames[:body_start], frames[body_start:])
+        request = BinaryStarRequest(self.highest_token, frames[:body_start], frames[body_start:])
         if self._held is not None:
             self._held.requests.append(request)
             return effects
@@ -421,32 +425,31 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             return []
         return self._change_state(now, BinaryStarEvent.REQUEST)
 
-    def screen_request(self, request: BinaryStarRequest) -> bool:
-        """Return True if the request may be served now, because the server has been active since it arrived.
-
-        Otherwise, the machine takes the request back from the caller. It holds the request while it claims the active
-        role, and else drops it.
-        """
+    def may_serve(self, request: BinaryStarRequest) -> bool:
+        """Whether this server has been active ever since the request arrived. If not, call ``hold_or_drop``."""
         # An active server's status number is the token with which it became active, so a lower token predates that.
-        if self.state is BinaryStarState.ACTIVE and request.token >= self._status_number:
-            return True
+        return self.state is BinaryStarState.ACTIVE and request.token >= self._status_number
+
+    def hold_or_drop(self, request: BinaryStarRequest) -> None:
+        """Take back a request that may not be served now. Hold it if this server may still regain the active role."""
         if self._held is not None and request.token >= self._held.lowest_valid_token:
             self._held.requests.append(request)
-            return False
-        self._unanswered -= 1
-        self.dropped += 1
-        return False
+        else:
+            self._unanswered -= 1
+            self.dropped += 1
 
     def reply(self, now: float, request: BinaryStarRequest, body: Frames) -> list[Effect[BinaryStarRequest]]:
         """Answer the client, unless the other server may have taken over while the request was handled."""
-        effects = self.check_suspended(now)
+        effects = self.recover_if_suspended(now)
         if self._held is not None and request.token >= self._held.lowest_valid_token:
             # Copy the frames, because the handler may reuse its buffers.
             held_body = body if type(body) is ErrorReply else list(map(bytes, body))
             self._held.replies.append((request, held_body))
             return effects
-        may_answer = self.screen_request(request)
-        return self._answer(request, body) if may_answer else effects
+        if self.may_serve(request):
+            return self._answer(request, body)
+        self.hold_or_drop(request)
+        return effects
 
     def _answer(self, request: BinaryStarRequest, body: Frames) -> list[Effect[BinaryStarRequest]]:
         self._unanswered -= 1
@@ -475,66 +478,74 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
         # The parity of a number or token tells whether the primary or the backup has issued it.
         own_parity = self._status_number % 2
-        has_same_role = status.number % 2 == own_parity
-        if has_same_role:
-            return self._resolve_same_role(now, status)
+        is_configured_alike = status.number % 2 == own_parity
+        if is_configured_alike:
+            return self._handle_misconfiguration(now, status)
 
-        if self._is_claiming and self._is_claimed_by(status):
-            highest_token = max(status.token, self.token)
+        if self._is_claiming and self._is_peer_claiming(status):
+            highest_token = max(status.token, self.highest_token)
             was_peer_active_last = highest_token % 2 != own_parity
             if was_peer_active_last:
                 return self._withdraw_claim(now, highest_token)
 
         event = self._event_for(status)
-        if status.token > self.token:
-            self.token = status.token
+        if status.token > self.highest_token:
+            self.highest_token = status.token
             stays_active = self.state is BinaryStarState.ACTIVE and event is None
             if stays_active:
                 # Shared resources may have seen the peer's token, so this server needs a higher one.
-                self.token = self._next_number(now)
+                self.highest_token = self._next_status_number(now)
         return self._change_state(now, event) if event is not None else []
 
     def _event_for(self, peer: ServerStatus) -> BinaryStarEvent | None:
         """Return the state transition event that the peer's status causes on this server, if any."""
-        if peer.state is BinaryStarState.ACTIVE:
-            is_superseded = self.state is BinaryStarState.ACTIVE and peer.token > self.token
-            return BinaryStarEvent.PEER_ACTIVE if self.state is BinaryStarState.WAITING or is_superseded else None
-        if self.state is BinaryStarState.ACTIVE or peer.peer_number != self._status_number:
-            # An active server stays active. An inactive server must not take over because of a stale heartbeat. A
-            # heartbeat is stale if it does not echo this server's current status number.
-            return None
-        # Neither server is active. The role goes to the only one that claims it. Otherwise the primary wins between
-        # equal states, and a passive server wins over a waiting one.
-        if self._is_claiming != self._is_claimed_by(peer):
-            gets_role = self._is_claiming
-        elif peer.state is self.state:
-            gets_role = self._is_primary
-        else:
-            gets_role = self.state is BinaryStarState.PASSIVE
-        return BinaryStarEvent.PEER_YIELDS if gets_role else None
+        is_peer_active = peer.state is BinaryStarState.ACTIVE
+        if self.state is BinaryStarState.ACTIVE:
+            is_superseded = is_peer_active and peer.token > self.highest_token
+            return BinaryStarEvent.PEER_ACTIVE if is_superseded else None
+        if is_peer_active:
+            return BinaryStarEvent.PEER_ACTIVE if self.state is BinaryStarState.WAITING else None
+
+        # Neither server is active. A stale heartbeat must not cause a takeover.
+        has_peer_seen_own_status = peer.peer_number == self._status_number
+        if has_peer_seen_own_status and self._wins_active_role(peer):
+            return BinaryStarEvent.PEER_YIELDS
+        return None
+
+    def _wins_active_role(self, peer: ServerStatus) -> bool:
+        """Whether this server, and not its peer, becomes active when neither is."""
+        is_only_one_claiming = self._is_claiming != self._is_peer_claiming(peer)
+        if is_only_one_claiming:
+            return self._is_claiming
+        if peer.state is self.state:
+            return self._is_primary
+        # A passive server wins over a waiting one.
+        return self.state is BinaryStarState.PASSIVE
 
     def _change_state(self, now: float, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
         self.state = STATES.after(self.state, event)
-        self._is_claiming = event is BinaryStarEvent.SUSPENDED and (self._holds_data or self._held is not None)
-        self._status_number = self._next_number(now)
-        released = self._release_held(event)
+        is_suspension = event is BinaryStarEvent.SUSPENDED
+        self._is_claiming = is_suspension and (self._holds_data or self._held is not None)
+        self._status_number = self._next_status_number(now)
+        released = [] if is_suspension else self._resume_or_drop_held(event)
         if self.state is BinaryStarState.ACTIVE:
-            self.token = self._status_number
+            self.highest_token = self._status_number
         return [*self._send_status(now), *released]
 
     def _send_status(self, now: float) -> list[Effect[BinaryStarRequest]]:
         self._status_sent_at = now
-        status = ServerStatus(self.state, self.token, self._status_number, self._peer_status_number)
-        # A claim to the active role is a separate message, because older versions reject a status with extra fields.
-        claim = (
-            [SendMessage(OWN_STATUS, [_CLAIM.pack(_CLAIM_LETTER, self._status_number)])] if self._is_claiming else []
-        )
-        return [*claim, SendMessage(OWN_STATUS, encode_status(status))]
+        status = ServerStatus(self.state, self.highest_token, self._status_number, self._peer_status_number)
+        heartbeat = SendMessage(OWN_STATUS, encode_status(status))
+        if not self._is_claiming:
+            return [heartbeat]
+        # A claim is a separate message, because older versions reject a status with extra fields.
+        claim = SendMessage(OWN_STATUS, [_CLAIM.pack(_CLAIM_LETTER, self._status_number)])
+        return [claim, heartbeat]
 
-    def _next_number(self, now: float) -> int:
+    def _next_status_number(self, now: float) -> int:
         """Return a number above all numbers seen so far: even on the primary, and odd on the backup."""
         elapsed_ms = int((now - self._started_at) * 1000)
-        number = max(self._started_at_ms + elapsed_ms, self._status_number + 1, self.token + 1)
+        number = max(self._started_at_unix_ms + elapsed_ms, self._status_number + 1, self.highest_token + 1)
         parity = 0 if self._is_primary else 1
         return number if number % 2 == parity else number + 1
 
@@ -551,7 +562,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     # -- recovering from a suspension ----------------------------------------------------------------------------------
 
-    def check_suspended(self, now: float) -> list[Effect[BinaryStarRequest]]:
+    def recover_if_suspended(self, now: float) -> list[Effect[BinaryStarRequest]]:
         """Check whether this process was suspended or blocked, so that it sent no heartbeat for ``silence_s``.
 
         If so, an active server steps down, because the peer may have taken over.
@@ -563,35 +574,35 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._must_reconnect = True
         if self.state is BinaryStarState.ACTIVE:
             if self._unanswered:
-                self._held = _HeldWork(self.token, self._status_number, was_peer_silent, requests=[], replies=[])
+                self._held = _HeldWork(
+                    self.highest_token, self._status_number, was_peer_silent, requests=[], replies=[]
+                )
             return self._change_state(now, BinaryStarEvent.SUSPENDED)
         # Change the status number, so that heartbeats that were queued during the suspension cannot trigger a takeover.
         # They echo the old number, which marks them as stale.
-        self._status_number = self._next_number(now)
+        self._status_number = self._next_status_number(now)
         return self._send_status(now)
 
-    def _is_claimed_by(self, peer: ServerStatus) -> bool:
+    def _is_peer_claiming(self, peer: ServerStatus) -> bool:
         """Whether the peer claims the active role. A claim counts only for the status number that it names."""
         return self._last_peer_claim == _CLAIM.pack(_CLAIM_LETTER, peer.number)
 
     def _withdraw_claim(self, now: float, highest_token: int) -> list[Effect[BinaryStarRequest]]:
         """Leave the active role to the peer. A new status number makes the claims that were already sent invalid."""
         self._is_claiming = False
-        self._status_number = self._next_number(now)
-        self.token = highest_token
+        self._status_number = self._next_status_number(now)
+        self.highest_token = highest_token
         return self._send_status(now)
 
-    def _release_held(self, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
+    def _resume_or_drop_held(self, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
         """Continue the held work after a state change, or drop it if the peer may have been active meanwhile."""
         held = self._held
-        if held is None or event is BinaryStarEvent.SUSPENDED:
+        if held is None:
             return []
 
-        # The work may continue if the peer has left the role to this server, or has been silent all along.
-        may_continue = event is BinaryStarEvent.PEER_YIELDS or (
-            event is BinaryStarEvent.REQUEST and held.was_peer_silent
-        )
-        has_seen_newer_token = self.token != held.token
+        was_peer_silent_throughout = event is BinaryStarEvent.REQUEST and held.was_peer_silent
+        may_continue = event is BinaryStarEvent.PEER_YIELDS or was_peer_silent_throughout
+        has_seen_newer_token = self.highest_token != held.token_at_step_down
         if not may_continue or has_seen_newer_token:
             self._drop_held()
             return []
@@ -610,20 +621,22 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     # -- two primaries, or two backups ---------------------------------------------------------------------------------
 
-    def _resolve_same_role(self, now: float, peer: ServerStatus) -> list[Effect[BinaryStarRequest]]:
+    def _handle_misconfiguration(self, now: float, peer: ServerStatus) -> list[Effect[BinaryStarRequest]]:
         """Handle the misconfiguration in which both servers have the same ``is_primary``.
 
         The active server with the higher fencing token continues, and the other reports an error.
         """
         if self.state is BinaryStarState.ACTIVE:
-            if peer.state is not BinaryStarState.ACTIVE or peer.token < self.token:
+            must_step_down = peer.state is BinaryStarState.ACTIVE and peer.token >= self.highest_token
+            if not must_step_down:
                 return []
-            return [*self._change_state(now, BinaryStarEvent.PEER_ACTIVE), ReportError(self._same_role_error())]
-        is_first = not self._has_reported_conflict
-        self._has_reported_conflict = True
-        return [ReportError(self._same_role_error())] if is_first else []
+            return [*self._change_state(now, BinaryStarEvent.PEER_ACTIVE), ReportError(self._misconfiguration_error())]
+        if self._has_reported_misconfiguration:
+            return []
+        self._has_reported_misconfiguration = True
+        return [ReportError(self._misconfiguration_error())]
 
-    def _same_role_error(self) -> ConfigurationError:
+    def _misconfiguration_error(self) -> ConfigurationError:
         return ConfigurationError(
             f"both Binary Star servers were started with is_primary={self._is_primary}: restart this server with "
             f"is_primary={not self._is_primary}"

@@ -87,7 +87,7 @@ class _FreelanceClient(Handle[list[bytes]]):
                 [endpoint],
                 options=options,
                 max_frame_bytes=max_frame_bytes,
-                gives_views=self._codec.has_values,
+                zero_copy_receive=self._codec.encodes_values,
             )
             for endpoint in servers
         }
@@ -164,12 +164,12 @@ class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest
         config = SocketConfig(
             zmq.ROUTER,
             bind=[endpoint],
-            names_callers=True,
+            puts_names_in_routing_ids=True,
             options=options,
             # Clients that follow the specification address the server by this routing id.
             defaults={zmq.ROUTING_ID: (public_endpoint or endpoint).encode()},
             max_frame_bytes=max_frame_bytes,
-            gives_views=self._codec.has_values,
+            zero_copy_receive=self._codec.encodes_values,
         )
         self._drive(self._machine, {CLIENTS: config}, context)
 
@@ -262,8 +262,8 @@ class _KnownServer:
     def __init__(self, endpoint: str) -> None:
         self.state = STATES.first
         self.connection = ServerConnection(endpoint)
-        self.silent_since: float | None = None  # The server has been absent on this connection since this time.
-        self.pinged_at: float | None = None  # This is the time of the oldest unanswered ping.
+        self.absent_since: float | None = None  # Reopening the socket resets this.
+        self.ping_unanswered_since: float | None = None
         self.answered_sent_at = 0.0  # This is the send time of the newest answered request.
 
 
@@ -280,8 +280,8 @@ class _OpenRequest(MultiplexedRequest):
         self.tried_servers: dict[str, None] = {}
         # These servers have replied that they belong to another pattern, and never get the request again.
         self.mismatched_servers: dict[str, None] = {}
-        # The last awaited server was silent or mismatched, so an untried one gets the request even beyond ``tries``.
-        self.needs_failover = False
+        # This allows one failover to an untried server, after the last awaited one was silent or mismatched.
+        self.may_exceed_send_limit = False
         # This stores one server's error reply while the client waits for other servers, which may still succeed.
         self.failure: ReportError | None = None
 
@@ -292,7 +292,8 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
     A blocking server answers no pings while it works. A silent server therefore gets no further requests, but keeps its
     connection while a reply may still arrive.
 
-    A request is sent at most ``tries`` times, except that it always moves from a silent server to an untried one.
+    ``tries`` sets two limits. A request fails after that many *attempts*, which are periods of ``timeout_s``. It is
+    also sent at most that many times, except that it may always fail over from a silent server to an untried one.
     For example, a request goes to server A, which then answers no pings for ``silence_s``. The client sends the request
     to B as well, without waiting for the timeout, and returns whichever reply comes first.
 
@@ -317,13 +318,14 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         self.refused = 0  # Counts unexpected messages, which are mostly duplicate replies.
         self._servers = {endpoint: _KnownServer(endpoint) for endpoint in endpoints}
         self._timeout_s = timeout_s
-        self._tries = tries
+        self._max_attempts = tries
+        self._send_limit = tries
         self._at_once = at_once
         self._pulse = setting("pulse", pulse, Pulse())
         # Requests are keyed by their ids, and ordered by retry time.
         self._requests: OrderedDict[bytes, _OpenRequest] = OrderedDict()
         self._last_number = 0
-        self._ping_at = 0.0
+        self._next_ping_at = 0.0
 
     # -- sending requests ----------------------------------------------------------------------------------------------
 
@@ -331,7 +333,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         self._last_number += 1
         # The server echoes this correlation id. Its prefix says that this client understands error replies.
         request_id = ACCEPTS_ERRORS + self._last_number.to_bytes(8, "big")
-        request = self._requests[request_id] = _OpenRequest(ticket, frames, self._tries)
+        request = self._requests[request_id] = _OpenRequest(ticket, frames, self._max_attempts)
         return self._begin_attempt(now, request_id, request)
 
     def _begin_attempt(self, now: float, request_id: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
@@ -342,43 +344,52 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         return self._send(now, request_id, request)
 
     def _send(self, now: float, request_id: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
-        """Send the request, preferably to untried servers. If no server is reachable, the request stays queued."""
-        present = self.present()
-        if request.mismatched_servers:
-            present = [endpoint for endpoint in present if endpoint not in request.mismatched_servers]
-        untried = present
-        if request.tried_servers:
-            untried = [endpoint for endpoint in present if endpoint not in request.tried_servers]
-
-        can_fail_over = request.needs_failover and untried
-        # ``transmissions`` has an entry for each time that the request was sent.
-        may_send = len(request.transmissions) < self._tries or can_fail_over
-        if not present or not may_send:
+        """Send the request to up to ``at_once`` servers. If no server qualifies, the request stays queued."""
+        if request.tried_servers or request.mismatched_servers:
+            chosen = self._prepare_retry(now, request)
+        else:
+            chosen = self.present()[: self._at_once]
+        if not chosen:
             return []
 
-        if untried:
-            chosen = untried[: self._at_once]
-        else:
-            # Every reachable server has been tried, so start again with the preferred ones.
-            request.tried_servers.clear()
-            chosen = present[: self._at_once]
-            if all(self._is_busy_with(now, self._servers[endpoint], request) for endpoint in chosen):
-                # Keep waiting for them. A second copy would only run after the first, and delay the next request.
-                request.awaited_servers = dict.fromkeys(chosen)
-                request.tried_servers |= request.awaited_servers
-                return []
-
-        request.needs_failover = False
         request.transmissions.append(dict.fromkeys(chosen, now))
         request.awaited_servers = dict.fromkeys(chosen)
-        request.uploaded_bytes.clear()
         request.tried_servers |= request.awaited_servers
+        request.may_exceed_send_limit = False
+        request.uploaded_bytes.clear()
         return [SendMessage(endpoint, [request_id, *request.frames]) for endpoint in chosen]
+
+    def _fail_over(self, now: float, request_id: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
+        """Send a request again before its timeout, because none of its servers is expected to answer."""
+        request.may_exceed_send_limit = True
+        return self._send(now, request_id, request)
+
+    def _prepare_retry(self, now: float, request: _OpenRequest) -> list[str]:
+        """Return the servers that get the request next, if any. Servers that have not had it yet come first."""
+        usable = [endpoint for endpoint in self.present() if endpoint not in request.mismatched_servers]
+        untried = [endpoint for endpoint in usable if endpoint not in request.tried_servers]
+        is_below_send_limit = len(request.transmissions) < self._send_limit
+
+        if untried and (is_below_send_limit or request.may_exceed_send_limit):
+            return untried[: self._at_once]
+        if usable and is_below_send_limit:
+            return self._restart_rotation(now, request, usable[: self._at_once])
+        return []
+
+    def _restart_rotation(self, now: float, request: _OpenRequest, preferred: list[str]) -> list[str]:
+        """Go back to the preferred servers, because all have been tried. Return those that need another copy."""
+        request.tried_servers = dict.fromkeys(preferred)
+        if all(self._is_busy_with(now, self._servers[endpoint], request) for endpoint in preferred):
+            # Keep waiting for them. A second copy would only run after the first, and delay the next request.
+            request.awaited_servers = dict.fromkeys(preferred)
+            return []
+        return preferred
 
     def _is_busy_with(self, now: float, server: _KnownServer, request: _OpenRequest) -> bool:
         """Whether a server has the request, and is too busy to answer pings."""
-        is_busy = server.pinged_at is not None and now >= server.pinged_at + self._pulse.heartbeat_s
-        return is_busy and server.connection.expects_reply(request)
+        since = server.ping_unanswered_since
+        is_busy = since is not None and now >= since + self._pulse.heartbeat_s
+        return is_busy and server.connection.can_deliver_reply(request)
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
         """Put aside a request that did not fit into a server's send queue. ``receive`` sends it later."""
@@ -398,13 +409,13 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
         """Handle a pong or a reply. Either one shows that the server is alive, so waiting requests can be sent."""
         server = self._servers[socket]
-        server.pinged_at = None
+        server.ping_unanswered_since = None
         is_pong = len(frames) == 1 and frames[0] == PONG
         effects = [] if is_pong else self._receive_reply(now, socket, frames)
         if server.state is FreelanceServerState.ABSENT:
             effects += self._handle_reachable_server(now, socket, server)
-        elif server.connection.overflow:
-            # ``overflow`` has the requests that ``unsent`` has deferred. The send queue may have room for them now.
+        elif server.connection.deferred_ids:
+            # The send queue may have room again.
             for request_id in server.connection.take_deferred(self._requests):
                 if not self._requests[request_id].awaited_servers:
                     effects += self._send(now, request_id, self._requests[request_id])
@@ -440,8 +451,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         if request.awaited_servers:
             return []
         if is_wrong_pattern and len(request.mismatched_servers) < len(self._servers):
-            request.needs_failover = True
-            return self._send(now, request_id, request)
+            return self._fail_over(now, request_id, request)
         del self._requests[request_id]
         return [failure]
 
@@ -450,18 +460,18 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         """Look for silent servers when the next pings are due. Then retry or fail the requests that have timed out."""
         effects: list[Effect[list[bytes]]] = []
-        if now >= self._ping_at:
+        if now >= self._next_ping_at:
             for endpoint, server in self._servers.items():
-                if server.pinged_at is not None and now >= server.pinged_at + self._pulse.silence_s:
+                since = server.ping_unanswered_since
+                if since is not None and now >= since + self._pulse.silence_s:
                     effects += self._handle_silent_server(now, endpoint, server)
-            # Send the next round of pings.
-            effects += self.start(now)
+            effects += self._ping_all(now)
 
         while self._requests:
             request_id, request = next(iter(self._requests.items()))
             if request.retry_at > now:
                 break
-            if request.tries_left:
+            if request.attempts_left:
                 effects += self._begin_attempt(now, request_id, request)
             else:
                 effects += [self._give_up(request_id, request)]
@@ -469,7 +479,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
 
     def next_deadline(self) -> float | None:
         first = next(iter(self._requests.values()), None)
-        return self._ping_at if first is None else min(self._ping_at, first.retry_at)
+        return self._next_ping_at if first is None else min(self._next_ping_at, first.retry_at)
 
     def progress(self, now: float, progress: Progress) -> None:
         """Postpone the timeouts of requests and pings that are queued behind a large message."""
@@ -481,7 +491,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         }
         delayed = delayed_requests(asked, progress, server.answered_sent_at)
         if delayed or progress.received_bytes:
-            server.pinged_at = None
+            server.ping_unanswered_since = None
         for request_id in delayed:
             self._requests[request_id].retry_at = now + self._timeout_s
             self._requests.move_to_end(request_id)
@@ -491,19 +501,23 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         if request.failure is not None:
             return request.failure
         reachability = f"{len(self.present())} of {len(self._servers)} servers are reachable"
-        if not request.tried_servers and any(server.connection.is_alive for server in self._servers.values()):
+        if not request.tried_servers and any(server.connection.is_host_responding for server in self._servers.values()):
             reachability += " (one is connected but ignores pings: if it is a REP socket, use LazyPirateClient)"
-        error = RequestTimeout(f"no answer after {self._tries} attempt(s) of {self._timeout_s} s each; {reachability}")
+        error = RequestTimeout(
+            f"no answer after {self._max_attempts} attempt(s) of {self._timeout_s} s each; {reachability}"
+        )
         return ReportError(error, request.ticket)
 
     # -- which servers are reachable -----------------------------------------------------------------------------------
 
     def start(self, now: float) -> list[Effect[list[bytes]]]:
-        """Ping all servers. ``handle_timeout`` calls this again for each further round of pings."""
-        self._ping_at = now + self._pulse.heartbeat_s
+        return self._ping_all(now)
+
+    def _ping_all(self, now: float) -> list[Effect[list[bytes]]]:
+        self._next_ping_at = now + self._pulse.heartbeat_s
         for server in self._servers.values():
-            if server.pinged_at is None:
-                server.pinged_at = now
+            if server.ping_unanswered_since is None:
+                server.ping_unanswered_since = now
         return [SendMessage(endpoint, [PING]) for endpoint in self._servers]
 
     def present(self) -> list[str]:
@@ -516,10 +530,10 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
     def _handle_reachable_server(self, now: float, endpoint: str, server: _KnownServer) -> list[Effect[list[bytes]]]:
         """Mark an absent server as present, and send the requests that have been waiting for a server."""
         server.state = STATES.after(server.state, FreelanceServerEvent.ANSWERS)
-        server.silent_since = None
+        server.absent_since = None
         effects: list[Effect[list[bytes]]] = []
         for request_id, request in self._requests.items():
-            if endpoint in request.silent_servers and server.connection.expects_reply(request):
+            if endpoint in request.silent_servers and server.connection.can_deliver_reply(request):
                 # The server was only busy, and still has this request.
                 request.awaited_servers[endpoint] = None
             elif not request.awaited_servers:
@@ -532,15 +546,15 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         The machine calls this at each round of pings, until the server answers or its socket is reopened.
         """
         server.state = STATES.after(server.state, FreelanceServerEvent.SILENT)
-        if server.silent_since is None:
-            server.silent_since = now
+        if server.absent_since is None:
+            server.absent_since = now
 
         effects: list[Effect[list[bytes]]] = []
         # Reopening clears the list of requests that did not fit into the send queue, so copy it first.
-        deferred = set(server.connection.overflow)
-        if not self._needs_connection(server.connection, now - server.silent_since):
-            server.pinged_at = None
-            server.silent_since = None
+        deferred = set(server.connection.deferred_ids)
+        if not self._must_keep_connection(server.connection, now - server.absent_since):
+            server.ping_unanswered_since = None
+            server.absent_since = None
             effects.append(server.connection.reopen(now, self._requests.values()))
 
         for request_id, request in self._requests.items():
@@ -551,23 +565,23 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
                 request.awaited_servers.pop(endpoint, None)
                 request.silent_servers[endpoint] = None
                 if not request.awaited_servers:
-                    request.needs_failover = True
-                    effects += self._send(now, request_id, request)
+                    effects += self._fail_over(now, request_id, request)
         return effects
 
-    def _needs_connection(self, connection: ServerConnection, absent_s: float) -> bool:
+    def _must_keep_connection(self, connection: ServerConnection, absent_s: float) -> bool:
         """Whether a request would suffer if the connection to a silent server were replaced."""
         if not connection.health.is_established:
             return False
+        is_recently_absent = absent_s < self._max_attempts * self._timeout_s
         for request in self._requests.values():
-            if connection.expects_reply(request):
+            if connection.can_deliver_reply(request):
                 return True
-            # This request may not be sent again, so its only chance is that this connection recovers.
-            if len(request.transmissions) >= self._tries and connection.has_sent(request):
-                return True
-            # This request needs a server. If this one is only busy, it answers the pings that it has queued first.
-            if not request.awaited_servers and connection.is_alive and absent_s < self._tries * self._timeout_s:
-                return True
+            cannot_be_resent = len(request.transmissions) >= self._send_limit
+            if cannot_be_resent and connection.was_sent_since_reopen(request):
+                return True  # Its only chance is that this connection recovers.
+            needs_server = not request.awaited_servers
+            if needs_server and connection.is_host_responding and is_recently_absent:
+                return True  # The server may only be busy, and will then answer the pings that it has queued.
         return False
 
 

@@ -50,8 +50,7 @@ def client_socket(
         options=options,
         max_frame_bytes=max_frame_bytes,
         accepts_errors=True,
-        # If a codec decodes the reply, a large frame can be received as a memoryview, without a copy.
-        gives_views=codec.has_values,
+        zero_copy_receive=codec.encodes_values,
     )
 
 
@@ -123,7 +122,7 @@ class AsyncLazyPirateClient(_LazyPirateClient, AsyncHandle[list[bytes]]):
         ``HandlerFailed``.
         """
         request = self._codec.encode(frames)
-        async with self._driver.lock:
+        async with self._driver.caller_lock:
             return self._codec.decode(await self._driver.ask(self._machine.request, request))
 
 

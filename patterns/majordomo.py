@@ -30,7 +30,7 @@ from zmesh.patterns.lazy_pirate import (
     LazyPirateState,
     client_socket,
 )
-from zmesh.patterns.machine.asynchronous import until_free
+from zmesh.patterns.machine.asynchronous import yield_while_busy
 from zmesh.patterns.machine.codec import Body, FrameCodec, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, BlockingService, Handle
@@ -188,7 +188,7 @@ class _MajordomoClient(Handle[list[bytes]]):
         """Combine the parts of a reply into the single result of ``request``."""
         if len(parts) == 1:
             return codec.decode(parts[0])
-        if codec.has_values:
+        if codec.encodes_values:
             raise UsageError(f"the reply has {len(parts)} parts, each of them a value: read them with `stream`")
         return [frame for part in parts for frame in part]
 
@@ -234,20 +234,19 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
                 yield codec.decode(part)
 
     def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
-        # ``turn`` is the driver's reentrant lock. Holding it for the whole reply makes other threads wait, whereas
-        # ``_stream`` holds it only to send.
-        with self._driver.turn():
+        # Holding this reentrant lock for the whole reply makes other threads wait. ``_stream`` holds it only to send.
+        with self._driver.socket_lock():
             return list(self._stream(name, frames))
 
     def _stream(self, name: bytes, frames: Frames) -> Generator[list[bytes], None, None]:
-        with self._driver.turn():
+        with self._driver.socket_lock():
             if self._requesting_pid == os.getpid():
                 raise UsageError(ONE_AT_A_TIME)
             self._driver.act(self._machine.ask, name, frames)
             self._driver.discard_arrived()  # Drop the unread parts of an earlier reply.
             self._requesting_pid = os.getpid()
         try:
-            while part := self._driver.expect():  # An empty list marks the end of the reply.
+            while part := self._driver.next_stream_part():  # An empty list marks the end of the reply.
                 yield part
         finally:
             if self._driver.is_open:
@@ -282,10 +281,10 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
 
     async def _stream(self, name: bytes, frames: Frames, codec: FrameCodec) -> AsyncGenerator[Body, None]:
         # If this task has just broken out of a stream, the event loop needs a moment to close that stream's generator.
-        await until_free(lambda: self._requesting_task is asyncio.current_task())
+        await yield_while_busy(lambda: self._requesting_task is asyncio.current_task())
         if self._requesting_task is asyncio.current_task():  # The task already holds the lock, and would deadlock.
             raise UsageError(ONE_AT_A_TIME)
-        async with self._driver.lock:
+        async with self._driver.caller_lock:
             self._requesting_task = asyncio.current_task()
             self._driver.discard_arrived()  # Drop the unread parts of an earlier reply.
             self._driver.act(self._machine.ask, name, frames)

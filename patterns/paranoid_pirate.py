@@ -179,8 +179,7 @@ class WorkerHandle(Handle[list[bytes]]):
             [endpoint],
             options=options,
             max_frame_bytes=max_frame_bytes,
-            # A codec that decodes values can read a large frame from a memoryview, which saves a copy.
-            gives_views=self._codec.has_values,
+            zero_copy_receive=self._codec.encodes_values,
             send_buffer_bytes=MAX_UNSENT_PARTS_BYTES,
         )
         self._drive(machine, {QUEUE: config}, context)
@@ -398,8 +397,8 @@ WORKER_STATES: Final = StateTable(
     ],
 )
 
-# A busy worker buffers at most this many requests. The queue's own limit is ``Limits.waiting``.
-MAX_WAITING: Final = 100
+# A busy worker buffers at most this many requests.
+MAX_BUFFERED_REQUESTS: Final = 100
 WorkerEffects = list[Effect[list[bytes]]]
 
 
@@ -427,22 +426,22 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self.state = WORKER_STATES.first
         self.refused = 0
         self._codec = codec
-        self._ready = WorkerMessage(WorkerCommand.READY, body=[service] if service else ())
+        self._ready_message = WorkerMessage(WorkerCommand.READY, body=[service] if service else ())
         self._pulse = setting("pulse", pulse, codec.pulse)
         self._backoff = Backoff(pause_s, longest_pause_s)
         self._rng = rng
-        self._address: Frames = ()
-        self._waiting: deque[WorkerMessage] = deque()  # These requests arrived while the worker was busy.
+        self._reply_address: Frames = ()
+        self._buffered_requests: deque[WorkerMessage] = deque()  # These requests arrived while the worker was busy.
         self._consecutive_disconnects = 0
-        # This is the time to send the next heartbeat or, in the state PAUSING, the time to reconnect.
-        self._heartbeat_at = 0.0
-        self._lost_at = 0.0  # The queue is considered dead if it stays silent until this time.
+        # The next message is a heartbeat or, in the state PAUSING, the READY on a new connection.
+        self._next_send_at = 0.0
+        self._queue_lost_at = 0.0  # The queue is considered dead if it stays silent until this time.
 
     def start(self, now: float) -> WorkerEffects:
         self.state = WorkerState.IDLE
-        self._lost_at = now + self._pulse.silence_s
-        self._waiting.clear()
-        return self._send(now, self._ready)
+        self._queue_lost_at = now + self._pulse.silence_s
+        self._buffered_requests.clear()
+        return self._send(now, self._ready_message)
 
     def receive(self, now: float, socket: str, frames: Frames) -> WorkerEffects:
         message = self._codec.decode(frames)
@@ -454,13 +453,13 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         if message.command is WorkerCommand.DISCONNECT:
             return self._receive_disconnect(now)
         self._consecutive_disconnects = 0
-        self._lost_at = now + self._pulse.silence_s
+        self._queue_lost_at = now + self._pulse.silence_s
         if message.command is WorkerCommand.HEARTBEAT:
             return []
-        if message.command is not WorkerCommand.REQUEST or len(self._waiting) >= MAX_WAITING:
+        if message.command is not WorkerCommand.REQUEST or len(self._buffered_requests) >= MAX_BUFFERED_REQUESTS:
             self.refused += 1
             return []
-        self._waiting.append(message)
+        self._buffered_requests.append(message)
         return self._begin_next() if self.state is WorkerState.IDLE else []
 
     def progress(self, now: float, progress: Progress) -> None:
@@ -469,12 +468,12 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         A large request delays the broker's heartbeats. A large reply can delay them too, because some brokers send no
         heartbeats to a busy worker.
         """
-        self._lost_at = now + self._pulse.silence_s
+        self._queue_lost_at = now + self._pulse.silence_s
 
     def send_part(self, now: float, body: Frames) -> WorkerEffects:
         """Send a partial reply. Use ``reply`` for the last part."""
         self._check_working()
-        message = WorkerMessage(WorkerCommand.PARTIAL, self._address, body)
+        message = WorkerMessage(WorkerCommand.PARTIAL, self._reply_address, body)
         if not self._codec.encode(message):
             raise UsageError(
                 "this protocol does not support partial replies: use Majordomo with version=2 on both sides"
@@ -487,13 +486,13 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         if self.state is WorkerState.ORPHANED:
             return self._reconnect(now, WorkerEvent.LATE)
         self.state = WORKER_STATES.after(self.state, WorkerEvent.REPLY)
-        self._lost_at = now + self._pulse.silence_s
-        message = WorkerMessage(WorkerCommand.REPLY, self._address, body)
-        if type(body) is ErrorReply and not accepts_errors(self._address):
+        self._queue_lost_at = now + self._pulse.silence_s
+        message = WorkerMessage(WorkerCommand.REPLY, self._reply_address, body)
+        if type(body) is ErrorReply and not accepts_errors(self._reply_address):
             # This client does not understand error replies, so send it nothing. Only tell the queue that this worker is
             # idle, so that the queue reassigns the request. Avoid DISCONNECT here, because it crashes the ZeroMQ
             # Guide's Python broker.
-            message = self._ready if self._codec.may_register_again else message._replace(address=NOBODY)
+            message = self._ready_message if self._codec.may_register_again else message._replace(address=NOBODY)
         return [*self._send(now, message), *self._begin_next()]
 
     def abandon(self, now: float, item: list[bytes]) -> WorkerEffects:
@@ -522,24 +521,24 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         if self.state in (WorkerState.ORPHANED, WorkerState.STOPPED):
             return []
         if self.state is WorkerState.PAUSING:
-            return self._reconnect(now, WorkerEvent.RETRY) if now >= self._heartbeat_at else []
-        if self.state is WorkerState.IDLE and now >= self._lost_at:
+            return self._reconnect(now, WorkerEvent.RETRY) if now >= self._next_send_at else []
+        if self.state is WorkerState.IDLE and now >= self._queue_lost_at:
             self.state = WORKER_STATES.after(self.state, WorkerEvent.LOST)
             disconnect = self.leave(now)
             return [*disconnect, *self._reconnect(now, WorkerEvent.RETRY, lingers=bool(disconnect))]
-        return self._send(now, WorkerMessage(WorkerCommand.HEARTBEAT)) if now >= self._heartbeat_at else []
+        return self._send(now, WorkerMessage(WorkerCommand.HEARTBEAT)) if now >= self._next_send_at else []
 
     def next_deadline(self) -> float | None:
         if self.state in (WorkerState.ORPHANED, WorkerState.STOPPED):
             return None
-        return min(self._heartbeat_at, self._lost_at) if self.state is WorkerState.IDLE else self._heartbeat_at
+        return min(self._next_send_at, self._queue_lost_at) if self.state is WorkerState.IDLE else self._next_send_at
 
     def _begin_next(self) -> WorkerEffects:
-        if not self._waiting:
+        if not self._buffered_requests:
             return []
-        request = self._waiting.popleft()
+        request = self._buffered_requests.popleft()
         self.state = WORKER_STATES.after(self.state, WorkerEvent.REQUEST)
-        self._address = request.address
+        self._reply_address = request.address
         return [DeliverItem(list(request.body))]
 
     def _receive_disconnect(self, now: float) -> WorkerEffects:
@@ -551,8 +550,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         # After the first DISCONNECT, reconnect at once. Back off only if it is repeated.
         if self._consecutive_disconnects < 2:
             return self._reconnect(now, WorkerEvent.RETRY)
-        # A pausing worker sends no heartbeats, so this timer marks the end of the pause.
-        self._heartbeat_at = now + self._backoff.pause_s(self._consecutive_disconnects - 1, self._rng)
+        self._next_send_at = now + self._backoff.pause_s(self._consecutive_disconnects - 1, self._rng)
         return []
 
     def _reconnect(self, now: float, event: WorkerEvent, *, lingers: bool = False) -> WorkerEffects:
@@ -560,7 +558,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         return [ReopenSocket(QUEUE, lingers), *self.start(now)]
 
     def _send(self, now: float, message: WorkerMessage) -> WorkerEffects:
-        self._heartbeat_at = now + self._pulse.heartbeat_s
+        self._next_send_at = now + self._pulse.heartbeat_s
         frames = self._codec.encode(message)
         return [SendMessage(QUEUE, frames)] if frames else []
 
@@ -604,10 +602,10 @@ class RegisteredWorker:
     """The queue's record of a worker. The worker is considered dead if it stays silent until the time ``lost_at``."""
 
     __slots__ = (
-        "asked_at",
         "lost_at",
         "reply_by",
         "request",
+        "request_sent_at",
         "routing_id",
         "sends_heartbeats_at_work",
         "service",
@@ -619,8 +617,7 @@ class RegisteredWorker:
         self.service = service
         self.state = REGISTERED_WORKER_STATES.first
         self.request: QueuedRequest | None = None
-        # This is the time at which the current request was sent to the worker.
-        self.asked_at = 0.0
+        self.request_sent_at = 0.0
         self.lost_at = 0.0
         # The next part of the reply must arrive by this time, even if the worker sends heartbeats.
         self.reply_by = 0.0
@@ -681,8 +678,13 @@ class WorkerQueueMachine(QueueMachine):
         self._workers: dict[bytes, RegisteredWorker] = {}
         self._heartbeat_at: float | None = None
         # ``QueueStatistics`` describes these counters, which cover all services.
-        self._waiting = self._replies = self._lost = self._dropped = 0
+        self._waiting_count = 0
+        self._reply_count = 0
+        self._workers_lost = 0
+        self._requests_dropped = 0
         self._heartbeat = codec.encode(WorkerMessage(WorkerCommand.HEARTBEAT))
+
+    # -- for subclasses ------------------------------------------------------------------------------------------------
 
     @abstractmethod
     def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[None]:
@@ -694,13 +696,13 @@ class WorkerQueueMachine(QueueMachine):
 
     def give_up(self, request: QueuedRequest) -> list[Effect[None]]:
         """Drop a request that cannot be retried, because it has used up its attempts or was partly answered."""
-        self._dropped += 1
+        self._requests_dropped += 1
         return []
 
     def forget_waiting(self, service: bytes) -> None:
         """Drop the requests that wait for a worker."""
         waiting = self._service(service).waiting
-        self._waiting -= len(waiting)
+        self._waiting_count -= len(waiting)
         waiting.clear()
 
     def has_workers(self, service: bytes) -> bool:
@@ -708,17 +710,59 @@ class WorkerQueueMachine(QueueMachine):
 
     def statistics(self) -> QueueStatistics:
         return QueueStatistics(
-            len(self._workers), self._waiting, self._replies, self._lost, self._dropped, self.refused
+            len(self._workers),
+            self._waiting_count,
+            self._reply_count,
+            self._workers_lost,
+            self._requests_dropped,
+            self.refused,
         )
 
+    # -- dispatching requests ------------------------------------------------------------------------------------------
+
     def add_request(self, now: float, service_name: bytes, address: Frames, body: Frames) -> list[Effect[None]]:
-        if self._waiting >= self._limits.waiting:
-            self._dropped += 1
+        if self._waiting_count >= self._limits.waiting:
+            self._requests_dropped += 1
             return []
         service = self._service(service_name)
         service.waiting.append(QueuedRequest(address, body, now + self._limits.waiting_s))
-        self._waiting += 1
+        self._waiting_count += 1
         return self._dispatch(now, service)
+
+    def _service(self, name: bytes) -> ServiceQueue:
+        service = self._services.get(name)
+        if service is None:
+            service = self._services[name] = ServiceQueue(name)
+        return service
+
+    def _dispatch(self, now: float, service: ServiceQueue) -> list[Effect[None]]:
+        """Give waiting requests to idle workers."""
+        effects: list[Effect[None]] = []
+        while service.waiting and service.idle:
+            request = service.waiting.popleft()
+            self._waiting_count -= 1
+            if request.expires_at > now:
+                effects.append(self._assign(now, service.next_worker(), request))
+            else:
+                self._requests_dropped += 1
+        return effects
+
+    def _assign(self, now: float, worker: RegisteredWorker, request: QueuedRequest) -> Effect[None]:
+        worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.REQUEST)
+        worker.request = request
+        worker.request_sent_at = now
+        worker.reply_by = now + self._limits.work_s
+        self._set_busy_deadline(now, worker)
+        request.tries += 1
+        message = WorkerMessage(WorkerCommand.REQUEST, request.address, request.body)
+        return SendMessage(WORKERS, [worker.routing_id, *self._codec.encode(message)])
+
+    def make_idle(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        worker.lost_at = now + self._pulse.silence_s
+        worker.service.idle[worker.routing_id] = worker
+        return self._dispatch(now, worker.service)
+
+    # -- messages from workers -----------------------------------------------------------------------------------------
 
     def receive_from_worker(self, now: float, routing_id: bytes, frames: Frames) -> list[Effect[None]]:
         message = self._codec.decode(frames)
@@ -734,58 +778,6 @@ class WorkerQueueMachine(QueueMachine):
         if worker is None:
             return self._reject_worker(routing_id)
         return self.receive_from_registered(now, worker, message)
-
-    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
-        """Remove a worker that has become unreachable. An unreachable client needs no cleanup."""
-        worker = self._workers.get(frames[0]) if socket == WORKERS else None
-        if worker is None:
-            return []
-        if worker.request is not None and frames[1:] != self._heartbeat:
-            # The request never reached the worker, so do not count this attempt.
-            worker.request.tries -= 1
-        return self._remove(now, worker)
-
-    def metered_peers(self, socket: str) -> dict[bytes, bool] | None:
-        """Tell the driver for which workers to call ``progress``: the busy ones, which map to True."""
-        if socket != WORKERS:
-            return None
-        return {routing_id: worker.request is not None for routing_id, worker in self._workers.items()}
-
-    def progress(self, now: float, progress: Progress) -> None:
-        """Extend a worker's deadline while its request or its reply is in transit."""
-        worker = self._workers.get(progress.peer)
-        if worker is None or worker.request is None:
-            return
-        if progress.sent_bytes:
-            worker.asked_at = now
-        worker.reply_by = now + self._limits.work_s
-        self._set_busy_deadline(now, worker)
-
-    def start(self, now: float) -> list[Effect[None]]:
-        self._heartbeat_at = now + self._pulse.heartbeat_s
-        return []
-
-    def handle_timeout(self, now: float) -> list[Effect[None]]:
-        """Send heartbeats to all workers, and drop silent workers and expired requests."""
-        if self._heartbeat_at is None or now < self._heartbeat_at:
-            return []
-        effects: list[Effect[None]] = []
-        for worker in list(self._workers.values()):
-            if worker.lost_at <= now:
-                effects += [*self._remove(now, worker), *self._send_disconnect(worker.routing_id)]
-            else:
-                effects.append(SendMessage(WORKERS, [worker.routing_id, *self._heartbeat]))
-        for service in list(self._services.values()):
-            expired = service.drop_expired(now)
-            self._dropped += expired
-            self._waiting -= expired
-            if not service.workers and not service.waiting:
-                del self._services[service.name]
-        # ``start`` schedules the next round of heartbeats.
-        return [*effects, *self.start(now)]
-
-    def next_deadline(self) -> float | None:
-        return self._heartbeat_at
 
     def _register(
         self, now: float, routing_id: bytes, worker: RegisteredWorker | None, service: bytes
@@ -812,12 +804,7 @@ class WorkerQueueMachine(QueueMachine):
             return []
         request = worker.request
         if request is None or tuple(message.address) != tuple(request.address):
-            if request is not None and tuple(message.address) == NOBODY:
-                # The worker's handler has failed, and the worker gives the request back.
-                worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.READY)
-                return [*self._retry_request(now, worker), *self.make_idle(now, worker)]
-            # The worker answers a request that it was not given.
-            return [*self._remove(now, worker), *self._reject_worker(worker.routing_id)]
+            return self._receive_unmatched_reply(now, worker, message)
         if message.command is WorkerCommand.PARTIAL:
             request.is_partly_answered = True
             worker.reply_by = now + self._limits.work_s
@@ -825,8 +812,18 @@ class WorkerQueueMachine(QueueMachine):
             return [self.answer_client(worker.service, request, message)]
         worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.REPLY)
         worker.request = None
-        self._replies += 1
+        self._reply_count += 1
         return [self.answer_client(worker.service, request, message), *self.make_idle(now, worker)]
+
+    def _receive_unmatched_reply(
+        self, now: float, worker: RegisteredWorker, message: WorkerMessage
+    ) -> list[Effect[None]]:
+        """Handle a reply that is not addressed to the client whose request the worker has."""
+        if worker.request is not None and tuple(message.address) == NOBODY:
+            # The worker's handler has failed, and the worker gives the request back.
+            worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.READY)
+            return [*self._retry_request(now, worker), *self.make_idle(now, worker)]
+        return [*self._remove(now, worker), *self._reject_worker(worker.routing_id)]
 
     def _receive_heartbeat(self, now: float, worker: RegisteredWorker) -> None:
         if worker.state is RegisteredWorkerState.IDLE:
@@ -834,7 +831,51 @@ class WorkerQueueMachine(QueueMachine):
             return
         # Record that this worker can send heartbeats while it is busy. Heartbeats that arrive soon after the request
         # prove nothing: on a slow link, the worker may have sent them before it got the request.
-        worker.sends_heartbeats_at_work |= now >= worker.asked_at + self._pulse.silence_s
+        worker.sends_heartbeats_at_work |= now >= worker.request_sent_at + self._pulse.silence_s
+        self._set_busy_deadline(now, worker)
+
+    # -- heartbeats and deadlines --------------------------------------------------------------------------------------
+
+    def start(self, now: float) -> list[Effect[None]]:
+        self._heartbeat_at = now + self._pulse.heartbeat_s
+        return []
+
+    def next_deadline(self) -> float | None:
+        return self._heartbeat_at
+
+    def handle_timeout(self, now: float) -> list[Effect[None]]:
+        """Send heartbeats to all workers, and drop silent workers and expired requests."""
+        if self._heartbeat_at is None or now < self._heartbeat_at:
+            return []
+        effects: list[Effect[None]] = []
+        for worker in list(self._workers.values()):
+            if worker.lost_at <= now:
+                effects += [*self._remove(now, worker), *self._send_disconnect(worker.routing_id)]
+            else:
+                effects.append(SendMessage(WORKERS, [worker.routing_id, *self._heartbeat]))
+        for service in list(self._services.values()):
+            expired = service.drop_expired(now)
+            self._requests_dropped += expired
+            self._waiting_count -= expired
+            if not service.workers and not service.waiting:
+                del self._services[service.name]
+        self._heartbeat_at = now + self._pulse.heartbeat_s
+        return effects
+
+    def metered_peers(self, socket: str) -> dict[bytes, bool] | None:
+        """Tell the driver for which workers to call ``progress``: the busy ones, which map to True."""
+        if socket != WORKERS:
+            return None
+        return {routing_id: worker.request is not None for routing_id, worker in self._workers.items()}
+
+    def progress(self, now: float, progress: Progress) -> None:
+        """Extend a worker's deadline while its request or its reply is in transit."""
+        worker = self._workers.get(progress.peer)
+        if worker is None or worker.request is None:
+            return
+        if progress.sent_bytes:
+            worker.request_sent_at = now
+        worker.reply_by = now + self._limits.work_s
         self._set_busy_deadline(now, worker)
 
     def _set_busy_deadline(self, now: float, worker: RegisteredWorker) -> None:
@@ -842,36 +883,21 @@ class WorkerQueueMachine(QueueMachine):
         silent_at = now + self._pulse.silence_s if worker.sends_heartbeats_at_work else worker.reply_by
         worker.lost_at = min(silent_at, worker.reply_by)
 
-    def make_idle(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
-        worker.lost_at = now + self._pulse.silence_s
-        worker.service.idle[worker.routing_id] = worker
-        return self._dispatch(now, worker.service)
+    # -- lost workers --------------------------------------------------------------------------------------------------
 
-    def _dispatch(self, now: float, service: ServiceQueue) -> list[Effect[None]]:
-        """Give waiting requests to idle workers."""
-        effects: list[Effect[None]] = []
-        while service.waiting and service.idle:
-            request = service.waiting.popleft()
-            self._waiting -= 1
-            if request.expires_at > now:
-                effects.append(self._assign(now, service.next_worker(), request))
-            else:
-                self._dropped += 1
-        return effects
-
-    def _assign(self, now: float, worker: RegisteredWorker, request: QueuedRequest) -> Effect[None]:
-        worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.REQUEST)
-        worker.request = request
-        worker.asked_at = now
-        worker.reply_by = now + self._limits.work_s
-        self._set_busy_deadline(now, worker)
-        request.tries += 1
-        message = WorkerMessage(WorkerCommand.REQUEST, request.address, request.body)
-        return SendMessage(WORKERS, [worker.routing_id, *self._codec.encode(message)])
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
+        """Remove a worker that has become unreachable. An unreachable client needs no cleanup."""
+        worker = self._workers.get(frames[0]) if socket == WORKERS else None
+        if worker is None:
+            return []
+        if worker.request is not None and frames[1:] != self._heartbeat:
+            # The request never reached the worker, so do not count this attempt.
+            worker.request.tries -= 1
+        return self._remove(now, worker)
 
     def _remove(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
         worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.LOST)
-        self._lost += 1
+        self._workers_lost += 1
         del self._workers[worker.routing_id]
         worker.service.idle.pop(worker.routing_id, None)
         worker.service.workers -= 1
@@ -887,7 +913,7 @@ class WorkerQueueMachine(QueueMachine):
             return self.give_up(request)
         request.expires_at = now + self._limits.waiting_s
         worker.service.waiting.appendleft(request)
-        self._waiting += 1
+        self._waiting_count += 1
         return self._dispatch(now, worker.service)
 
     def _reject_worker(self, routing_id: bytes) -> list[Effect[None]]:
@@ -899,12 +925,6 @@ class WorkerQueueMachine(QueueMachine):
         """Send DISCONNECT to make the worker register again. Does nothing if the protocol lacks that command."""
         frames = self._codec.encode(WorkerMessage(WorkerCommand.DISCONNECT))
         return [SendMessage(WORKERS, [routing_id, *frames])] if frames else []
-
-    def _service(self, name: bytes) -> ServiceQueue:
-        service = self._services.get(name)
-        if service is None:
-            service = self._services[name] = ServiceQueue(name)
-        return service
 
 
 class ParanoidPirateMachine(WorkerQueueMachine):

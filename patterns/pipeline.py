@@ -17,7 +17,7 @@ import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import PeerError, PeerLost, UsageError
-from zmesh.patterns.machine.asynchronous import until_free
+from zmesh.patterns.machine.asynchronous import yield_while_busy
 from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, error_in
@@ -89,7 +89,7 @@ class _Pipeline(Listener[TaskDone]):
             bind=endpoint,
             options=options,
             max_frame_bytes=max_frame_bytes,
-            gives_views=self._codec.has_values,
+            zero_copy_receive=self._codec.encodes_values,
             has_workers=True,
         )
         self._drive(self._machine, {WORKERS: config}, context)
@@ -152,7 +152,7 @@ class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
         source = iter(tasks)
         try:
             while self._submit_more(source):
-                done = self._driver.expect()
+                done = self._driver.next_stream_part()
                 if done is None:
                     break
                 if done.number in self._unfinished:
@@ -175,7 +175,7 @@ class AsyncPipeline(_Pipeline, AsyncHandle[TaskDone]):
         A failed handler raises ``HandlerFailed``. With ``return_exceptions``, that error is the task's result instead.
         """
         # After a ``break`` out of an earlier ``results``, give the event loop a moment to close that generator.
-        await until_free(lambda: bool(self._unfinished))
+        await yield_while_busy(lambda: bool(self._unfinished))
         self._check_idle()
         source = iter(tasks)
         try:

@@ -84,7 +84,7 @@ class _PlainPublisher(Listener[None]):
             copy: With False, a large array or memoryview is not copied, and you must not change it afterwards.
         """
         message: Frames
-        if self._codec.has_values:
+        if self._codec.encodes_values:
             # The user has chosen a codec, which encodes only the last argument.
             check_frames(frames[:-1], self._codec.limit_bytes)
             message = (*frames[:-1], *self._codec.encode(frames[-1:], copy))
@@ -129,7 +129,7 @@ class PlainPublisher(_PlainPublisher, BlockingHandle[None]):
 
     def wait(self, topic: bytes | None = None, count: int = 1, timeout_s: float | None = WAIT_S) -> None:
         """Wait for ``count`` subscriptions that match ``topic``, or for any. Raises ``RequestTimeout``."""
-        if not self._driver.wait_until(self._condition(topic, count), self._driver.end_of(timeout_s)):
+        if not self._driver.wait_until(self._condition(topic, count), self._driver.deadline_after(timeout_s)):
             raise self._driver.wait_error(timeout_s, self._describe_missing(topic, count))
 
 
@@ -139,7 +139,7 @@ class AsyncPlainPublisher(_PlainPublisher, AsyncHandle[None]):
 
     async def wait(self, topic: bytes | None = None, count: int = 1, timeout_s: float | None = WAIT_S) -> None:
         """Wait for ``count`` subscriptions that match ``topic``, or for any. Raises ``RequestTimeout``."""
-        if not await self._driver.wait_until(self._condition(topic, count), self._driver.end_of(timeout_s)):
+        if not await self._driver.wait_until(self._condition(topic, count), self._driver.deadline_after(timeout_s)):
             raise self._driver.wait_error(timeout_s, self._describe_missing(topic, count))
 
 

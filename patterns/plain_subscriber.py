@@ -68,7 +68,11 @@ class _PlainSubscriber(Handle[bool]):
         self._log_at = -math.inf
         self._binds = bind
         self._config = SocketConfig(
-            zmq.SUB, options=options, linger_ms=0, max_frame_bytes=max_frame_bytes, gives_views=self._codec.has_values
+            zmq.SUB,
+            options=options,
+            linger_ms=0,
+            max_frame_bytes=max_frame_bytes,
+            zero_copy_receive=self._codec.encodes_values,
         )
         configs = {address: self._config_for(address) for address in endpoints_of(endpoint)}
         if not configs:
@@ -99,8 +103,8 @@ class _PlainSubscriber(Handle[bool]):
             self._logged_drops = self._machine.dropped
             self._log_at = time.monotonic() + LOG_AGAIN_S
         frames = list(self._machine.take())
-        # ``has_values`` is false if the user has given no codec, and so wants the raw frames.
-        if not frames or not self._codec.has_values:
+        # ``encodes_values`` is false if the user has given no codec, and so wants the raw frames.
+        if not frames or not self._codec.encodes_values:
             return frames
         # A numpy array takes two frames: a JSON header with its dtype and shape, and then the data.
         is_array = len(frames) > 1 and b'"dtype"' in frames[-2] and b'"shape"' in frames[-2]
@@ -128,7 +132,7 @@ class PlainSubscriber(_PlainSubscriber, PollableHandle[bool]):
         Returns:
             The message's frames, or None after the timeout or ``stop``. With a codec, the last frame is decoded.
         """
-        until = self._driver.end_of(timeout_s)
+        until = self._driver.deadline_after(timeout_s)
         message: list[Any] = []
         # The driver returns only a notification. The callback fetches the message while the driver holds its lock.
         while self._driver.next(until - time.monotonic(), lambda _: message.extend(self._take())):
@@ -138,12 +142,12 @@ class PlainSubscriber(_PlainSubscriber, PollableHandle[bool]):
 
     def subscribe(self, topics: bytes | Sequence[bytes]) -> None:
         """Subscribe to one or several further prefixes, at every endpoint."""
-        with self._driver.turn():
+        with self._driver.socket_lock():
             self._subscribe(topics)
 
     def add_endpoint(self, endpoint: str) -> None:
         """Connect to a further publisher or, with ``bind=True``, listen at a further address."""
-        with self._driver.turn():
+        with self._driver.socket_lock():
             for address in endpoints_of(endpoint):
                 self._driver.add_socket(address, self._config_for(address))
 

@@ -197,9 +197,8 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     An *attempt* is one period of ``timeout_s``, and a *transmission* is one send. Their numbers can differ, because a
     reconnect resends requests in the middle of their attempts.
 
-    ``tries`` limits both, but a request's ``tries_left`` counts only attempts. The machine does no I/O: a *driver* owns
-    the socket, calls these methods, and carries out the effects that they return. A ``ticket`` identifies the call that
-    waits for a request's outcome.
+    The machine does no I/O: a *driver* owns the socket, calls these methods, and carries out the effects that they
+    return. A ``ticket`` identifies the call that waits for a request's outcome.
     """
 
     wants_health = True  # The driver reports the state of the connection to ``update_health``.
@@ -209,11 +208,11 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         check_counts(tries=tries)
         self.refused = 0  # Counts unexpected messages, which are mostly duplicate replies.
         self._timeout_s = timeout_s
-        self._tries = tries
+        self._max_attempts = tries
+        self._send_limit = tries
         # Requests are keyed by number, and ordered by retry time.
         self._requests: OrderedDict[bytes, MultiplexedRequest] = OrderedDict()
         self._number = 0
-        # This tracks which replies can still arrive. Its ``overflow`` lists the requests that ``unsent`` has deferred.
         self._connection = ServerConnection(SERVER)
         # This is the time of the first timeout since the server was last heard.
         self._first_timeout_at = -math.inf
@@ -221,15 +220,38 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         self._heard_at = 0.0
         self._answered_sent_at = 0.0  # This is the send time of the newest answered request.
 
+    # -- requests and replies ------------------------------------------------------------------------------------------
+
     def request(self, now: float, ticket: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self._number = (self._number + 1) % 2**32
         number = self._number.to_bytes(4, "big")
-        request = self._requests[number] = MultiplexedRequest(ticket, (number, b"", *frames), self._tries)
+        request = self._requests[number] = MultiplexedRequest(ticket, (number, b"", *frames), self._max_attempts)
         return self._begin_attempt(now, number, request)
 
-    def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
-        for number in [number for number, request in self._requests.items() if request.ticket == ticket]:
-            del self._requests[number]
+    def _begin_attempt(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
+        request.begin_attempt(now, self._timeout_s)
+        self._requests.move_to_end(number)
+        return self._send(now, number, request)
+
+    def _send(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
+        if self._connection.deferred_ids:
+            self._connection.deferred_ids.pop(number, None)
+        limit = self._send_limit
+        if request.attempts_left and len(request.transmissions) > 1:
+            # Reconnects could use up all transmissions while the server is still restarting. So a request that has been
+            # resent once saves one transmission for its last attempt.
+            limit -= 1
+        if len(request.transmissions) >= limit:
+            return []
+        # A transmission maps socket names to send times. This client has only one socket.
+        request.transmissions.append({SERVER: now})
+        return [SendMessage(SERVER, request.frames)]
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
+        """Defer a request that did not fit into the socket's queue, until a reply suggests that there is room."""
+        request = self._requests.get(frames[0])
+        if request is not None:
+            self._connection.defer(frames[0], request)
         return []
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
@@ -243,27 +265,20 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         if request.sent_at > self._answered_sent_at:
             self._answered_sent_at = request.sent_at
         effects = [outcome_of(list(frames[2:]), request.ticket)]
-        if self._connection.overflow:
+        if self._connection.deferred_ids:
             for number in self._connection.take_deferred(self._requests):
                 effects += self._send(now, number, self._requests[number])
         return effects
 
-    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
-        """Defer a request that did not fit into the socket's queue, until a reply suggests that there is room."""
-        request = self._requests.get(frames[0])
-        if request is not None:
-            self._connection.defer(frames[0], request)
+    def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
+        for number in [number for number, request in self._requests.items() if request.ticket == ticket]:
+            del self._requests[number]
         return []
 
-    def update_health(self, socket: str, health: ConnectionHealth) -> None:
-        self._connection.health = health
+    # -- timeouts ------------------------------------------------------------------------------------------------------
 
-    def progress(self, now: float, progress: Progress) -> None:
-        """Postpone the timeouts of the requests that wait for a large message, which is still in transit."""
-        for number in delayed_requests(self._requests, progress, self._answered_sent_at):
-            self._heard_at = now
-            self._requests[number].retry_at = now + self._timeout_s
-            self._requests.move_to_end(number)
+    def next_deadline(self) -> float | None:
+        return next((request.retry_at for request in self._requests.values()), None)
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         due = []
@@ -278,15 +293,29 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         if was_silent_throughout:
             effects = self._handle_silence(now)
         for number, request in due:
-            if request.tries_left:
+            if request.attempts_left:
                 effects += self._begin_attempt(now, number, request)
             else:
                 del self._requests[number]
                 effects.append(self._give_up(request))
         return effects
 
-    def next_deadline(self) -> float | None:
-        return next((request.retry_at for request in self._requests.values()), None)
+    def progress(self, now: float, progress: Progress) -> None:
+        """Postpone the timeouts of the requests that wait for a large message, which is still in transit."""
+        for number in delayed_requests(self._requests, progress, self._answered_sent_at):
+            self._heard_at = now
+            self._requests[number].retry_at = now + self._timeout_s
+            self._requests.move_to_end(number)
+
+    def _give_up(self, request: MultiplexedRequest) -> ReportError:
+        waited = f"{self._max_attempts} attempt(s) of {self._timeout_s} s each"
+        error = RequestTimeout(f"no answer after {waited}: the server may or may not have processed the request")
+        return ReportError(error, request.ticket)
+
+    # -- reconnecting --------------------------------------------------------------------------------------------------
+
+    def update_health(self, socket: str, health: ConnectionHealth) -> None:
+        self._connection.health = health
 
     def _handle_silence(self, now: float) -> list[Effect[list[bytes]]]:
         """Reconnect, unless that would discard the reply to a request that cannot be sent again.
@@ -296,14 +325,21 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         """
         if self._first_timeout_at <= self._heard_at:
             self._first_timeout_at = now
-        if now < self._first_timeout_at + self._tries * self._timeout_s:
-            for request in self._requests.values():
-                has_time = request.tries_left or request.retry_at > now
-                cannot_be_resent = len(request.transmissions) >= self._tries
-                if has_time and cannot_be_resent and self._connection.expects_reply(request):
-                    return []
+        may_delay = now < self._first_timeout_at + self._max_attempts * self._timeout_s
+        if may_delay and any(self._depends_on_connection(now, request) for request in self._requests.values()):
+            return []
+        return self._reconnect(now)
 
-        # Reconnect, and resend the requests that are not due yet. ``handle_timeout`` deals with the others.
+    def _depends_on_connection(self, now: float, request: MultiplexedRequest) -> bool:
+        """Whether a reply on the current connection is the request's only remaining chance."""
+        has_expired = not request.attempts_left and request.retry_at <= now
+        can_be_resent = len(request.transmissions) < self._send_limit
+        if has_expired or can_be_resent:
+            return False
+        return self._connection.can_deliver_reply(request)
+
+    def _reconnect(self, now: float) -> list[Effect[list[bytes]]]:
+        """Reconnect, and resend the requests that are not due yet. ``handle_timeout`` deals with the others."""
         self._heard_at = now
         effects: list[Effect[list[bytes]]] = [self._connection.reopen(now, self._requests.values())]
         for number, request in self._requests.items():
@@ -311,27 +347,3 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
                 request.uploaded_bytes.clear()
                 effects += self._send(now, number, request)
         return effects
-
-    def _begin_attempt(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
-        request.begin_attempt(now, self._timeout_s)
-        self._requests.move_to_end(number)
-        return self._send(now, number, request)
-
-    def _send(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
-        if self._connection.overflow:
-            self._connection.overflow.pop(number, None)
-        limit = self._tries
-        if request.tries_left and len(request.transmissions) > 1:
-            # Reconnects could use up all transmissions while the server is still restarting. So a request that has been
-            # resent once saves one transmission for its last attempt.
-            limit -= 1
-        if len(request.transmissions) >= limit:
-            return []
-        # A transmission maps socket names to send times. This client has only one socket.
-        request.transmissions.append({SERVER: now})
-        return [SendMessage(SERVER, request.frames)]
-
-    def _give_up(self, request: MultiplexedRequest) -> ReportError:
-        waited = f"{self._tries} attempt(s) of {self._timeout_s} s each"
-        error = RequestTimeout(f"no answer after {waited}: the server may or may not have processed the request")
-        return ReportError(error, request.ticket)

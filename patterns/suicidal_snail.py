@@ -6,7 +6,7 @@ the clocks need not be synchronized.
 
 The public classes come first. Each is a *handle*, which pairs a state machine without I/O (in the second half of this
 file) with a *driver*. ``_drive`` creates that driver, which owns the sockets and carries out the machine's effects. If
-a codec ``has_values``, each message is one encoded value. Otherwise, it is raw frames.
+a codec ``encodes_values``, each message is one encoded value. Otherwise, it is raw frames.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class _SnailPublisher(Listener[None]):
         if type(topic) is not bytes or len(topic) > self._codec.limit_bytes:
             check_frames([topic], self._codec.limit_bytes)
         # A message may consist of only a topic.
-        body = self._codec.encode(frames, copy) if frames or self._codec.has_values else ()
+        body = self._codec.encode(frames, copy) if frames or self._codec.encodes_values else ()
         self._driver.act(self._machine.publish, topic, body)
 
 
@@ -145,7 +145,7 @@ class _SnailSubscriber(Handle[TimedMessage]):
             options=options,
             subscriptions=topics,
             max_frame_bytes=max_frame_bytes,
-            gives_views=self._codec.has_values,
+            zero_copy_receive=self._codec.encodes_values,
         )
         self._drive(self._machine, {FEED: config}, context)
 
@@ -166,17 +166,17 @@ class SnailSubscriber(_SnailSubscriber, PollableHandle[TimedMessage]):
         """
         while True:
             if self._is_newest:
-                # Empty the socket first, so that newer messages replace older ones. ``turn`` locks the driver.
-                with self._driver.turn():
+                # Empty the socket first, so that newer messages replace older ones.
+                with self._driver.socket_lock():
                     self._driver.receive_all()
             self._machine.check_alive()
             # Only a codec can reject a message, and so make this loop wait again for the rest of the timeout.
-            began = time.monotonic() if self._codec.has_values else 0.0
+            began = time.monotonic() if self._codec.encodes_values else 0.0
             message = self._driver.next(timeout_s)
             if message is None:
                 return None
             frames = self._machine.take(time.monotonic(), message)
-            if not self._codec.has_values:
+            if not self._codec.encodes_values:
                 return frames
             decoded = self._decode(frames)
             if decoded is not None:
@@ -201,7 +201,7 @@ class AsyncSnailSubscriber(_SnailSubscriber, AsyncHandle[TimedMessage]):
             if self._is_newest:
                 self._driver.receive_all()
             frames = self._machine.take(asyncio.get_running_loop().time(), message)
-            decoded = self._decode(frames) if self._codec.has_values else frames
+            decoded = self._decode(frames) if self._codec.encodes_values else frames
             if decoded is not None:
                 return decoded
 

@@ -23,7 +23,7 @@ from zmesh.base.process.memory import keep_freed_memory
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, ProtocolViolation, Refused, RequestTimeout, UsageError
 from zmesh.messaging.protocol.streams import StreamCredit, StreamSink, StreamSource
-from zmesh.patterns.machine.asynchronous import awaited, until_free
+from zmesh.patterns.machine.asynchronous import awaited, yield_while_busy
 from zmesh.patterns.machine.codec import FrameCodec
 from zmesh.patterns.machine.driver import logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
@@ -124,7 +124,7 @@ class TransferClient(_TransferClient, BlockingHandle[Chunk]):
         check_frames([name])
         self._driver.act(self._machine.fetch, name, first)
         try:
-            while (chunk := self._driver.expect()) is not None:
+            while (chunk := self._driver.next_stream_part()) is not None:
                 self._driver.act(self._machine.take, chunk)
                 if chunk.body is None:
                     return
@@ -143,7 +143,7 @@ class AsyncTransferClient(_TransferClient, AsyncHandle[Chunk]):
         """Yield the chunks of ``name`` in order, from chunk ``first``. Raises ``RequestTimeout`` or ``Refused``."""
         check_frames([name])
         # After a ``break`` out of an earlier ``fetch``, the event loop needs a few iterations to close that generator.
-        await until_free(is_busy=lambda: self._machine.state is not TransferClientState.IDLE)
+        await yield_while_busy(is_busy=lambda: self._machine.state is not TransferClientState.IDLE)
         self._driver.act(self._machine.fetch, name, first)
         try:
             while True:
@@ -198,7 +198,7 @@ class _TransferServer(Listener[ChunkRequest], DirectServer[ChunkRequest]):
         config = SocketConfig(
             zmq.ROUTER,
             bind=[endpoint],
-            names_callers=True,
+            puts_names_in_routing_ids=True,
             options=options,
             defaults=defaults,
             max_frame_bytes=max_frame_bytes,

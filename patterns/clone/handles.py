@@ -142,9 +142,9 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
 
     def receive(self, timeout_s: float | None = None) -> Changed | None:
         """Wait for a key to change, and return it with its value. Returns None after ``timeout_s`` or ``stop``."""
-        until = self._driver.end_of(timeout_s)
+        until = self._driver.deadline_after(timeout_s)
         left_s = max(until - time.monotonic(), 0.0)
-        if not self._driver.lock.acquire(timeout=min(left_s, threading.TIMEOUT_MAX)):
+        if not self._driver.caller_lock.acquire(timeout=min(left_s, threading.TIMEOUT_MAX)):
             return None
         try:
             # Several changed keys cause only one wakeup, so check for unread changes before waiting.
@@ -153,7 +153,7 @@ class CloneClient(_CloneClient, PollableHandle[bool]):
                     return None
             return self._take_changed()
         finally:
-            self._driver.lock.release()
+            self._driver.caller_lock.release()
 
     def _wait_until_complete(self) -> None:
         if not self._machine.is_complete:
@@ -191,7 +191,7 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
     async def receive(self) -> Changed:
         """Wait for a key to change, and return it with its current value."""
         # Several changed keys cause only one wakeup, so let only one task wait at a time.
-        async with self._driver.lock:
+        async with self._driver.caller_lock:
             while not self._machine.changed:
                 await self._driver.next()
             return self._take_changed()

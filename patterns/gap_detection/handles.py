@@ -169,7 +169,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
                 options=options,
                 defaults={zmq.TCP_MAXRT: STALL_TIMEOUT_MS},
                 max_frame_bytes=max_frame_bytes,
-                gives_views=self._codec.has_values,
+                zero_copy_receive=self._codec.encodes_values,
             )
         self._machine = machines[PUBLISHER] if len(endpoints) == 1 else SeveralPublishersMachine(machines)
         self._drive(self._machine, configs, context)
@@ -199,16 +199,16 @@ class NumberedSubscriber(_NumberedSubscriber, PollableHandle[Published | Missed]
             return self._receive_newest(timeout_s)
         # The driver passes the item to ``take``, which frees its space in the window.
         item = self._driver.next(timeout_s, self._machine.take)
-        return self._decode(item) if self._codec.has_values and item is not None else item
+        return self._decode(item) if self._codec.encodes_values and item is not None else item
 
     def _receive_newest(self, timeout_s: float | None) -> Published | None:
-        until = self._driver.end_of(timeout_s)
-        with self._driver.turn():
+        until = self._driver.deadline_after(timeout_s)
+        with self._driver.socket_lock():
             self._driver.receive_all()
         while (queued := self._driver.next(max(until - time.monotonic(), 0.0))) is not None:
             # If a newer message of the same topic has arrived since, it replaces the queued one.
             item = self._machine.take_newest(queued)
-            decoded = self._decode(item) if self._codec.has_values else item
+            decoded = self._decode(item) if self._codec.encodes_values else item
             if isinstance(decoded, Published):
                 return decoded
         return None
@@ -233,14 +233,14 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
             # Reading the item may have changed ``next_deadline``. Run an empty action to make the driver update its
             # timer.
             self._driver.act(lambda now: ())
-        return self._decode(item) if self._codec.has_values else item
+        return self._decode(item) if self._codec.encodes_values else item
 
     async def _receive_newest(self) -> Published:
         while True:
             queued = await self._driver.next()
             self._driver.receive_all()
             item = self._machine.take_newest(queued)
-            decoded = self._decode(item) if self._codec.has_values else item
+            decoded = self._decode(item) if self._codec.encodes_values else item
             if isinstance(decoded, Published):
                 return decoded
 

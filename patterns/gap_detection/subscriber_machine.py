@@ -137,19 +137,19 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         # If true, each new topic is read from message 1. This becomes true once the publisher has listed its topics,
         # because a topic that is missing from that list was created after the subscription.
         self._reads_new_topics_from_start = from_first
-        self._topics: dict[bytes, TopicSubscriber[Published]] = {}
+        self._trackers: dict[bytes, TopicSubscriber[Published]] = {}
         # These topics have a timer pending, and the earliest one is due at ``_topic_deadline``.
         self._topics_with_deadline: dict[bytes, None] = {}
         self._topic_deadline = math.inf
         # These topics may have stopped requesting lost messages because their buffers are full. ``take`` checks such a
         # topic again when the user reads one of its messages.
-        self._full_topics: dict[bytes, None] = {}
+        self._topics_awaiting_room: dict[bytes, None] = {}
         # The publisher lists its topics in pages. This maps each prefix to the offset of the next page to request.
         self._next_pages: dict[bytes, int] = {}
         self._topics_received_in_page = 0
         self._repeat_topic_query_at = math.inf
         # The publisher counts as lost if nothing arrives until this time.
-        self._silent_at = 0.0
+        self._publisher_lost_at = 0.0
         # ``progress`` uses these three times to postpone repeated queries while a large message is arriving.
         self._asked_for_topics_at = -math.inf
         self._asked_for_repair_at = -math.inf
@@ -161,13 +161,13 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         The publisher confirms only the subscriber's private reply topic. That topic is sent last, so its confirmation
         proves that the other subscriptions are active too.
         """
-        self._silent_at = now + self._pulse.silence_s
+        self._publisher_lost_at = now + self._pulse.silence_s
         return [
             SendMessage(PUBLISHER, [SUBSCRIBE + topic]) for topic in (*self._prefixes, HEARTBEAT, self._private_topic)
         ]
 
     def receive(self, now: float, socket: str, frames: Frames) -> SubscriberEffects:
-        tracker = self._topics.get(frames[0]) if len(frames) > 2 else None
+        tracker = self._trackers.get(frames[0]) if len(frames) > 2 else None
         if tracker is not None and len(frames[1]) == HEADER.size:
             # Fast path: deliver the message at once if no messages are missing and the topic's buffer has room.
             # The letter is the byte that encodes the ``HeaderKind``.
@@ -179,11 +179,11 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
                 body = frames[2:]
                 tracker.expected = tracker.known_end = number + 1
                 tracker.held_bytes += buffered_bytes(body)
-                self._silent_at = now + self._pulse.silence_s
+                self._publisher_lost_at = now + self._pulse.silence_s
                 return [DeliverItem(Published(frames[0], body))]
-        return self._receive_any(now, frames)
+        return self._receive_slow_path(now, frames)
 
-    def _receive_any(self, now: float, frames: Frames) -> SubscriberEffects:
+    def _receive_slow_path(self, now: float, frames: Frames) -> SubscriberEffects:
         """Handle any message that the fast path of ``receive`` has not."""
         header = decode_header(frames[1]) if len(frames) > 1 else None
         if header is None:
@@ -191,7 +191,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             return []
         is_joined = header.run == self._run and self.state is not NumberedSubscriberState.ABSENT
         if is_joined or header.kind is HeaderKind.HELLO:
-            self._silent_at = now + self._pulse.silence_s
+            self._publisher_lost_at = now + self._pulse.silence_s
         topic = frames[0]
         if topic[:1] == PRIVATE:
             return self._receive_answer(now, header, frames[2:]) if topic == self._private_topic else []
@@ -208,7 +208,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         """Postpone timeouts and retries while a large message is arriving, because it delays all later messages."""
         if not progress.received_bytes:
             return
-        self._silent_at = now + self._pulse.silence_s
+        self._publisher_lost_at = now + self._pulse.silence_s
         soon = now + self._pulse.heartbeat_s
         self._repeat_topic_query_at = max(
             self._repeat_topic_query_at, min(soon, self._asked_for_topics_at + MAX_ANSWER_DELAY_S)
@@ -225,18 +225,18 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         """
         if self._run is None or self.state is NumberedSubscriberState.ABSENT:
             return []
-        self._silent_at = now + self._pulse.silence_s
+        self._publisher_lost_at = now + self._pulse.silence_s
         return self._join(now, self._run)
 
     def handle_timeout(self, now: float) -> SubscriberEffects:
         """Request missing messages. If the publisher has timed out, subscribe again on a new connection."""
-        if now >= self._silent_at:
+        if now >= self._publisher_lost_at:
             self._change_state(NumberedSubscriberEvent.SILENT)
             self._repeat_topic_query_at = math.inf
             # Reconnecting can lose messages, and the subscriber cannot detect that loss before it knows each topic's
             # starting sequence number. Until then, keep the socket if it is still connected.
-            # The starting numbers are known once ``_reads_new_topics_from_start`` is true.
-            return [ReopenSocket(PUBLISHER, unless_connected=not self._reads_new_topics_from_start), *self.start(now)]
+            knows_start_numbers = self._reads_new_topics_from_start
+            return [ReopenSocket(PUBLISHER, unless_connected=not knows_start_numbers), *self.start(now)]
         effects = self._ask_for_topics(now) if now >= self._repeat_topic_query_at else []
         if now >= max(self._topic_deadline, self._no_repair_before):
             effects += self._request_repairs(now)
@@ -249,26 +249,28 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._topic_deadline = math.inf
         effects: SubscriberEffects = []
         for topic in topics:
-            effects += self._update_topic(topic, self._topics[topic].handle_timeout(now))
+            effects += self._apply_tracker_effects(topic, self._trackers[topic].handle_timeout(now))
         if effects:
             self._asked_for_repair_at = now
         return effects
 
     def next_deadline(self) -> float:
-        return min(self._silent_at, max(self._topic_deadline, self._no_repair_before), self._repeat_topic_query_at)
+        return min(
+            self._publisher_lost_at, max(self._topic_deadline, self._no_repair_before), self._repeat_topic_query_at
+        )
 
     def take(self, item: Published | Missed) -> bool:
         """Free the buffer space of an item that the user has read. Returns True if ``next_deadline`` may be earlier."""
-        tracker = self._topics.get(item.topic)
+        tracker = self._trackers.get(item.topic)
         if tracker is None or isinstance(item, Missed):
             return False
         held_bytes = tracker.held_bytes - buffered_bytes(item.frames)
         tracker.held_bytes = held_bytes if held_bytes > 0 else 0
-        if item.topic not in self._full_topics:
+        if item.topic not in self._topics_awaiting_room:
             return False
         # With the freed space, the tracker may want to request repairs again, so look at its deadline anew.
-        self._update_topic(item.topic, effects=())
-        return item.topic not in self._full_topics
+        self._apply_tracker_effects(item.topic, effects=())
+        return item.topic not in self._topics_awaiting_room
 
     def take_newest(self, item: Published | Missed) -> Published | Missed:
         """Return ``item`` unchanged. ``NewestSubscriberMachine`` overrides this to return the newest message."""
@@ -299,12 +301,12 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
 
     def _begin_run(self, run: int) -> SubscriberEffects:
         """Forget all topics, because the publisher is new or has restarted. Reports ``Missed`` for each old topic."""
-        lost: SubscriberEffects = [DeliverItem(Missed(topic, None)) for topic in self._topics]
+        lost: SubscriberEffects = [DeliverItem(Missed(topic, None)) for topic in self._trackers]
         self._reads_new_topics_from_start = self._wants_earlier_messages or self._run is not None
         self._run = run
-        self._topics = {}
+        self._trackers = {}
         self._topics_with_deadline = {}
-        self._full_topics = {}
+        self._topics_awaiting_room = {}
         return lost
 
     def _join(self, now: float, run: int) -> SubscriberEffects:
@@ -325,10 +327,10 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._reads_new_topics_from_start = True
         self._change_state(NumberedSubscriberEvent.END)
         effects: SubscriberEffects = []
-        for topic, tracker in self._topics.items():
+        for topic, tracker in self._trackers.items():
             if tracker.expected is None:
                 # The topic was created after the publisher sent its list, so read it from the first message.
-                effects += self._update_topic(topic, tracker.receive_subscribed(now, 1))
+                effects += self._apply_tracker_effects(topic, tracker.receive_subscribed(now, 1))
         return effects
 
     def _end_page(self, now: float, prefix: bytes, next_page: int, body: Frames) -> SubscriberEffects:
@@ -351,9 +353,9 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     def _receive_topic(self, now: float, topic: bytes, header: PublisherHeader, frames: Frames) -> SubscriberEffects:
         """Pass a message, or news about a topic's sequence numbers, to that topic's tracker."""
         start_number = 1 if self._reads_new_topics_from_start else header.number
-        tracker = self._topics.get(topic)
+        tracker = self._trackers.get(topic)
         if tracker is None:
-            tracker = self._topics[topic] = TopicSubscriber(self._window_bytes)
+            tracker = self._trackers[topic] = TopicSubscriber(self._window_bytes)
             if self.state is NumberedSubscriberState.LISTENING:
                 tracker.receive_subscribed(now, 1)
         if header.kind is HeaderKind.MESSAGE:
@@ -363,20 +365,22 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
                 tracker.receive_subscribed(now, start_number)
             message = Published(topic, frames)
             size = message.size_bytes + MESSAGE_OVERHEAD_BYTES
-            return self._update_topic(topic, tracker.receive(now, header.number, count=1, size=size, frame=message))
+            return self._apply_tracker_effects(
+                topic, tracker.receive(now, header.number, count=1, size=size, frame=message)
+            )
         if header.kind is HeaderKind.GONE:
-            return self._update_topic(topic, tracker.receive_gone(now, header.number))
+            return self._apply_tracker_effects(topic, tracker.receive_gone(now, header.number))
 
         # BEGIN and TAIL both show how far the topic has got, which may reveal a gap.
         effects = []
         if header.kind is HeaderKind.BEGIN:
             effects = tracker.receive_subscribed(now, start_number)
         tracker.receive_position(now, header.number)
-        return self._update_topic(topic, effects)
+        return self._apply_tracker_effects(topic, effects)
 
-    def _update_topic(self, topic: bytes, effects: Iterable[SubscriberEffect[Published]]) -> SubscriberEffects:
+    def _apply_tracker_effects(self, topic: bytes, effects: Iterable[SubscriberEffect[Published]]) -> SubscriberEffects:
         """Follow up on a change of a topic's tracker: translate its effects, and record its next deadline."""
-        tracker = self._topics[topic]
+        tracker = self._trackers[topic]
         translated = SubscriberEffects()
         for effect in effects:
             if isinstance(effect, DeliverInOrder):
@@ -388,10 +392,10 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
                 translated.append(self._query(REPAIR, effect.position, topic))
 
         deadline = tracker.next_deadline()
-        self._full_topics.pop(topic, None)
+        self._topics_awaiting_room.pop(topic, None)
         # A tracker with unread messages and no timer may be waiting for room, so ``take`` must check it again.
         if deadline is None and tracker.held_bytes:
-            self._full_topics[topic] = None
+            self._topics_awaiting_room[topic] = None
         elif deadline is not None:
             self._topics_with_deadline[topic] = None
             self._topic_deadline = min(self._topic_deadline, deadline)

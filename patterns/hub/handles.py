@@ -57,11 +57,13 @@ class _TwoWayHandle(Handle[None]):
         """Return how many received messages were dropped as undecodable, refused, or beyond the memory limit."""
         return self._machine.dropped
 
-    def _configure(self, kind: int, codec: object, max_frame_bytes: int, options: Options | None) -> SocketConfig:
+    def _configure(
+        self, socket_type: int, codec: object, max_frame_bytes: int, options: Options | None
+    ) -> SocketConfig:
         self._codec = codec_of(codec, max_frame_bytes)
         if 0 <= max_frame_bytes < MIN_FRAME_LIMIT_BYTES:
             raise ConfigurationError(f"max_frame_bytes={max_frame_bytes} must be at least {MIN_FRAME_LIMIT_BYTES}")
-        config = SocketConfig(kind, options=options, max_frame_bytes=max_frame_bytes)
+        config = SocketConfig(socket_type, options=options, max_frame_bytes=max_frame_bytes)
         options = options or {}
         for option in _RESERVED_OPTIONS:
             if option in options:
@@ -70,16 +72,16 @@ class _TwoWayHandle(Handle[None]):
         self._linger_s = linger_ms / 1000 if isinstance(linger_ms, int) and linger_ms >= 0 else math.inf
         return config
 
-    def _take(self) -> HubEvent | None:
+    def _pop_event(self) -> HubEvent | None:
         """Remove and decode the next event, if there is one. This needs no lock, because ``popleft`` is atomic."""
         while True:
             try:
                 entry = self._machine.inbox.popleft()
             except IndexError:
-                self._machine.check_admitted()
+                self._machine.raise_if_refused()
                 return None
             if type(entry) is PeerMessage:
-                if not self._codec.has_values:
+                if not self._codec.encodes_values:
                     return entry
                 try:
                     return PeerMessage(entry.name, self._codec.decode(entry.body))
@@ -118,7 +120,7 @@ class _BlockingTwoWayHandle(_TwoWayHandle, PollableHandle[None]):
 
     def _send(self, name: str, frames: Frames, timeout_s: float | None) -> None:
         driver = self._driver
-        until = math.inf if timeout_s is None else driver.end_of(timeout_s)
+        until = math.inf if timeout_s is None else driver.deadline_after(timeout_s)
         while True:
             try:
                 # The machine's ``accept`` takes the outgoing message, and returns the frames to send.
@@ -131,12 +133,12 @@ class _BlockingTwoWayHandle(_TwoWayHandle, PollableHandle[None]):
     def _receive(self, timeout_s: float | None) -> HubEvent | None:
         driver = self._driver
         if not driver.is_stopped:
-            event = self._take()
+            event = self._pop_event()
             if event is not None:
                 return event
-        until = driver.end_of(timeout_s)
+        until = driver.deadline_after(timeout_s)
         while driver.wait_until(self._machine.has_unread, until):
-            event = self._take()
+            event = self._pop_event()
             if event is not None or time.monotonic() >= until:
                 return event
         return None
@@ -148,7 +150,7 @@ class _AsyncTwoWayHandle(_TwoWayHandle, AsyncHandle[None]):
         try:
             if driver.is_open:
                 driver.act(self._machine.ask_for_confirmation)
-                await driver.wait_until(self._machine.is_flushed, driver.end_of(self._linger_s))
+                await driver.wait_until(self._machine.is_flushed, driver.deadline_after(self._linger_s))
         finally:
             if driver.is_open:
                 driver.act(self._machine.leave)
@@ -159,7 +161,7 @@ class _AsyncTwoWayHandle(_TwoWayHandle, AsyncHandle[None]):
 
     async def _send(self, name: str, frames: Frames, timeout_s: float | None) -> None:
         driver = self._driver
-        until = driver.end_of(timeout_s)
+        until = driver.deadline_after(timeout_s)
         while True:
             try:
                 driver.send(SOCKET, self._machine.accept, name, frames)
@@ -172,7 +174,7 @@ class _AsyncTwoWayHandle(_TwoWayHandle, AsyncHandle[None]):
 
     async def _receive(self) -> HubEvent:
         await self._driver.give_way()
-        while (event := self._take()) is None:
+        while (event := self._pop_event()) is None:
             await self._driver.wait_until(self._machine.has_unread, math.inf)
         return event
 
@@ -211,7 +213,7 @@ class _Hub(_TwoWayHandle, Listener[None]):
         # With ``ROUTER_HANDOVER``, a new connection takes over a routing id that is in use. A plain DEALER needs that
         # to return after a power loss. With keys it is off, because one peer could take another's messages.
         defaults: Options = {zmq.SNDHWM: MAX_QUEUED_MESSAGES, zmq.ROUTER_HANDOVER: int(not config.authenticates)}
-        config = replace(config, bind=[endpoint], defaults=defaults, names_callers=True)
+        config = replace(config, bind=[endpoint], defaults=defaults, puts_names_in_routing_ids=True)
         self._drive(self._machine, {SOCKET: config}, context)
 
     def peers(self) -> list[str]:
@@ -246,7 +248,7 @@ class Hub(_Hub, _BlockingTwoWayHandle):
             PeerLost: No peer has this name, or the peer has left. The message was not sent.
             RequestTimeout: The peer is still full. The message was not sent.
         """
-        self._send(name, self._codec.encode(frames, True), timeout_s)
+        self._send(name, self._codec.encode(frames, copy=True), timeout_s)
 
     def receive(self, timeout_s: float | None = None) -> PeerMessage | PeerJoined | PeerSilent | PeerLeft | None:
         """Wait for the next message or change of a peer. Returns None after the timeout or ``stop``."""
@@ -255,7 +257,7 @@ class Hub(_Hub, _BlockingTwoWayHandle):
     def wait(self, *names: str, timeout_s: float | None = WAIT_S) -> None:
         """Wait until all of these peers have joined. Raises ``RequestTimeout`` after ``timeout_s``."""
         wanted = _names_of(names)
-        if not self._driver.wait_until(partial(self._machine.has_all, wanted), self._driver.end_of(timeout_s)):
+        if not self._driver.wait_until(partial(self._machine.has_all, wanted), self._driver.deadline_after(timeout_s)):
             raise self._driver.wait_error(timeout_s, self._describe_missing(wanted))
 
     def __iter__(self) -> Iterator[HubEvent]:
@@ -273,7 +275,7 @@ class AsyncHub(_Hub, _AsyncTwoWayHandle):
 
         Raises ``PeerLost`` for an unknown name, and ``RequestTimeout`` after ``timeout_s``. Nothing was sent then.
         """
-        await self._send(name, self._codec.encode(frames, True), timeout_s)
+        await self._send(name, self._codec.encode(frames, copy=True), timeout_s)
 
     async def receive(self) -> PeerMessage | PeerJoined | PeerSilent | PeerLeft:
         """Wait for the next message or change of a peer."""
@@ -282,7 +284,9 @@ class AsyncHub(_Hub, _AsyncTwoWayHandle):
     async def wait(self, *names: str, timeout_s: float | None = WAIT_S) -> None:
         """Wait until all of these peers have joined. Raises ``RequestTimeout`` after ``timeout_s``."""
         wanted = _names_of(names)
-        if not await self._driver.wait_until(partial(self._machine.has_all, wanted), self._driver.end_of(timeout_s)):
+        if not await self._driver.wait_until(
+            partial(self._machine.has_all, wanted), self._driver.deadline_after(timeout_s)
+        ):
             raise self._driver.wait_error(timeout_s, self._describe_missing(wanted))
 
     async def __anext__(self) -> HubEvent:
@@ -362,7 +366,7 @@ class HubPeer(_HubPeer, _BlockingTwoWayHandle):
             RequestTimeout: The hub is still full. The message was not sent.
             Refused: The hub has refused this peer, or a newer peer has taken its name.
         """
-        self._send(HUB_NAME, self._codec.encode(frames, True), timeout_s)
+        self._send(HUB_NAME, self._codec.encode(frames, copy=True), timeout_s)
 
     def receive(self, timeout_s: float | None = None) -> Body:
         """Return the next message's frames or, with a codec, its value. Returns None after the timeout or ``stop``.
@@ -387,7 +391,7 @@ class AsyncHubPeer(_HubPeer, _AsyncTwoWayHandle):
 
         Raises ``RequestTimeout`` after ``timeout_s``, or ``Refused``. Nothing was sent then.
         """
-        await self._send(HUB_NAME, self._codec.encode(frames, True), timeout_s)
+        await self._send(HUB_NAME, self._codec.encode(frames, copy=True), timeout_s)
 
     async def receive(self) -> Body:
         """Return the next message's frames or, with a codec, its value. Raises ``Refused``."""

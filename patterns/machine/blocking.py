@@ -213,7 +213,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._name_by_socket: dict[Socket, str] = {}
         self._socket_lock = _SocketLock(TWO_WAY_WAIT_S if self._machine.is_two_way else MAX_WAIT_S)
         # The driver itself never takes this lock. A pattern uses it if only one thread at a time may wait for an item.
-        self.lock = threading.Lock()
+        self.caller_lock = threading.Lock()
         # These are the ids of the ``ask`` calls in progress.
         self._pending_tickets: dict[int, None] = {}
         # These sockets may have more messages waiting, and are read before the next poll.
@@ -235,7 +235,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             if self._can_reopen:
                 self._open()
             elif not self._sockets:
-                raise self._not_open("is closed: create a new one")
+                raise self._not_open_error("is closed: create a new one")
 
     def _socket_closer(self) -> Callable[[], None]:
         return self._idle_sockets.close
@@ -279,7 +279,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     # -- calls that do not wait ----------------------------------------------------------------------------------------
 
-    def turn(self) -> _SocketLock:
+    def socket_lock(self) -> _SocketLock:
         """Return the lock that gives a ``with`` block exclusive use of the driver."""
         self._check_open()
         return self._socket_lock
@@ -323,12 +323,12 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def catch_up(self) -> None:
         """Process waiting messages and expired deadlines without blocking, at most once per ``CATCH_UP_S``."""
         if not self._sockets or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
-            with self.turn():
-                self._process_all()
+            with self.socket_lock():
+                self._advance_machine()
 
     def receive_all(self) -> None:
         """Pass all waiting messages to the state machine, without blocking."""
-        with self.turn():
+        with self.socket_lock():
             super().receive_all()
 
     def discard_arrived(self) -> None:
@@ -385,12 +385,12 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                     lock.release()
 
         self._check_open()
-        until = self.end_of(timeout_s)
+        until = self.deadline_after(timeout_s)
         with lock:
             if self._arrived:
                 self.catch_up()
             elif timeout_s is not None and self._now() >= until:  # The caller is polling with a zero timeout.
-                self._process_all()
+                self._advance_machine()
             while not self.is_stopped:
                 if self._arrived:
                     return self._take_next(take)
@@ -408,7 +408,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             take(outcome.item)
         return outcome.item
 
-    def expect(self) -> Item | None:
+    def next_stream_part(self) -> Item | None:
         """Wait for the next part of a stream. Raises ``UsageError`` if another thread closes the driver."""
         item = self.next()
         if item is None and self._is_closing:
@@ -417,7 +417,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def items(self, for_s: float | None) -> Iterator[Item]:
         """Yield items for ``for_s`` seconds, or until ``stop``. ``for_s=0`` yields at most one, without waiting."""
-        until = self.end_of(for_s)
+        until = self.deadline_after(for_s)
         while (item := self.next(for_s)) is not None:
             yield item
             if for_s is not None:
@@ -428,13 +428,13 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def run(self, for_s: float | None = None) -> None:
         """Run the state machine for ``for_s`` seconds, or until ``stop`` is called. Raises any error it reports."""
         self._check_open()
-        until = self.end_of(for_s)
+        until = self.deadline_after(for_s)
         with self._socket_lock:
             while not self.is_stopped:
                 if self._now() < until:
                     self._wait(until)
                 else:
-                    self._process_all()
+                    self._advance_machine()
                 if self._arrived and isinstance(self._arrived[0], ReportError):
                     _item_or_raise(self._arrived.popleft())  # This raises the error.
                 if self._now() >= until:
@@ -446,13 +446,13 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         Other threads can use the driver meanwhile.
         """
-        lock = self.turn()
+        lock = self.socket_lock()
         with lock:
             while not self.is_stopped:
                 if condition():
                     return True
                 if self._now() >= until:
-                    self._process_all()
+                    self._advance_machine()
                     return condition()
                 self._wait(until)
                 lock.give_way()
@@ -469,7 +469,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self, begin: Callable[[float], Iterable[Effect[Item]]], is_done: Callable[[], bool], timeout_s: float
     ) -> None:
         """Call ``begin(now)``, and run the state machine until ``is_done()``, even after ``stop``."""
-        until = self.end_of(timeout_s)
+        until = self.deadline_after(timeout_s)
         with self._socket_lock:
             if self.is_open and not is_done():
                 self.act(begin)
@@ -482,11 +482,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Wait up to ``MAX_WAIT_S`` for a message or a timeout, and pass that event to the state machine."""
         now = self._caught_up_at = self._now()
         if now >= self._sampled_at + SAMPLE_INTERVAL_S:
-            # Check for connection faults, and tell the machine about large messages that are still in transit.
-            self._sample(now)
+            self._sample_connections(now)
         deadline = self._machine.next_deadline()
         if deadline is not None and now >= deadline:
-            self._process_all()
+            self._advance_machine()
             return
 
         # Wait until the caller's limit or the machine's deadline, but only for one slice, since this holds the lock.
@@ -523,24 +522,28 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """
         if self._more_to_read:
             for unfinished in list(self._more_to_read):
-                if not self._read_all(unfinished):
+                may_have_more = self._receive_batch(unfinished)
+                if not may_have_more:
                     self._more_to_read.pop(unfinished, None)
             return
         for socket, _ in self._poller.poll(wait_ms):
             name = self._name_by_socket.get(socket)  # The previous message may have caused this socket to be replaced.
-            if name is not None and self._read_one(name):
+            if name is None:
+                continue
+            has_received = self._receive_one(name)
+            if has_received:
                 self._more_to_read[name] = None
 
-    def _process_all(self) -> None:
+    def _advance_machine(self) -> None:
         """Pass the waiting messages and then the expired deadlines to the state machine, without blocking."""
         self._caught_up_at = self._now()
-        super()._process_all()
+        super()._advance_machine()
 
     def _run_between_calls(self) -> None:
         """Advance a two-way machine. The ``DrainThread`` calls this, and holds the socket lock."""
         try:
             super().receive_all()
-            self._process_all()
+            self._advance_machine()
         except NetworkError:
             # A socket could not be reopened. The thread must survive, because it serves all drivers.
             logger.exception("%s has failed", self._owner)
@@ -549,7 +552,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def fileno(self) -> int:
         """Return a file descriptor that is readable while ``next`` or ``run`` has work to do."""
-        with self.turn():
+        with self.socket_lock():
             if self._wakeup is None:
                 self._wakeup = WakeupDescriptor()
                 weakref.finalize(self, self._wakeup.close)

@@ -41,7 +41,7 @@ class FrameCodec:
     """The default codec, which sends buffers and receives lists of ``bytes``."""
 
     # If true, a message is one value, and ``decode`` accepts a memoryview as the last frame.
-    has_values = False
+    encodes_values = False
 
     def __init__(self, max_frame_bytes: int) -> None:
         if not isinstance(max_frame_bytes, int):
@@ -109,7 +109,7 @@ class ValueCodec(FrameCodec):
     header with the dtype and shape, followed by the raw data.
     """
 
-    has_values = True
+    encodes_values = True
 
     def __init__(self, max_frame_bytes: int, kind: object, *, as_json: bool) -> None:
         from zmesh.serialization import encoding  # The lazy import speeds up programs that send only bytes.

@@ -60,8 +60,7 @@ class Driver(ABC, Generic[Item]):
     The machine does no I/O. The driver passes it messages, timeouts and the user's calls, and performs the *effects*
     that it returns: sending a message, reopening a socket, or handing an item or an error to the user. The driver also
     *samples* its sockets periodically, which checks their connections for faults and for large messages in transit. The
-    subclasses decide how to wait: by blocking, or on an event loop. Threads share a blocking driver through a lock,
-    which its method ``turn`` returns.
+    subclasses decide how to wait: by blocking, or on an event loop.
 
     ``owner`` is the public class name for error messages. A given ``context`` is never terminated by the driver.
 
@@ -98,6 +97,8 @@ class Driver(ABC, Generic[Item]):
         self._is_inherited = False  # True after a fork, until the child opens its own sockets.
         self._abandoned_tickets: list[int] = []  # These calls were in progress at the fork.
 
+    # -- what subclasses implement -------------------------------------------------------------------------------------
+
     @abstractmethod
     def _check_open(self) -> None:
         """Raise ``UsageError`` if the driver is not open."""
@@ -117,6 +118,8 @@ class Driver(ABC, Generic[Item]):
     @abstractmethod
     def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:
         """Pass an item or an error to the call that waits for it."""
+
+    # -- for the patterns' public classes ------------------------------------------------------------------------------
 
     @property
     def is_open(self) -> bool:
@@ -143,74 +146,6 @@ class Driver(ABC, Generic[Item]):
         self._check_open()
         self.perform(step(self._now(), *arguments, **keywords))
 
-    def perform(self, effects: Iterable[Effect[Item]]) -> None:
-        """Perform effects in order. Failed sends are reported to the machine, which may return further effects."""
-        while True:
-            follow_ups: list[Effect[Item]] = []
-            for effect in effects:
-                if type(effect) is SendMessage:
-                    is_sent = self._send(effect)
-                    if not is_sent:
-                        follow_ups += self._machine.unsent(self._now(), effect.socket, effect.frames)
-                elif type(effect) is DeliverItem:
-                    self._hand_over(effect)
-                elif isinstance(effect, ReopenSocket):
-                    if effect.unless_connected and self._sockets[effect.socket].is_connected():
-                        continue
-                    linger_ms = None if effect.lingers else 0  # None keeps the configured time.
-                    self._close_socket(effect.socket, linger_ms)
-                    self._open_socket(effect.socket)
-                elif isinstance(effect, ReportError):
-                    self._add_faults(effect.error)
-                    self._hand_over(effect)
-            if not follow_ups:
-                return
-            effects = follow_ups
-
-    def receive_all(self) -> None:
-        """Pass all waiting messages to the machine without blocking, for at most about ``MAX_RECEIVE_ALL_S``."""
-        until = self._now() + MAX_RECEIVE_ALL_S
-        for name in list(self._sockets):
-            # ``_read_all`` stops after ``MESSAGES_PER_BATCH`` messages, so repeat it.
-            while self._read_all(name) and self._now() < until:
-                pass
-
-    def end_of(self, wait_s: object) -> float:
-        """Convert a timeout to a deadline. Raises ``UsageError`` if the timeout is invalid."""
-        if wait_s is None:
-            return math.inf
-        if not isinstance(wait_s, int | float) or math.isnan(wait_s):
-            raise UsageError(f"invalid timeout {wait_s!r}: it must be a number of seconds, or None for no timeout")
-        return self._now() + wait_s
-
-    def wait_error(self, timeout_s: float | None, reason: str) -> NetworkError:
-        """Return the error for a call whose ``wait_until`` has returned False."""
-        error = RequestTimeout(f"timed out after {timeout_s} s: {reason}")
-        self._add_faults(error)
-        return error
-
-    def add_socket(self, name: str, config: SocketConfig) -> None:
-        """Open a further socket, unless one has this name. Callers of a blocking driver must hold its ``turn``."""
-        self._check_open()
-        if name in self._configs:
-            return
-        if self._given_context is None:
-            self._check_private_context([config])
-        self._all_sockets[name] = PatternSocket(name, config, self._machine, self._owner)
-        try:
-            self._open_socket(name)
-        except BaseException:
-            del self._all_sockets[name]
-            raise
-        self._configs = {**self._configs, name: config}
-
-    def subscribe(self, topic: bytes) -> None:
-        """Subscribe every socket, also when it is reopened. Callers of a blocking driver must hold its ``turn``."""
-        self._check_open()
-        for pattern_socket in self._sockets.values():
-            pattern_socket.subscribe(topic)
-        self._configs = {name: pattern_socket.config for name, pattern_socket in self._sockets.items()}
-
     @contextmanager
     def handling(self, item: Item, routing_id: bytes = b"") -> Iterator[None]:
         """Wrap the call of the user's handler for ``item``. If it raises, call the state machine's ``abandon``.
@@ -231,30 +166,168 @@ class Driver(ABC, Generic[Item]):
             with suppress(ValueError):
                 current_caller.reset(token)
 
-    def forget_after_fork(self) -> None:
-        """Discard the sockets and the context in a forked child, without closing them: the parent still uses them."""
-        self._finalizer.detach()
-        _inherited.append((self._context, self._all_sockets))
-        self._context = None
-        self._given_context = None
-        self._all_sockets = {
-            name: PatternSocket(name, config, self._machine, self._owner) for name, config in self._configs.items()
-        }
-        self._sockets = {}
-        self._is_inherited = True
+    def deadline_after(self, wait_s: object) -> float:
+        """Convert a timeout to a deadline. Raises ``UsageError`` if the timeout is invalid."""
+        if wait_s is None:
+            return math.inf
+        if not isinstance(wait_s, int | float) or math.isnan(wait_s):
+            raise UsageError(f"invalid timeout {wait_s!r}: it must be a number of seconds, or None for no timeout")
+        return self._now() + wait_s
 
-    @property
-    def _can_reopen(self) -> bool:
-        """Whether this is a forked child that may open its own sockets. It cannot bind the parent's endpoints."""
-        return self._is_inherited and not any(config.bind for config in self._configs.values())
+    def wait_error(self, timeout_s: float | None, reason: str) -> NetworkError:
+        """Return the error for a call whose ``wait_until`` has returned False."""
+        error = RequestTimeout(f"timed out after {timeout_s} s: {reason}")
+        self._add_likely_cause(error)
+        return error
 
-    def _not_open(self, advice: str) -> UsageError:
-        if self._is_inherited and not self._can_reopen:
-            return UsageError(
-                f"{self._owner} was opened before this process forked, and its endpoint belongs to the parent: create "
-                "it after the fork"
-            )
-        return UsageError(f"{self._owner} {advice}")
+    def add_socket(self, name: str, config: SocketConfig) -> None:
+        """Open a further socket, unless one has this name. On a blocking driver, hold ``socket_lock()``."""
+        self._check_open()
+        if name in self._configs:
+            return
+        if self._given_context is None:
+            self._check_private_context([config])
+        self._all_sockets[name] = PatternSocket(name, config, self._machine, self._owner)
+        try:
+            self._open_socket(name)
+        except BaseException:
+            del self._all_sockets[name]
+            raise
+        self._configs = {**self._configs, name: config}
+
+    def subscribe(self, topic: bytes) -> None:
+        """Subscribe every socket, also when it is reopened. On a blocking driver, hold ``socket_lock()``."""
+        self._check_open()
+        for pattern_socket in self._sockets.values():
+            pattern_socket.subscribe(topic)
+        self._configs = {name: pattern_socket.config for name, pattern_socket in self._sockets.items()}
+
+    def _new_ticket(self) -> int:
+        self._last_ticket += 1
+        return self._last_ticket
+
+    # -- performing effects --------------------------------------------------------------------------------------------
+
+    def perform(self, effects: Iterable[Effect[Item]]) -> None:
+        """Perform effects in order. Failed sends are reported to the machine, which may return further effects."""
+        while True:
+            follow_ups: list[Effect[Item]] = []
+            for effect in effects:
+                if type(effect) is SendMessage:
+                    is_sent = self._send(effect)
+                    if not is_sent:
+                        follow_ups += self._machine.unsent(self._now(), effect.socket, effect.frames)
+                elif type(effect) is DeliverItem:
+                    self._hand_over(effect)
+                elif isinstance(effect, ReopenSocket):
+                    if effect.unless_connected and self._sockets[effect.socket].is_connected():
+                        continue
+                    linger_ms = None if effect.lingers else 0  # None keeps the configured time.
+                    self._close_socket(effect.socket, linger_ms)
+                    self._open_socket(effect.socket)
+                elif isinstance(effect, ReportError):
+                    self._add_likely_cause(effect.error)
+                    self._hand_over(effect)
+            if not follow_ups:
+                return
+            effects = follow_ups
+
+    def _send(self, effect: SendMessage) -> bool:
+        """Send a message, and return whether ZeroMQ or the send buffer has accepted it."""
+        try:
+            self._sockets[effect.socket].send(effect.frames)
+        except zmq.ZMQError as error:
+            if error.errno not in UNDELIVERABLE:
+                raise
+            if error.errno == zmq.EHOSTUNREACH:
+                self._machine.unroutable(self._now(), effect.socket, effect.frames[0])
+                return False
+            # The send queue is full.
+            return self._sockets[effect.socket].start_buffering(effect.frames)
+        return True
+
+    # -- receiving messages, and handling timeouts ---------------------------------------------------------------------
+
+    def _advance_machine(self) -> None:
+        """Receive waiting messages, check the progress of large transfers, and then handle expired deadlines."""
+        for name in list(self._sockets):
+            self._receive_batch(name)
+        now = self._now()
+        interval_s = MIN_SAMPLE_INTERVAL_S if self._is_due(now) else SAMPLE_INTERVAL_S
+        if now >= self._sampled_at + interval_s:
+            self._sample_connections(now)
+        if self._is_due(now):
+            if self._machine.wants_health:
+                for name, pattern_socket in self._sockets.items():
+                    self._machine.update_health(name, pattern_socket.health())
+            self.perform(self._machine.handle_timeout(now))
+
+    def receive_all(self) -> None:
+        """Pass all waiting messages to the machine without blocking, for at most about ``MAX_RECEIVE_ALL_S``."""
+        until = self._now() + MAX_RECEIVE_ALL_S
+        for name in list(self._sockets):
+            while self._receive_batch(name) and self._now() < until:
+                pass
+
+    def _receive_batch(self, name: str) -> bool:
+        """Receive one batch of messages from a socket. Returns whether more may be waiting."""
+        source = self._sockets.get(name)
+        if source is None or not source.can_receive:
+            return False
+        for _ in range(MESSAGES_PER_BATCH):  # noqa: SIM110  # a generator is slower, and every message passes here
+            if self._receive(source, NOBLOCK) is None:
+                return False
+        return True
+
+    def _receive_one(self, name: str) -> bool:
+        """Receive one message without blocking, and return whether there was one.
+
+        The socket is not polled first, because that would cost an extra system call per message.
+        """
+        source = self._sockets.get(name)
+        return source is not None and source.can_receive and self._receive(source, NOBLOCK) is not None
+
+    def _receive(self, source: PatternSocket, flags: int) -> Frames | None:
+        """Receive the next message, pass it to the machine, and return its frames.
+
+        Returns None if no message is waiting, and an empty tuple in place of a message that was dropped.
+        """
+        try:
+            message = source.receive(flags)
+        except zmq.Again:
+            return None
+        except MessageTooLarge as error:
+            source.note_message(is_valid=True)
+            self._report_oversized(source.name, error)
+            return ()
+        except BacklogOverflow as overflow:
+            self._report_overflow(source.name, overflow)
+            return ()
+        # The socket judges the health of its connections by whether valid messages arrive. Telling it of every message
+        # would be slow, so it asks for one after each sample or connection event.
+        if source.wants_next_message:
+            # The message was valid unless the machine counts it as refused.
+            refused = self._machine.refused
+            effects = self._machine.receive(self._now(), source.name, message)
+            source.note_message(is_valid=self._machine.refused == refused)
+            self.perform(effects)
+        else:
+            effects = self._machine.receive(self._now(), source.name, message)
+            if effects:
+                self.perform(effects)
+        return message
+
+    def _is_due(self, now: float) -> bool:
+        deadline = self._machine.next_deadline()
+        return deadline is not None and now >= deadline
+
+    def _sample_connections(self, now: float) -> None:
+        self._sampled_at = now
+        for pattern_socket in self._sockets.values():
+            for progress in pattern_socket.sample():
+                self._machine.progress(now, progress)
+
+    # -- opening and closing -------------------------------------------------------------------------------------------
 
     def _open(self) -> None:
         if self._context is not None:
@@ -335,93 +408,36 @@ class Driver(ABC, Generic[Item]):
         if context is not None and self._given_context is None:
             context.term()
 
-    def _send(self, effect: SendMessage) -> bool:
-        """Send a message, and return whether ZeroMQ or the send buffer has accepted it."""
-        try:
-            self._sockets[effect.socket].send(effect.frames)
-        except zmq.ZMQError as error:
-            if error.errno not in UNDELIVERABLE:
-                raise
-            if error.errno == zmq.EHOSTUNREACH:
-                self._machine.unroutable(self._now(), effect.socket, effect.frames[0])
-                return False
-            # The send queue is full.
-            return self._sockets[effect.socket].start_buffering(effect.frames)
-        return True
+    # -- forks ---------------------------------------------------------------------------------------------------------
 
-    def _read_all(self, name: str) -> bool:
-        """Receive one batch of messages from a socket. Returns whether more may be waiting."""
-        source = self._sockets.get(name)
-        if source is None or not source.can_receive:
-            return False
-        for _ in range(MESSAGES_PER_BATCH):  # noqa: SIM110  # a generator is slower, and every message passes here
-            if self._receive(source, NOBLOCK) is None:
-                return False
-        return True
+    def forget_after_fork(self) -> None:
+        """Discard the sockets and the context in a forked child, without closing them: the parent still uses them."""
+        self._finalizer.detach()
+        _inherited.append((self._context, self._all_sockets))
+        self._context = None
+        self._given_context = None
+        self._all_sockets = {
+            name: PatternSocket(name, config, self._machine, self._owner) for name, config in self._configs.items()
+        }
+        self._sockets = {}
+        self._is_inherited = True
 
-    def _read_one(self, name: str) -> bool:
-        """Receive one message without blocking, and return whether there was one.
+    @property
+    def _can_reopen(self) -> bool:
+        """Whether this is a forked child that may open its own sockets. It cannot bind the parent's endpoints."""
+        return self._is_inherited and not any(config.bind for config in self._configs.values())
 
-        The socket is not polled first, because that would cost an extra system call per message.
-        """
-        source = self._sockets.get(name)
-        return source is not None and source.can_receive and self._receive(source, NOBLOCK) is not None
+    def _not_open_error(self, advice: str) -> UsageError:
+        if self._is_inherited and not self._can_reopen:
+            return UsageError(
+                f"{self._owner} was opened before this process forked, and its endpoint belongs to the parent: create "
+                "it after the fork"
+            )
+        return UsageError(f"{self._owner} {advice}")
 
-    def _receive(self, source: PatternSocket, flags: int) -> Frames | None:
-        """Receive the next message, pass it to the machine, and return its frames.
+    # -- errors and warnings -------------------------------------------------------------------------------------------
 
-        Returns None if no message is waiting, and an empty tuple in place of a message that was dropped.
-        """
-        try:
-            message = source.receive(flags)
-        except zmq.Again:
-            return None
-        except MessageTooLarge as error:
-            source.note_message(is_valid=True)
-            self._report_oversized(source.name, error)
-            return ()
-        except BacklogOverflow as overflow:
-            self._report_overflow(source.name, overflow)
-            return ()
-        # The socket judges the health of its connections by whether valid messages arrive. Telling it of every message
-        # would be slow, so it asks for one after each sample or connection event.
-        if source.wants_next_message:
-            # The message was valid unless the machine counts it as refused.
-            refused = self._machine.refused
-            effects = self._machine.receive(self._now(), source.name, message)
-            source.note_message(is_valid=self._machine.refused == refused)
-            self.perform(effects)
-        else:
-            effects = self._machine.receive(self._now(), source.name, message)
-            if effects:
-                self.perform(effects)
-        return message
-
-    def _process_all(self) -> None:
-        """Receive waiting messages, check the progress of large transfers, and then handle expired deadlines."""
-        for name in list(self._sockets):
-            self._read_all(name)
-        now = self._now()
-        interval_s = MIN_SAMPLE_INTERVAL_S if self._is_due(now) else SAMPLE_INTERVAL_S
-        if now >= self._sampled_at + interval_s:
-            self._sample(now)
-        if self._is_due(now):
-            if self._machine.wants_health:
-                for name, pattern_socket in self._sockets.items():
-                    self._machine.update_health(name, pattern_socket.health())
-            self.perform(self._machine.handle_timeout(now))
-
-    def _is_due(self, now: float) -> bool:
-        deadline = self._machine.next_deadline()
-        return deadline is not None and now >= deadline
-
-    def _sample(self, now: float) -> None:
-        self._sampled_at = now
-        for pattern_socket in self._sockets.values():
-            for progress in pattern_socket.sample():
-                self._machine.progress(now, progress)
-
-    def _add_faults(self, error: NetworkError) -> None:
+    def _add_likely_cause(self, error: NetworkError) -> None:
         """Add the likely cause to a ``RequestTimeout``: connection faults, or a recently dropped message."""
         if not isinstance(error, RequestTimeout):
             return
@@ -458,10 +474,6 @@ class Driver(ABC, Generic[Item]):
         logger.warning("%s dropped on %s: %s", dropped, self.endpoint(name), error)
         self._unlogged_oversized = 0
         self._log_oversized_at = now + LOG_AGAIN_S
-
-    def _new_ticket(self) -> int:
-        self._last_ticket += 1
-        return self._last_ticket
 
 
 # Garbage collection of a ZeroMQ context with open sockets blocks forever, and ignores Ctrl-C. ``weakref.finalize``

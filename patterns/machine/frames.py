@@ -128,12 +128,12 @@ def sender_of(socket: zmq.Socket[bytes]) -> Callable[[Frames], None]:
 
 
 def receiver_of(
-    socket: zmq.Socket[bytes], max_frame_bytes: float, gives_views: bool = False
+    socket: zmq.Socket[bytes], max_frame_bytes: float, zero_copy_receive: bool = False
 ) -> Callable[[int], list[bytes]]:
     """Return a function that takes ``recv`` flags and receives a multipart message.
 
     If any frame exceeds ``max_frame_bytes``, the function drops the message and raises ``MessageTooLarge``. If
-    ``gives_views`` is true, a large final frame is returned as a read-only view instead of a copy. Single-frame
+    ``zero_copy_receive`` is true, a large final frame is returned as a read-only view instead of a copy. Single-frame
     messages are always copied.
     """
     receive = super(zmq.Socket, socket).recv
@@ -168,7 +168,7 @@ def receiver_of(
             cast("bytes", last.buffer.toreadonly()) if is_shared else last.bytes,
         ]
 
-    return receive_with_view if gives_views else receive_message
+    return receive_with_view if zero_copy_receive else receive_message
 
 
 def router_receiver_of(

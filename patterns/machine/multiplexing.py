@@ -28,14 +28,13 @@ DEFERRED_PER_REPLY: Final = 2
 class MultiplexedRequest:
     """A pending request that shares its connection with other requests, and may queue behind them on a slow link."""
 
-    __slots__ = ("frames", "retry_at", "sent_at", "ticket", "transmissions", "tries_left", "uploaded_bytes")
+    __slots__ = ("attempts_left", "frames", "retry_at", "sent_at", "ticket", "transmissions", "uploaded_bytes")
 
     def __init__(self, ticket: int, frames: Frames, tries: int) -> None:
         # The ticket identifies the user's call that waits for the reply.
         self.ticket = ticket
         self.frames = frames
-        # ``tries`` limits both the attempts and the transmissions. This counts down the attempts.
-        self.tries_left = tries
+        self.attempts_left = tries
         # The current attempt began at ``sent_at``, and times out at ``retry_at``.
         self.sent_at = 0.0
         self.retry_at = 0.0
@@ -45,7 +44,7 @@ class MultiplexedRequest:
         self.transmissions: list[Transmission] = []
 
     def begin_attempt(self, now: float, timeout_s: float) -> None:
-        self.tries_left -= 1
+        self.attempts_left -= 1
         self.sent_at = now
         self.retry_at = now + timeout_s
         self.uploaded_bytes.clear()
@@ -65,36 +64,36 @@ class ServerConnection:
         self.health = ConnectionHealth(is_established=False, ended_at=math.inf)
         self._socket = socket
         self._opened_at = -math.inf
-        # These *deferred* requests, by id, did not fit into the socket's queue. Some may have finished since.
-        self.overflow: OrderedDict[bytes, None] = OrderedDict()
+        # These requests did not fit into the socket's queue. Some may have finished since.
+        self.deferred_ids: OrderedDict[bytes, None] = OrderedDict()
 
     @property
-    def is_alive(self) -> bool:
+    def is_host_responding(self) -> bool:
+        """Whether the connection is established, and the server's host acknowledges the data sent on it."""
         return self.health.is_established and not self.health.is_unreachable
 
-    def has_sent(self, request: MultiplexedRequest) -> bool:
-        """Whether the request was sent since the socket was last opened."""
+    def was_sent_since_reopen(self, request: MultiplexedRequest) -> bool:
         return any(
             self._socket in send_times and send_times[self._socket] >= self._opened_at
             for send_times in request.transmissions
         )
 
-    def expects_reply(self, request: MultiplexedRequest) -> bool:
+    def can_deliver_reply(self, request: MultiplexedRequest) -> bool:
         """Whether the request was sent on a connection that still works."""
-        return self.is_alive and any(map(self._is_current, request.transmissions))
+        return self.is_host_responding and any(map(self._is_current, request.transmissions))
 
     def defer(self, request_id: bytes, request: MultiplexedRequest) -> None:
         """Put a request aside, because the socket's queue was full. The failed transmission does not count."""
         if request.transmissions:
             request.transmissions[-1].pop(self._socket, None)
         request.transmissions = [send_times for send_times in request.transmissions if send_times]
-        self.overflow[request_id] = None
+        self.deferred_ids[request_id] = None
 
     def take_deferred(self, pending: Container[bytes]) -> list[bytes]:
         """Return the ids of the deferred requests to send after a reply. Those that are not ``pending`` are skipped."""
         request_ids: list[bytes] = []
-        while self.overflow and len(request_ids) < DEFERRED_PER_REPLY:
-            request_id, _ = self.overflow.popitem(last=False)
+        while self.deferred_ids and len(request_ids) < DEFERRED_PER_REPLY:
+            request_id, _ = self.deferred_ids.popitem(last=False)
             if request_id in pending:
                 request_ids.append(request_id)
         return request_ids
@@ -107,7 +106,7 @@ class ServerConnection:
                     del transmission[self._socket]
                 request.transmissions = [send_times for send_times in request.transmissions if send_times]
         self._opened_at = now
-        self.overflow.clear()
+        self.deferred_ids.clear()
         return ReopenSocket(self._socket)
 
     def _is_current(self, transmission: Mapping[str, float]) -> bool:

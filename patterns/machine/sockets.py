@@ -81,13 +81,13 @@ class SocketConfig:
     # If true, the socket's routing id gets a prefix which tells servers that this client understands error replies.
     accepts_errors: bool = False
     # If true, a large last frame is received as a memoryview, without a copy.
-    gives_views: bool = False
+    zero_copy_receive: bool = False
     # If true, the peers that the machine monitors are workers, whose requests are reassigned once they are unreachable.
     has_workers: bool = False
     # This much outgoing data is buffered when ZeroMQ's queue is full, unless the user has set ``zmq.SNDHWM``.
     send_buffer_bytes: int = 0
     # If true, the routing ids that this ROUTER receives carry the names of authenticated clients. See callers.py.
-    names_callers: bool = False
+    puts_names_in_routing_ids: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.max_frame_bytes, int):
@@ -111,7 +111,7 @@ class SocketConfig:
         return self.authenticates and bool((self.options or {}).get(zmq.ZAP_ENFORCE_DOMAIN))
 
     @property
-    def longest_frame(self) -> float:
+    def frame_limit_bytes(self) -> float:
         """The size limit of incoming frames. It is infinite if the user has disabled it or set ``zmq.MAXMSGSIZE``."""
         is_overridden = self.max_frame_bytes < 0 or zmq.MAXMSGSIZE in (self.options or {})
         return math.inf if is_overridden else self.max_frame_bytes

@@ -86,7 +86,7 @@ def test_only_the_primary_is_active_when_both_servers_are_well() -> None:
     talk(0.3, primary, backup)
     assert (primary.state, backup.state) == (BinaryStarState.ACTIVE, BinaryStarState.PASSIVE)
     assert primary.receive(0.4, CLIENTS, REQUEST) == [
-        DeliverItem(BinaryStarRequest(primary.token, REQUEST[:3], [b"x"]))
+        DeliverItem(BinaryStarRequest(primary.highest_token, REQUEST[:3], [b"x"]))
     ]
     assert backup.receive(0.4, CLIENTS, REQUEST) == []
 
@@ -101,7 +101,7 @@ def test_the_backup_takes_over_when_the_primary_is_silent_and_a_client_asks() ->
     said, delivered = backup.receive(3.4, CLIENTS, REQUEST)
     assert isinstance(delivered, DeliverItem)
     assert words([said]) != []
-    assert delivered.item.token > primary.token
+    assert delivered.item.token > primary.highest_token
     talk(3.5, primary, backup)
     assert (primary.state, backup.state) == (BinaryStarState.PASSIVE, BinaryStarState.ACTIVE)
 
@@ -132,7 +132,8 @@ def pair_after_a_slow_handler(*, backup_is_asked: bool = False) -> tuple[BinaryS
         backup.reply(4.5, backup.receive(4.5, CLIENTS, REQUEST)[-1].item, [b"z"])
     for word in words(primary.reply(5.4, first.item, [b"y"])):
         backup.receive(5.4, PEER_STATUS, word)
-    assert not primary.screen_request(second.item)
+    assert not primary.may_serve(second.item)
+    primary.hold_or_drop(second.item)
     assert primary.receive(5.4, CLIENTS, REQUEST) == []
     return primary, backup
 
@@ -141,7 +142,7 @@ def test_a_slow_handler_loses_nothing_if_the_peer_has_not_taken_over() -> None:
     primary, backup = pair_after_a_slow_handler()
     _, reply, *requests = primary.receive(5.5, PEER_STATUS, status_of(backup, 5.5).frames)
     assert reply == SendMessage(CLIENTS, [*REQUEST[:3], b"y"])
-    assert [primary.screen_request(request.item) for request in requests] == [True, True]
+    assert [primary.may_serve(request.item) for request in requests] == [True, True]
     assert backup.state is BinaryStarState.PASSIVE
 
 
@@ -153,7 +154,7 @@ def test_the_work_of_a_slow_server_is_dropped_and_counted_after_a_takeover() -> 
 
 def test_the_work_of_a_slow_server_is_dropped_if_its_peer_was_active_in_between() -> None:
     primary, backup = pair_after_a_slow_handler(backup_is_asked=True)
-    (status,) = words(backup.check_suspended(9.0))
+    (status,) = words(backup.recover_if_suspended(9.0))
     primary.handle_timeout(7.0)
     primary.receive(9.0, PEER_STATUS, status)
     assert (primary.state, primary.dropped) == (BinaryStarState.ACTIVE, 3)
@@ -185,7 +186,7 @@ def test_an_active_server_takes_a_higher_token_than_its_peer_knows() -> None:
     primary.receive(3.0, CLIENTS, REQUEST)
     assert primary.state is BinaryStarState.ACTIVE
     primary.receive(3.1, PEER_STATUS, encode_status(ServerStatus(BinaryStarState.WAITING, 9001, 9001, 0)))
-    assert (primary.state, primary.token) == (BinaryStarState.ACTIVE, 9002)
+    assert (primary.state, primary.highest_token) == (BinaryStarState.ACTIVE, 9002)
 
 
 def test_a_server_drops_requests_beyond_its_limit() -> None:
@@ -443,7 +444,7 @@ def test_after_a_network_partition_the_lower_token_is_refused() -> None:
 class NeverAsksAgain(BinaryStarMachine):
     """Does not notice that it was suspended."""
 
-    def check_suspended(self, now: float) -> list[Effect[BinaryStarRequest]]:
+    def recover_if_suspended(self, now: float) -> list[Effect[BinaryStarRequest]]:
         return []
 
 

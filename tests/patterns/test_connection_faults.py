@@ -210,7 +210,7 @@ def test_a_lost_connection_is_named_until_a_message_arrives() -> None:
 
 def test_a_connection_attempt_without_a_response_is_a_fault() -> None:
     status = status_after()
-    status.check_established()
+    status.record_unfinished_attempt()
     assert status.fault is ConnectionFault.NO_RESPONSE
 
 

@@ -58,7 +58,7 @@ def load(name: str) -> ModuleType:
 
 
 @functools.cache
-def load_small(name: str) -> ModuleType:
+def load_cached(name: str) -> ModuleType:
     """``load`` for frequent calls: only the first one takes a lock."""
     return load(name)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from zmesh.base.config import NetworkConfig
-from zmesh.base.lazy import GenericReference, forward_reference, load, load_small
+from zmesh.base.lazy import GenericReference, forward_reference, load, load_cached
 from zmesh.base.public import exported_from
 from zmesh.client.areas.agents import AsyncRegistry, AttachedMessages
 from zmesh.client.async_channels import AttachedChannel, Dispatcher
@@ -16,7 +16,7 @@ from zmesh.node.function_types import CallOptions, FunctionInfo, Jobs, Target
 from zmesh.node.messenger import Messenger
 from zmesh.node.remote_factory import RemoteFactory
 
-# A client must start quickly, so ``load`` and its cached form ``load_small`` import most modules on first use. At run
+# A client must start quickly, so ``load`` and its cached form ``load_cached`` import most modules on first use. At run
 # time, placeholders stand for their types, so that ``typing.get_type_hints`` still works.
 if TYPE_CHECKING:
     from zmesh.client.topics.asynchronous import AsyncClientTopics
@@ -49,7 +49,7 @@ class AsyncClient(RemoteFactory, Messenger):
         self._topics: AsyncClientTopics | None = None
 
     def _remote_for(self, function: Target, key: str | None, options: CallOptions) -> object:
-        return load_small("zmesh.client.async_remotes").attached_remote_for(self._dispatcher, function, key, options)
+        return load_cached("zmesh.client.async_remotes").attached_remote_for(self._dispatcher, function, key, options)
 
     async def functions(self, name: str | None = None) -> list[FunctionInfo]:
         """List the functions of the mesh, or only the one with ``name``. Raises ``UnknownFunction`` without a node."""
@@ -106,7 +106,7 @@ class AsyncClient(RemoteFactory, Messenger):
     @property
     def jobs(self) -> Jobs:
         """The jobs of all functions, by their names."""
-        jobs: Jobs = load_small("zmesh.client.areas.jobs").attached_jobs(self._dispatcher)
+        jobs: Jobs = load_cached("zmesh.client.areas.jobs").attached_jobs(self._dispatcher)
         return jobs
 
     async def close(self) -> None:

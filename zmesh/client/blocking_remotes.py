@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 
-from zmesh.base.lazy import load_small
+from zmesh.base.lazy import load_cached
 from zmesh.base.public import exported_from
 from zmesh.client.sender import (
     BlockingSender,
@@ -295,8 +295,8 @@ class BlockingJob(Generic[R]):
     @property
     def _job(self) -> Job[R]:
         """The handle is created for each operation, so that this object can be pickled."""
-        # The job modules are loaded at their first use. ``load_small`` imports them under a lock, for thread safety.
-        load_small("zmesh.client.areas.jobs")
+        # The job modules are loaded at their first use. ``load_cached`` imports them under a lock, for thread safety.
+        load_cached("zmesh.client.areas.jobs")
         from zmesh.client.areas.jobs import attached_job
 
         return attached_job(BlockingSender(self._remote._client), self._remote._stub.callee, self.id)

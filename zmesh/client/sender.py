@@ -21,7 +21,7 @@ from math import inf
 from typing import Any, Protocol, TypeVar
 
 from zmesh.base.model import Capability, Choice, MessagePriority, in_utc
-from zmesh.base.process.tracebacks import own_lines
+from zmesh.base.process.tracebacks import keep_user_frames
 from zmesh.client.attachment import Attachment, PendingRequest
 from zmesh.client.connection import MustResend, TimeLimits
 from zmesh.errors import InternalError, NetworkError, UsageError
@@ -314,7 +314,7 @@ def shorten(error: BaseException, *expected: type[BaseException]) -> None:
     frame.
     """
     if isinstance(error, (NetworkError, KeyboardInterrupt, *expected)) and not isinstance(error, InternalError):
-        error.__traceback__ = own_lines(error.__traceback__)
+        error.__traceback__ = keep_user_frames(error.__traceback__)
 
 
 def plain_options(given: dict[str, Any]) -> Options:

@@ -12,7 +12,7 @@ from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, overload
 
-from zmesh.base.lazy import forward_reference, load_small
+from zmesh.base.lazy import forward_reference, load_cached
 from zmesh.base.model import is_number
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
@@ -257,8 +257,8 @@ class Context(ContextParameter):
         self, step_id: str | None, retry_policy: RetryPolicy, work: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Coroutine[Any, Any, Any]:
         self._check_loop("step")
-        # ``load_small`` is a cached import.
-        return self._call.step(load_small("zmesh.functions.steps").Step(work, args, kwargs, step_id, retry_policy))
+        # ``load_cached`` is a cached import.
+        return self._call.step(load_cached("zmesh.functions.steps").Step(work, args, kwargs, step_id, retry_policy))
 
     @overload
     def input(

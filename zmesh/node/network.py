@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from zmesh.base.config import NetworkConfig, parse_peer_addresses
 from zmesh.base.function_history import FunctionHistory
 from zmesh.base.incidents import Incident
-from zmesh.base.lazy import load, load_small
+from zmesh.base.lazy import load, load_cached
 from zmesh.base.model import (
     AgentMessage,
     Capability,
@@ -254,8 +254,8 @@ class AgentNetwork(RemoteFactory, Messenger):
 
     @property
     def _functions(self) -> FunctionService:
-        # ``load_small`` imports the module on first use, so that the core runs without ``zmesh.functions``.
-        service: FunctionService = load_small("zmesh.functions.service").FunctionService.of(self._reference)
+        # ``load_cached`` imports the module on first use, so that the core runs without ``zmesh.functions``.
+        service: FunctionService = load_cached("zmesh.functions.service").FunctionService.of(self._reference)
         return service
 
     async def serve(
@@ -307,7 +307,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         return self._joined.definitions.note(function, agent)
 
     def _remote_for(self, function: Target, key: str | None, options: CallOptions) -> object:
-        return load_small("zmesh.functions.backends.calls").local_remote_for(self._functions, function, key, options)
+        return load_cached("zmesh.functions.backends.calls").local_remote_for(self._functions, function, key, options)
 
     async def functions(self, name: str | None = None) -> list[FunctionInfo]:
         """The functions of the mesh, sorted by name; with ``name``, only that one. Raises ``NotJoined``.

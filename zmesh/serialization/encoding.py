@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
 import msgspec
 
-from zmesh.base.lazy import cached_property, load_small
+from zmesh.base.lazy import cached_property, load_cached
 from zmesh.base.model import Encoding
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, UsageError
@@ -183,7 +183,7 @@ def message_writer(reader: Reader, *, as_json: bool) -> Callable[[Any], bytes]:
 def reduce_to_declared(kind: Type, value: object, *, as_json: bool = True, warns: bool = True) -> Any:
     """The value with only its declared fields. One warning for each class names the fields that are dropped."""
     dropped: declared.Dropped = {}
-    reduced = declared.as_in_schema(kind, value, dropped, as_json)
+    reduced = declared.reduce_to_declared(kind, value, dropped, as_json)
     for (cls, declared_cls), fields in dropped.items():
         if fields and warns:
             name = "dict" if cls is dict else classes.full_name(cls)
@@ -273,7 +273,7 @@ class Writer:
         """Encode a value as MessagePack, with class names only where the receiver needs them."""
         if not (self._has_overlaps or self._find_subclass()):
             data = self._encode(value)
-            if not self._has_typed_dicts or declared.is_as_declared(self._type, value):
+            if not self._has_typed_dicts or declared.has_only_declared_fields(self._type, value):
                 return data
         named = sending.with_class_names(self._type, value)
         # A subclass may have datetimes, even if the declared type has none.
@@ -292,7 +292,7 @@ class Writer:
 
         ``whole`` is the full encoding. It is kept if it has no other fields, because it names the members of unions.
         """
-        if not self._has_serializers and declared.is_as_declared(self._type, value, enters_models=True):
+        if not self._has_serializers and declared.has_only_declared_fields(self._type, value, checks_model_fields=True):
             return whole
         return write(reduce_to_declared(self._type, value, as_json=False))
 
@@ -302,7 +302,7 @@ class Writer:
             # An error here may come from an undeclared field, which is left out below.
             with suppress(Mismatch):
                 data = write(value, as_json=True)
-                if graph.RECORDS not in self._type.traits or declared.is_as_declared(self._type, value):
+                if graph.RECORDS not in self._type.traits or declared.has_only_declared_fields(self._type, value):
                     return data
         try:
             return write(reduce_to_declared(self._type, value, warns=warns), as_json=True)
@@ -545,7 +545,7 @@ class Reader:
     @cached_property
     def _snapshots(self) -> Snapshots:
         # Only jobs need this module.
-        module = load_small("zmesh.serialization.recording.snapshots")
+        module = load_cached("zmesh.serialization.recording.snapshots")
         snapshots: Snapshots = module.Snapshots(self.type, keeps_classes=self._keeps_classes)
         return snapshots
 

@@ -384,8 +384,8 @@ class Host:
     # and does nothing unless that is still the host's ``armed`` deadline.
     __slots__ = (
         "_disk",
-        "_spins",
-        "_timed_out_at",
+        "_last_timeout_at",
+        "_timeouts_at_same_instant",
         "address",
         "armed",
         "busy_s",
@@ -427,22 +427,36 @@ class Host:
         """Internal. How many hosts were added to the world before this one."""
         self.name = self.identity = self.address = name
         """Internal. ``World.add`` may set another identity and address."""
-        self.clock = Clock()
-        """The host's clocks."""
+
+        # -- the program and its process -------------------------------------------------------------------------------
+        self.program = program
+        """Internal. The program that runs at the next start."""
+        self.newer: Callable[[Host], Process] | None = None
+        """Internal. The program's next version, for the fault ``upgrade``."""
         self.process: Process | None = None
         """The running process, or None while the host is down."""
-        self.links: dict[str, SimulatedLink] = {}
-        """Internal. The host's links, by address."""
-        self.streams: list[Stream] = []
-        """Internal. The streams of the current process."""
-        self.chance = random_stream(world.seed, "network", name).random
-        """Internal. Returns a random number from 0 to 1, for the losses and delays of this host's messages."""
-        self.is_open = False
-        """Internal. Whether the process is running, and accepts inputs immediately."""
-        self.incarnation = 0
-        """Internal. The last result of ``new_incarnation``."""
+        self.run = 0
+        """Internal. How many processes have been started on this host."""
         self.has_power = True
         """Internal. While the host has power, its kernel answers for processes that are gone."""
+        self.changed_at = -INFINITY
+        """Internal. When the process was last stopped, restarted or resumed."""
+
+        # -- inputs and timers -----------------------------------------------------------------------------------------
+        self.is_open = False
+        """Internal. Whether the process is running, and accepts inputs immediately."""
+        self.is_paused = False
+        """Whether the host is suspended, so that its inputs are queued."""
+        self.inbox: deque[HeldInput] | None = None
+        """Internal. The inputs that wait while the process is paused or busy."""
+        self.armed = NEVER
+        """Internal. The deadline of the host's earliest timer in the event queue."""
+        self._last_timeout_at = -INFINITY
+        self._timeouts_at_same_instant = 0
+
+        # -- CPU time --------------------------------------------------------------------------------------------------
+        self.busy_s = 0.0
+        """Internal. The CPU time of the current input so far, which delays everything that is sent now."""
         self.cost_s = 0.0
         """Internal. The CPU time that every input takes, which simulates a slow node."""
         self.message_cost_s = 0.0
@@ -451,35 +465,32 @@ class Host:
         """Internal. The CPU time for each byte of such a frame, in addition."""
         self.message_time_s = 0.0
         """Internal. The sum of those costs so far."""
-        self.busy_s = 0.0
-        """Internal. The CPU time of the current input so far, which delays everything that is sent now."""
+
+        # -- networking ------------------------------------------------------------------------------------------------
+        self.links: dict[str, SimulatedLink] = {}
+        """Internal. The host's links, by address."""
+        self.streams: list[Stream] = []
+        """Internal. The streams of the current process."""
+        self.chance = random_stream(world.seed, "network", name).random
+        """Internal. Returns a random number from 0 to 1, for the losses and delays of this host's messages."""
         self.sent = self.sent_bytes = self.received = 0
         """Internal. The counters for ``WorldStatistics``."""
+
+        # -- what survives a restart -----------------------------------------------------------------------------------
+        self.clock = Clock()
+        """The host's clocks."""
         # The disk is created on first use.
         self._disk: Disk | None = None
-        self.program = program
-        """Internal. The program that runs at the next start."""
-        self.newer: Callable[[Host], Process] | None = None
-        """Internal. The program's next version, for the fault ``upgrade``."""
+
+        # -- what simulated zmesh nodes store here ---------------------------------------------------------------------
+        self.incarnation = 0
+        """Internal. The last result of ``new_incarnation``."""
         self.rulings: Any = None
         """The rulings of the mesh's CA that this host has stored. See ``testing.authority``."""
         self.founded_group = b""
         """The id of the Raft group that this host has founded. Like the host's keys, it survives restarts."""
         self.replica_lock: tuple[Host, int] | None = None
         """The host, and the number of its run, that has locked this host's Raft replica."""
-        self.run = 0
-        """Internal. How many processes have been started on this host."""
-        self.armed = NEVER
-        """Internal. The deadline of the host's earliest timer in the event queue."""
-        self.inbox: deque[HeldInput] | None = None
-        """Internal. The inputs that wait while the process is paused or busy."""
-        self.is_paused = False
-        """Whether the host is suspended, so that its inputs are queued."""
-        self.changed_at = -INFINITY
-        """Internal. When the process was last stopped, restarted or resumed."""
-        # These count the timeouts at one instant, for ``count_spin``.
-        self._timed_out_at = -INFINITY
-        self._spins = 0
 
     # -- for the process -----------------------------------------------------------------------------------------------
 
@@ -505,20 +516,20 @@ class Host:
     def send(self, address: str, message: Any, size: int = 0) -> None:
         """Send to whoever is at ``address``; ``size`` in bytes counts for throttled links and in the statistics."""
         if self.busy_s:
-            self.world.push_after(self.busy_s, send_later, self, self.run, ((address,), message, size))
+            self.world.push_after(self.busy_s, _send_delayed, self, self.run, ((address,), message, size))
         else:
             self.world.network.send(self, (address,), message, size)
 
     def send_all(self, addresses: Sequence[str], message: Any, size: int = 0) -> None:
         """Send one message to several addresses, in their order. It costs less than calling ``send`` for each."""
         if self.busy_s:
-            self.world.push_after(self.busy_s, send_later, self, self.run, (addresses, message, size))
+            self.world.push_after(self.busy_s, _send_delayed, self, self.run, (addresses, message, size))
         else:
             self.world.network.send(self, addresses, message, size)
 
     def after(self, seconds: float, callback: Callable[..., None], *args: Any) -> None:
         """Call back after ``seconds`` of this host's clock, unless the process has ended by then."""
-        self.world.push_after(seconds / self.clock.rate, call_back, self, self.run, (callback, args))
+        self.world.push_after(seconds / self.clock.rate, _fire_callback, self, self.run, (callback, args))
 
     @property
     def disk(self) -> Disk:
@@ -555,14 +566,15 @@ class Host:
     def start(self) -> Process:
         """Start the program, for the first time or again."""
         require(self.process is None, f"{self.name} is already running: kill it before you start it again")
-        if self.run:
+        is_restart = self.run > 0
+        if is_restart:
             self.changed_at = self.world.now
         self.run += 1
         # Another host may have used this one's disk meanwhile, and charged the time here.
         self.busy_s = 0.0
         self.is_open = self.has_power = True
         self.process = process = self.program(self)
-        take_input(self, process.start, ())
+        _run_input(self, process.start, ())
         return process
 
     def start_again(self) -> None:
@@ -581,7 +593,7 @@ class Host:
         """End the process. The kernel closes its connections, so its peers learn of it after all that it sent."""
         if self.process is not None:
             self.world.network.close_all(self)
-            self._end()
+            self._end_process()
 
     def power_off(self) -> None:
         """Switch the machine off, with all its hosts. Peers learn nothing, and unsynced writes may be lost."""
@@ -591,7 +603,7 @@ class Host:
     def _lose_power(self) -> None:
         if self._disk is not None:
             self._disk.power_off()
-        self._end()
+        self._end_process()
         self.has_power = False
 
     def restore_disk(self, files: Mapping[str, bytes]) -> None:
@@ -603,7 +615,7 @@ class Host:
         self.disk.restore(files)
         self.incarnation = 0
 
-    def _end(self) -> None:
+    def _end_process(self) -> None:
         self.changed_at = self.world.now
         if self.process is not None:
             self.process.ended()
@@ -617,9 +629,9 @@ class Host:
     def call(self, function: Callable[..., Any], *args: Any) -> None:
         """Call ``function(now, *args)`` as an input: at once, or after a pause. Does nothing if the process is down."""
         if self.is_open:
-            take_input(self, function, args)
+            _run_input(self, function, args)
         else:
-            self.hold(take_input, function, args)
+            self.hold(_run_input, function, args)
 
     def pause(self) -> None:
         """Stop the process where it is, as SIGSTOP does. Its inputs wait."""
@@ -647,7 +659,7 @@ class Host:
         """Stop the process for ``seconds`` of true time."""
         if self.process is not None and not self.is_paused:
             self.pause()
-            self.world.push_after(seconds, resume, self, self.run, None)
+            self.world.push_after(seconds, _end_pause, self, self.run, None)
 
     def slow_down(self, cost_s: float) -> None:
         """Make every input take ``cost_s`` seconds from now on. Pass 0.0 to restore full speed."""
@@ -701,15 +713,139 @@ class Host:
 
     def count_spin(self, now: float) -> None:
         """Internal. Count the timeouts at one instant, and fail if they never end, which would stop the clock."""
-        if now != self._timed_out_at:
-            self._timed_out_at = now
-            self._spins = 0
+        if now != self._last_timeout_at:
+            self._last_timeout_at = now
+            self._timeouts_at_same_instant = 0
             return
-        self._spins += 1
-        if self._spins > SPIN_LIMIT:
+        self._timeouts_at_same_instant += 1
+        if self._timeouts_at_same_instant > SPIN_LIMIT:
             self.world.fail(
                 self, f"the state machine's next deadline is not advancing: it timed out {SPIN_LIMIT} times at {now}"
             )
+
+
+# -- events that concern a host ----------------------------------------------------------------------------------------
+
+# Each event takes exactly three arguments, padded with None, which spares the hot path a closure per event.
+# While the process is paused or busy, its inputs are held; ``drain_inbox`` then passes them on, each as an event.
+#
+# So most inputs have two functions. The first, such as ``deliver``, is the event, and holds the input if necessary. The
+# second, such as ``_deliver_now``, calls the process, sets its next timer, and accounts for the CPU time that it used.
+
+
+def deliver(host: Host, sender: str, message: Any) -> None:
+    """A message arrives."""
+    if not host.is_open:
+        host.hold(_deliver_now, sender, message)
+        return
+    _deliver_now(host, sender, message)
+
+
+def _deliver_now(host: Host, sender: str, message: Any) -> None:
+    process = host.process
+    if process is None:
+        return
+    host.received += 1
+    process.receive(host.clock.read(host.world.now), sender, message)
+    deadline = process.next_deadline()
+    if deadline is not None and deadline < host.armed:
+        host.arm()
+    if host.busy_s or host.cost_s:
+        host.finish_input()
+
+
+def _run_input(host: Host, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
+    """Call ``function(now, *args)`` as an input."""
+    function(host.now, *args)
+    host.arm()
+    host.finish_input()
+
+
+def disconnect(host: Host, peer: str, _: None) -> None:
+    """A connection closes."""
+    if not host.is_open:
+        host.hold(_disconnect_now, peer, None)
+        return
+    _disconnect_now(host, peer, None)
+
+
+def _disconnect_now(host: Host, peer: str, _: None) -> None:
+    if host.process is not None:
+        _run_input(host, host.process.disconnected, (peer,))
+
+
+def fire_timer(host: Host, deadline: float, run: int) -> None:
+    """A timer goes off."""
+    if deadline != host.armed or run != host.run:
+        return  # Another timer has replaced this one.
+    if not host.is_open:
+        host.hold(_fire_timer_now, deadline, run)
+        return
+    _fire_timer_now(host, deadline, run)
+
+
+def _fire_timer_now(host: Host, timer_deadline: float, run: int) -> None:
+    """Call ``handle_timeout``, unless its deadline has moved meanwhile."""
+    process = host.process
+    if process is None or timer_deadline != host.armed or run != host.run:
+        return
+    clock = host.clock
+    # Keep a rounding error from making the clock read slightly less than the deadline.
+    clock.reached(timer_deadline)
+    now = clock.read(host.world.now)
+    host.armed = NEVER
+    deadline = process.next_deadline()
+    if deadline is not None and deadline <= now:
+        process.handle_timeout(now)
+        host.count_spin(now)
+    host.arm()
+    if host.busy_s or host.cost_s:
+        host.finish_input()
+
+
+def _fire_callback(host: Host, run: int, call: tuple[Callable[..., None], tuple[Any, ...]]) -> None:
+    """Run a callback of ``Host.after``, unless its process has ended."""
+    if run != host.run or host.process is None:
+        return
+    if not host.is_open:
+        host.hold(_fire_callback_now, run, call)
+        return
+    _fire_callback_now(host, run, call)
+
+
+def _fire_callback_now(host: Host, _run: int, call: tuple[Callable[..., None], tuple[Any, ...]]) -> None:
+    callback, args = call
+    callback(*args)
+    host.arm()
+    host.finish_input()
+
+
+def _send_delayed(host: Host, run: int, message: tuple[Sequence[str], Any, int]) -> None:
+    """Send a message that was delayed because its process was busy (see ``Host.spend``)."""
+    if run == host.run and host.process is not None:
+        host.world.network.send(host, *message)
+
+
+def _end_pause(host: Host, run: int, _: None) -> None:
+    """A pause is over."""
+    if run == host.run:
+        host.resume()
+
+
+def drain_inbox(host: Host, inbox: deque[HeldInput], _: None) -> None:
+    """Give the process one input from its inbox, and schedule another event for the next input."""
+    if host.inbox is not inbox or host.is_paused:
+        return
+    if not inbox:
+        host.inbox = None
+        host.is_open = True
+        return
+    action, first, second = inbox.popleft()
+    action(host, first, second)
+    if host.inbox is inbox:
+        busy_s = host.busy_s + host.cost_s
+        host.busy_s = 0.0
+        host.world.push_after(busy_s, drain_inbox, host, inbox, None)
 
 
 # -- programs on hosts -------------------------------------------------------------------------------------------------
@@ -803,130 +939,6 @@ class MachineProcess(Process):
             self.perform(effect)
 
 
-# -- events that concern a host ----------------------------------------------------------------------------------------
-
-# The queue calls ``action(host, first, second)``. These are functions and not closures, because this is the hot path.
-# While the process is paused or busy, its inputs are held; ``drain_inbox`` then passes them on, each as an event.
-#
-# So most inputs have two functions. The first, such as ``deliver``, is the event, and holds the input if necessary. The
-# second, such as ``_deliver_now``, calls the process, sets its next timer, and accounts for the CPU time that it used.
-
-
-def deliver(host: Host, sender: str, message: Any) -> None:
-    """A message arrives."""
-    if not host.is_open:
-        host.hold(_deliver_now, sender, message)
-        return
-    _deliver_now(host, sender, message)
-
-
-def _deliver_now(host: Host, sender: str, message: Any) -> None:
-    process = host.process
-    if process is None:
-        return
-    host.received += 1
-    process.receive(host.clock.read(host.world.now), sender, message)
-    deadline = process.next_deadline()
-    if deadline is not None and deadline < host.armed:
-        host.arm()
-    if host.busy_s or host.cost_s:
-        host.finish_input()
-
-
-def take_input(host: Host, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
-    """Call ``function(now, *args)`` as an input."""
-    function(host.now, *args)
-    host.arm()
-    host.finish_input()
-
-
-def disconnect(host: Host, peer: str, _: None) -> None:
-    """A connection closes."""
-    if not host.is_open:
-        host.hold(_disconnect_now, peer, None)
-        return
-    _disconnect_now(host, peer, None)
-
-
-def _disconnect_now(host: Host, peer: str, _: None) -> None:
-    if host.process is not None:
-        take_input(host, host.process.disconnected, (peer,))
-
-
-def fire_timer(host: Host, deadline: float, run: int) -> None:
-    """A timer goes off."""
-    if deadline != host.armed or run != host.run:
-        return  # Another timer has replaced this one.
-    if not host.is_open:
-        host.hold(_fire_timer_now, deadline, run)
-        return
-    _fire_timer_now(host, deadline, run)
-
-
-def _fire_timer_now(host: Host, armed: float, run: int) -> None:
-    """Call ``handle_timeout``, unless its deadline has moved meanwhile."""
-    process = host.process
-    if process is None or armed != host.armed or run != host.run:
-        return
-    clock = host.clock
-    # Keep a rounding error from making the clock read slightly less than the deadline.
-    clock.reached(armed)
-    now = clock.read(host.world.now)
-    host.armed = NEVER
-    deadline = process.next_deadline()
-    if deadline is not None and deadline <= now:
-        process.handle_timeout(now)
-        host.count_spin(now)
-    host.arm()
-    if host.busy_s or host.cost_s:
-        host.finish_input()
-
-
-def call_back(host: Host, run: int, call: tuple[Callable[..., None], tuple[Any, ...]]) -> None:
-    """Run a callback of ``Host.after``, unless its process has ended."""
-    if run != host.run or host.process is None:
-        return
-    if not host.is_open:
-        host.hold(_call_back_now, run, call)
-        return
-    _call_back_now(host, run, call)
-
-
-def _call_back_now(host: Host, _run: int, call: tuple[Callable[..., None], tuple[Any, ...]]) -> None:
-    callback, args = call
-    callback(*args)
-    host.arm()
-    host.finish_input()
-
-
-def send_later(host: Host, run: int, message: tuple[Sequence[str], Any, int]) -> None:
-    """Send a message that was delayed because its process was busy (see ``Host.spend``)."""
-    if run == host.run and host.process is not None:
-        host.world.network.send(host, *message)
-
-
-def resume(host: Host, run: int, _: None) -> None:
-    """A pause is over."""
-    if run == host.run:
-        host.resume()
-
-
-def drain_inbox(host: Host, inbox: deque[HeldInput], _: None) -> None:
-    """Give the process one input from its inbox, and schedule another event for the next input."""
-    if host.inbox is not inbox or host.is_paused:
-        return
-    if not inbox:
-        host.inbox = None
-        host.is_open = True
-        return
-    action, first, second = inbox.popleft()
-    action(host, first, second)
-    if host.inbox is inbox:
-        busy_s = host.busy_s + host.cost_s
-        host.busy_s = 0.0
-        host.world.push_after(busy_s, drain_inbox, host, inbox, None)
-
-
 # -- the network -------------------------------------------------------------------------------------------------------
 
 # A message on a plain link costs one random number, one look-up and one entry in the world's queue. The random number
@@ -945,33 +957,31 @@ class SimulatedLink:
     """The path from one host to another, in one direction."""
 
     __slots__ = (
-        "arrives_at",
-        "base",
-        "clogged",
+        "bandwidth_free_at",
         "conditions",
         "delays",
-        "free_at",
+        "held_datagrams",
         "index_scale",
-        "is_busy",
         "is_plain",
+        "is_stream_sending",
+        "last_arrival_at",
         "loss",
+        "sending_streams",
         "target",
-        "turns",
     )
 
-    def __init__(self, target: Host, base: Conditions) -> None:
+    def __init__(self, target: Host, conditions: Conditions) -> None:
         self.target = target
-        self.base = base  # The link was created with these conditions, before any rule applied.
         # The last ordered message arrives at this time, and no later one may arrive before it.
-        self.arrives_at = 0.0
+        self.last_arrival_at = 0.0
         # A throttled link will have sent all its datagrams at this time.
-        self.free_at = 0.0
-        # These streams take turns on a throttled link. ``is_busy`` is true while one of them is sending.
-        self.turns: deque[Stream] = deque()
-        self.is_busy = False
+        self.bandwidth_free_at = 0.0
+        # These streams take turns on a throttled link.
+        self.sending_streams: deque[Stream] = deque()
+        self.is_stream_sending = False
         # While the link is clogged, its datagrams wait here, each with its size.
-        self.clogged: list[tuple[Any, int]] = []
-        self.set_conditions(base)
+        self.held_datagrams: list[tuple[Any, int]] = []
+        self.set_conditions(conditions)
 
     def set_conditions(self, conditions: Conditions) -> None:
         """Change the link's conditions, and copy the values that ``Network.send`` reads for every message."""
@@ -1036,10 +1046,10 @@ class Network:
                 continue
             at = now + link.delays[int((draw - link.loss) * link.index_scale)]
             # A message must not overtake the previous one on its link.
-            if at <= link.arrives_at:
-                at = link.arrives_at
+            if at <= link.last_arrival_at:
+                at = link.last_arrival_at
             else:
-                link.arrives_at = at
+                link.last_arrival_at = at
             heappush(queue, (at, next_order(), deliver, link.target, identity, message))
 
     def _send_with_faults(self, source: Host, link: SimulatedLink, message: Any, size: int) -> None:
@@ -1050,26 +1060,27 @@ class Network:
             self.lost += 1
             return
         if conditions.is_clogged:
-            link.clogged.append((message, size))
+            link.held_datagrams.append((message, size))
             return
-        self._schedule(source, link, message, size)
+        self._schedule_delivery(source, link, message, size)
         if conditions.duplicate and chance() < conditions.duplicate:
             self.duplicated += 1
-            self._schedule(source, link, message, size)
+            self._schedule_delivery(source, link, message, size)
 
-    def _schedule(self, source: Host, link: SimulatedLink, message: Any, size: int) -> None:
+    def _schedule_delivery(self, source: Host, link: SimulatedLink, message: Any, size: int) -> None:
         """Schedule a datagram's arrival, after its wait for bandwidth and its delay."""
         conditions = link.conditions
         chance = source.chance
         world = self._world
         leaves_at = world.now
         if conditions.bytes_per_s:
-            link.free_at = leaves_at = max(leaves_at, link.free_at) + size / conditions.bytes_per_s
+            leaves_at = max(leaves_at, link.bandwidth_free_at) + size / conditions.bytes_per_s
+            link.bandwidth_free_at = leaves_at
         at = leaves_at + link.delays[int(chance() * QUANTILES)]
         if conditions.reorder and chance() < conditions.reorder:
             at += chance() * conditions.reorder_s
         else:
-            at = link.arrives_at = max(at, link.arrives_at)
+            at = link.last_arrival_at = max(at, link.last_arrival_at)
         world.push(at, deliver, link.target, source.identity, message)
 
     # -- addresses and links -------------------------------------------------------------------------------------------
@@ -1149,11 +1160,11 @@ class Network:
             if rule.covers(source.name, link.target.name):
                 conditions = rule.changed(conditions)
         link.set_conditions(conditions)
-        if link.clogged and not conditions.is_clogged:
-            waiting = link.clogged
-            link.clogged = []
+        if link.held_datagrams and not conditions.is_clogged:
+            waiting = link.held_datagrams
+            link.held_datagrams = []
             for message, size in waiting:
-                self._schedule(source, link, message, size)
+                self._schedule_delivery(source, link, message, size)
 
     # -- closing connections -------------------------------------------------------------------------------------------
 
@@ -1179,7 +1190,7 @@ class Network:
         link = self.link(source, target.address)
         if link is not None and not link.conditions.is_cut and not link.conditions.is_clogged:
             at = self._world.now + link.delays[int(source.chance() * QUANTILES)]
-            link.arrives_at = at = max(at, link.arrives_at)
+            link.last_arrival_at = at = max(at, link.last_arrival_at)
             self._world.push(at, disconnect, target, source.identity, None)
 
     # -- what checkers ask about faults --------------------------------------------------------------------------------
@@ -1240,11 +1251,11 @@ class Stream:
     __slots__ = (
         "_awaiting_bandwidth",
         "_epoch",
-        "_first_sent_bytes",
         "_last_arrival_at",
         "_old_messages_arrive_until",
-        "_opened",
-        "_run",
+        "_on_open",
+        "_owner_run",
+        "_partly_sent_bytes",
         "_stalled_at",
         "_stalled_messages",
         "address",
@@ -1272,9 +1283,9 @@ class Stream:
         self.on_timeout: Callable[[float], None] | None = None
         """Internal. If this is set, a cut that stalls data for ``UNACKED_S`` breaks the stream, and this is called."""
         self._stalled_at = 0.0
-        self._opened = opened
+        self._on_open = opened
         # The stream ends with the process that has opened it.
-        self._run = source.run
+        self._owner_run = source.run
         # The *epoch* numbers the stream's connections. Events carry it, so that those of a broken one can be ignored.
         self._epoch = 0
         self._last_arrival_at = 0.0
@@ -1282,9 +1293,9 @@ class Stream:
         self._old_messages_arrive_until = 0.0
         # These messages wait for a cut to end. Each is paired with its size.
         self._stalled_messages: deque[tuple[Any, int]] = deque()
-        # These messages wait for bandwidth. ``_first_sent_bytes`` bytes of the first one have already left.
+        # These messages wait for bandwidth. ``_partly_sent_bytes`` bytes of the first one have already left.
         self._awaiting_bandwidth: deque[tuple[Any, int]] = deque()
-        self._first_sent_bytes = 0.0
+        self._partly_sent_bytes = 0.0
         source.streams.append(self)
         self._connect_later()
 
@@ -1299,7 +1310,7 @@ class Stream:
             return False
         self.source.sent += 1
         if self._stalled_messages or self._is_stalled:
-            self._wait_behind_cut(message, size)
+            self._stall_message(message, size)
         elif not self.drop or self.source.chance() >= self.drop:
             self._transmit(message, size)
         return True
@@ -1309,14 +1320,16 @@ class Stream:
 
         ``keep`` is roughly the fraction of the messages in flight that still arrive. By default it is random.
         """
-        if not self.is_open or (self.is_lasting and keep is None):
+        # A lasting stream ignores random breaks. It breaks only if the caller says what to keep.
+        is_immune = self.is_lasting and keep is None
+        if not self.is_open or is_immune:
             return
         now = self.source.world.now
         share = self.source.chance() if keep is None else keep
         self._old_messages_arrive_until = now + max(self._last_arrival_at - now, 0.0) * share
         self._stalled_messages.clear()
         self._awaiting_bandwidth.clear()
-        self._first_sent_bytes = 0.0
+        self._partly_sent_bytes = 0.0
         self.is_open = False
         self._epoch += 1
         self._connect_later()
@@ -1325,7 +1338,7 @@ class Stream:
         """Close the connection permanently. Messages in flight still arrive."""
         self._stalled_messages.clear()
         self.is_open = False
-        self._run = _CLOSED_RUN
+        self._owner_run = _CLOSED_RUN
         if self in self.source.streams:
             self.source.streams.remove(self)
 
@@ -1335,7 +1348,7 @@ class Stream:
     def _is_stalled(self) -> bool:
         """Whether packets cannot reach the other end now."""
         network = self.source.world.network
-        target = self.source.world.network.at_address.get(self.address)
+        target = network.at_address.get(self.address)
         link = self.source.links.get(self.address) or network.link(self.source, self.address)
         return target is None or link is None or link.conditions.is_cut or link.conditions.is_clogged
 
@@ -1350,15 +1363,17 @@ class Stream:
         self.source.world.after(RECONNECT_S * (0.5 + self.source.chance()), self._connect)
 
     def _connect(self) -> None:
-        if self.is_open or self.source.run != self._run or self.source.process is None:
+        has_ended = self.source.run != self._owner_run or self.source.process is None
+        if self.is_open or has_ended:
             return
         target = self.source.world.network.at_address.get(self.address)
-        if target is None or target.process is None or self._is_stalled or self._is_return_path_stalled:
+        is_target_down = target is None or target.process is None
+        if is_target_down or self._is_stalled or self._is_return_path_stalled:
             self._connect_later()
             return
         self.is_open = True
         self._last_arrival_at = self.source.world.now
-        self.source.call(self._opened)
+        self.source.call(self._on_open)
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -1372,36 +1387,36 @@ class Stream:
             self._schedule_arrival(link, message)
             return
         self._awaiting_bandwidth.append((message, size))
-        if self not in link.turns:
-            link.turns.append(self)
-        if not link.is_busy:
+        if self not in link.sending_streams:
+            link.sending_streams.append(self)
+        if not link.is_stream_sending:
             Stream._begin_turn(self.source.world, link)
 
     @staticmethod
     def _begin_turn(world: World, link: SimulatedLink) -> None:
         """Let the first stream of a link send for ``TURN_S``, or until its first message has left."""
-        turns = link.turns
-        while turns and not turns[0]._awaiting_bandwidth:
-            turns.popleft()
-        link.is_busy = bool(turns)
-        if turns:
-            stream = turns[0]
+        streams = link.sending_streams
+        while streams and not streams[0]._awaiting_bandwidth:
+            streams.popleft()
+        link.is_stream_sending = bool(streams)
+        if streams:
+            stream = streams[0]
             rate = link.conditions.bytes_per_s or INFINITY
             _, size = stream._awaiting_bandwidth[0]
-            amount = min(size - stream._first_sent_bytes, rate * TURN_S)
-            world.after(amount / rate, stream._end_turn, link, stream._epoch, amount)
+            turn_bytes = min(size - stream._partly_sent_bytes, rate * TURN_S)
+            world.after(turn_bytes / rate, stream._end_turn, link, stream._epoch, turn_bytes)
 
-    def _end_turn(self, link: SimulatedLink, epoch: int, amount: float) -> None:
-        """Count the ``amount`` bytes that have left during this stream's turn, and pass the link to the next stream."""
+    def _end_turn(self, link: SimulatedLink, epoch: int, turn_bytes: float) -> None:
+        """Count the bytes that have left during this stream's turn, and pass the link to the next stream."""
         if epoch == self._epoch:
-            self._first_sent_bytes += amount
+            self._partly_sent_bytes += turn_bytes
             message, size = self._awaiting_bandwidth[0]
             # A remainder below half a byte is a rounding error.
-            if self._first_sent_bytes >= size - 0.5:
+            if self._partly_sent_bytes >= size - 0.5:
                 self._awaiting_bandwidth.popleft()
-                self._first_sent_bytes = 0.0
+                self._partly_sent_bytes = 0.0
                 self._schedule_arrival(link, message)
-        link.turns.rotate(-1)
+        link.sending_streams.rotate(-1)
         Stream._begin_turn(self.source.world, link)
 
     def _schedule_arrival(self, link: SimulatedLink, message: Any) -> None:
@@ -1415,7 +1430,7 @@ class Stream:
         self._last_arrival_at = at = max(at, self._last_arrival_at)
         world.push(at, arrive, self, self._epoch, message)
 
-    def _wait_behind_cut(self, message: Any, size: int) -> None:
+    def _stall_message(self, message: Any, size: int) -> None:
         if not self._stalled_messages:
             self._stalled_at = self.source.world.now
             self.source.world.after(RETRANSMIT_S, self._retransmit, self._epoch)
@@ -1423,17 +1438,19 @@ class Stream:
 
     def _retransmit(self, epoch: int) -> None:
         """Send the backlog if the cut has ended. Otherwise try again later, or time out."""
-        if epoch != self._epoch or self.source.run != self._run or self.source.process is None:
+        has_ended = self.source.run != self._owner_run or self.source.process is None
+        if epoch != self._epoch or has_ended:
             return
-        if self._is_stalled and self.on_timeout is not None and self.source.world.now - self._stalled_at >= UNACKED_S:
+
+        stalled_s = self.source.world.now - self._stalled_at
+        if not self._is_stalled:
+            while self._stalled_messages:
+                self._transmit(*self._stalled_messages.popleft())
+        elif self.on_timeout is not None and stalled_s >= UNACKED_S:
             self.break_(keep=0.0)
             self.source.call(self.on_timeout)
-            return
-        if self._is_stalled:
+        else:
             self.source.world.after(RETRANSMIT_S, self._retransmit, epoch)
-            return
-        while self._stalled_messages:
-            self._transmit(*self._stalled_messages.popleft())
 
     def take(self, epoch: int) -> Host | None:
         """The host that reads a message of this connection when it arrives; None if the message is lost."""

@@ -167,7 +167,7 @@ class EndpointStatus:
         self.meter = None
         self.is_verified = False
 
-    def check_established(self) -> None:
+    def record_unfinished_attempt(self) -> None:
         """Record a fault if the connection attempt is still unfinished. Call this before closing the socket.
 
         A fault that is already recorded is kept.

@@ -80,9 +80,9 @@ class PatternSocket:
         # A ROUTER silently ignores a peer whose routing id is taken. This helper finds such peers, for a warning.
         self._ignored_peers: IgnoredPeers | None = None
         # The stall detector closes accepted connections that take no data.
-        self._stalls: StallDetector | None = None
+        self._stall_detector: StallDetector | None = None
         # The loss counter counts the messages that a PUSH socket loses with a connection.
-        self._losses: LossCounter | None = None
+        self._loss_counter: LossCounter | None = None
         # The send buffer holds the messages that do not fit into ZeroMQ's queue.
         self._send_buffer: SendBuffer | None = None
         self._warn_of_duplicate_ids_at = 0.0
@@ -120,8 +120,8 @@ class PatternSocket:
             self._monitor = SocketMonitor.attach(socket)  # The result is None if sockets are scarce.
 
         if wants_stall_detector and self._monitor is not None:
-            self._stalls = StallDetector(config.kind, int(socket.get(zmq.SNDHWM)))
-            self._losses = LossCounter() if config.kind == zmq.PUSH else None
+            self._stall_detector = StallDetector(config.kind, int(socket.get(zmq.SNDHWM)))
+            self._loss_counter = LossCounter() if config.kind == zmq.PUSH else None
         elif needs_stall_limit:
             # Stalls cannot be detected here, so fall back on the kernel's own timeout.
             socket.set(zmq.TCP_MAXRT, STALL_TIMEOUT_MS)
@@ -151,12 +151,10 @@ class PatternSocket:
         config = self.config
         # For the meters, the function records each sender's routing id and file descriptor in this dict.
         recent_senders = None if self._peer_meters is None else self._peer_meters.seen
-        # With ``is_named``, each routing id carries the name of its authenticated client. With ``gives_views``, a large
-        # last frame is received as a memoryview.
-        is_named = config.names_callers and config.authenticates
-        if recent_senders is not None and not is_named and not config.gives_views:
-            return router_receiver_of(self.socket, config.longest_frame, recent_senders)
-        receive = receiver_of(self.socket, config.longest_frame, config.gives_views)
+        is_named = config.puts_names_in_routing_ids and config.authenticates
+        if recent_senders is not None and not is_named and not config.zero_copy_receive:
+            return router_receiver_of(self.socket, config.frame_limit_bytes, recent_senders)
+        receive = receiver_of(self.socket, config.frame_limit_bytes, config.zero_copy_receive)
         if recent_senders is None and not is_named:
             return receive
         return with_routing_id(self.socket, receive, recent_senders, is_named=is_named)
@@ -173,18 +171,17 @@ class PatternSocket:
                 self._send_buffer.flush_for(self.config.linger_ms / 1000)
         for status in self._endpoint_statuses:
             if self._monitor is not None and not status.endpoint.startswith("inproc:"):
-                # This records a fault if the connection attempt has never finished.
-                status.check_established()
+                status.record_unfinished_attempt()
             status.reset()
         self._close_monitor()
         self._backlog = None
         self.socket.close(linger_ms)
 
     def _close_monitor(self) -> None:
-        if self._losses is not None:
-            self._losses.close()
-        self._losses = None
-        self._stalls = None
+        if self._loss_counter is not None:
+            self._loss_counter.close()
+        self._loss_counter = None
+        self._stall_detector = None
         if self._monitor is not None:
             self._monitor.close()
             self._monitor = None
@@ -197,7 +194,7 @@ class PatternSocket:
             return
         for address, event, value in self._monitor.events():
             # The value of ACCEPTED and DISCONNECTED is the connection's file descriptor.
-            for observer in (self._ignored_peers, self._stalls, self._losses):
+            for observer in (self._ignored_peers, self._stall_detector, self._loss_counter):
                 if observer is None:
                     continue
                 if event == zmq.Event.ACCEPTED:
@@ -276,13 +273,13 @@ class PatternSocket:
             if status.needs_reconnect(now):
                 status.reset()
                 self.config.reconnect(self.socket, status.endpoint)
-        if self._stalls is not None:
+        if self._stall_detector is not None:
             # The detector must know a broker's workers, whose requests are reassigned once they are unreachable.
             workers = self._peer_meters.descriptors if self._peer_meters and self.config.has_workers else ()
-            self._stalls.check(now, workers)
+            self._stall_detector.check(now, workers)
             self._choose_sender()
-        if self._losses is not None:
-            self._machine.count_lost(self.name, self._losses.take_lost())
+        if self._loss_counter is not None:
+            self._machine.count_lost(self.name, self._loss_counter.take_lost())
         if self._send_buffer is not None:
             self._flush_send_buffer(now, self._send_buffer)
 
@@ -291,9 +288,10 @@ class PatternSocket:
         for routing_id, descriptor in recent_senders.items():
             ignored.heard(descriptor, routing_id)
         now = time.monotonic()
-        if now >= self._warn_of_duplicate_ids_at and ignored.find(
-            now, lambda descriptor: TrafficMeter(descriptor).read()
-        ):
+        if now < self._warn_of_duplicate_ids_at:
+            return
+        has_ignored_peer = ignored.find(now, lambda descriptor: TrafficMeter(descriptor).read())
+        if has_ignored_peer:
             self._warn_of_duplicate_ids_at = now + WARNING_INTERVAL_S
             logger.warning(
                 "a peer of %s gets no replies, %s", ", ".join(endpoints_of(self.config.bind)), ROUTING_ID_ADVICE
@@ -328,17 +326,19 @@ class PatternSocket:
         """Point ``send`` at the send buffer while that has messages, and otherwise at the socket."""
         if self._send_buffer is not None and not self._send_buffer.is_empty:
             self.send = self._send_buffer.send
-        elif self._losses is not None or (self._stalls is not None and self._stalls.wants_messages):
+        elif self._loss_counter is not None or (
+            self._stall_detector is not None and self._stall_detector.wants_messages
+        ):
             self.send = self._send_and_measure
         else:
             self.send = self._send_to_socket
 
     def _send_and_measure(self, frames: Frames) -> None:
         self._send_to_socket(frames)
-        if self._losses is not None:
-            self._losses.sent(frames)
-        elif self._stalls is not None:
-            self._stalls.sent(frames)
+        if self._loss_counter is not None:
+            self._loss_counter.sent(frames)
+        elif self._stall_detector is not None:
+            self._stall_detector.sent(frames)
 
     # -- between the calls of a blocking driver ------------------------------------------------------------------------
 

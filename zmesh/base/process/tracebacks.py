@@ -11,7 +11,7 @@ from typing import Final
 
 # This marks the place where a long text was cut.
 OMISSION: Final = "\n[... truncated ...]\n"
-# ``own_lines`` removes the frames of these modules, which do not belong to the user's program.
+# ``keep_user_frames`` removes the frames of these modules, which do not belong to the user's program.
 LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.", "concurrent.futures.", "contextlib")
 # Paths of the standard library begin with one of these. The first is the directory that contains ``contextlib``.
 _STANDARD_LIBRARY: Final = (contextlib.__file__.rpartition("contextlib")[0], "<frozen", "<string>")
@@ -42,7 +42,7 @@ def calling_frame(frame: FrameType | None) -> FrameType | None:
     return frame
 
 
-def own_lines(trace: TracebackType | None) -> TracebackType | None:
+def keep_user_frames(trace: TracebackType | None) -> TracebackType | None:
     """Reduce a traceback, in place, to the user's frames. They say more than the frames inside zmesh."""
     own = []
     while trace is not None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from zmesh.base.lazy import load_small
+from zmesh.base.lazy import load_cached
 from zmesh.client.async_channels import AttachedChannel, Dispatcher
 from zmesh.client.blocking import BlockingClient
 from zmesh.client.sender import BlockingSender
@@ -49,9 +49,9 @@ class AsyncClientTopics(ClientPublisher):
         a publisher who waits for this subscriber would be waiting for itself.
         """
         # The caller can be a served subscriber only if this process has a node. Other processes skip the import, which
-        # ``load_small`` does on first use.
+        # ``load_cached`` does on first use.
         if LocalNodes.exist and not options.durable:
-            subscriber = load_small("zmesh.topics.local").current_subscriber_of(topic)
+            subscriber = load_cached("zmesh.topics.local").current_subscriber_of(topic)
             if subscriber is not None:
                 options = replace(options, reader=subscriber)
         await super().publish(topic, payload, key, options)

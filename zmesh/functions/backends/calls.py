@@ -23,7 +23,7 @@ from math import inf
 from typing import Any, Final, TypeVar
 
 from zmesh.base.config import REQUEST_TIMEOUT_S
-from zmesh.base.lazy import load_small
+from zmesh.base.lazy import load_cached
 from zmesh.base.model import ACTOR_KEY, DESCRIPTION_HASH_KEY, Capability, Choice, Encoding, NodeStatus
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.process.tracebacks import release_locals
@@ -498,7 +498,7 @@ class LocalCalls:
         return await jobs.enqueue(self.name, payload, job_id, options, owner="", tags={})
 
     def job(self, function: str, job_id: str, raises: Classes) -> JobBackend:
-        load_small("zmesh.functions.backends.job")  # It needs shared state: see ``zmesh/state/lazy_start.py``.
+        load_cached("zmesh.functions.backends.job")  # It needs shared state: see ``zmesh/state/lazy_start.py``.
         from zmesh.functions.backends.job import LocalJob
 
         return LocalJob(self._functions.job_store, function, job_id, raises)

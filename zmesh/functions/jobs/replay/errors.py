@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import msgspec
 
 from zmesh.base.interpreter.stacks import INNER_FRAMES, SourceLine, frames_of
-from zmesh.base.lazy import load_small
+from zmesh.base.lazy import load_cached
 from zmesh.base.process.tracebacks import text_of
 from zmesh.functions.exceptions import MAX_CLASSES, attribute_hints, attributes_of, blank, is_substitute, with_text
 from zmesh.functions.jobs.replay.classes import ClassName, find_class, is_local, is_private_to, placeholder_class
@@ -254,7 +254,7 @@ def snapshots_of(hint: Any) -> Snapshots:
     resolved = reader_of(Any).type
     with suppress(Mismatch):
         resolved = reader_of(hint).type
-    snapshots: Snapshots = load_small("zmesh.serialization.recording.snapshots").Snapshots(resolved, is_exact=True)
+    snapshots: Snapshots = load_cached("zmesh.serialization.recording.snapshots").Snapshots(resolved, is_exact=True)
     return snapshots
 
 
