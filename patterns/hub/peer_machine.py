@@ -64,7 +64,7 @@ class HubPeerMachine(TwoWayMachine):
         self.inbox.clear()
         return [self._greet(now)]
 
-    def check_admitted(self) -> None:
+    def raise_if_refused(self) -> None:
         if self._refusal is not None:
             raise Refused(f"the hub has refused this peer: {self._refusal}")
 
@@ -75,7 +75,7 @@ class HubPeerMachine(TwoWayMachine):
         """Queue the user's message. Returns the frames to send now, or none while there is no connection."""
         if self.is_connected:
             return self._session.add(body)
-        self.check_admitted()
+        self.raise_if_refused()
         self._session.add(body)
         return ()
 

@@ -89,7 +89,7 @@ class TwoWayMachine(PatternMachine[None], ABC):
     def leave(self, now: float) -> Effects:
         """End all sessions, because the socket is about to close."""
 
-    def check_admitted(self) -> None:
+    def raise_if_refused(self) -> None:
         """Raise ``Refused`` if the other side has refused this one for good."""
 
     def has_unread(self) -> bool:

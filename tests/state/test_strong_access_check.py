@@ -107,7 +107,7 @@ class Everybody:
 def guard(own: str = "hub", *, is_observing: bool = False) -> StrongAccessCheck:
     access = AccessControl(own, Everybody(), lambda node, certificate: ())
     if is_observing:
-        access.install(None, beside=POLICY)
+        access.install(None, observed=POLICY)
     else:
         access.install(POLICY)
     keys = {5: ["~lock/washing/05"], 6: ["~lock/doors/06"], 7: ["~lock/washing/07", "~leader/line/07"], 8: ["a.b"]}

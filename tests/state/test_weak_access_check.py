@@ -159,7 +159,7 @@ def test_a_page_lists_the_writes_of_others_without_their_values(guard):
 
 def test_an_observed_policy_takes_nothing_away():
     access = AccessControl("hub", Everybody(), lambda node, certificate: ())
-    access.install(None, beside=POLICY)
+    access.install(None, observed=POLICY)
     guard = WeakAccessCheck(access, lambda: 0.0, lambda shard, key: [])
     message = push("doors.front", OTHERS)
     assert (guard.is_open, guard.admit("radio", message)) == (True, message)

@@ -58,34 +58,33 @@ class AdaptiveLease:
         """``term`` must be held already. Its initial validity becomes the minimum.
 
         ``validity_writes(seconds)`` returns the writes that store a new validity, one of which must write ``key``. If
-        ``key`` is not the lock's own key, call ``store_first`` before the work starts.
+        ``key`` is not the lock's own key, call ``store_initial`` before the work starts.
         """
         self._name = name
         self._store = store
-        self._term = term
+        self._lock = term
         self._incidents = incidents
         self._key = key
         self._validity_writes = validity_writes
         lease = lease_of(term)
         self._lease = lease
         # The validity in use is ``lease.validity_s``, and never falls below this.
-        self._min_s = lease.validity_s
+        self._min_validity_s = lease.validity_s
         # A write can time out with an unknown outcome, so the stored validity is known only to lie between these two.
         self._min_stored_s = lease.validity_s
         self._max_stored_s = lease.validity_s
-        # When the last renewal with a longer validity expires.
-        self._promised_until = 0.0
+        self._longer_validity_ends_at = 0.0
         # The latest revision of the store that this object has seen.
         self._revision = term.fencing_token
         # The validity that ``key`` has, or is about to get. Other writes of that key must use this value.
-        self.announced_s = lease.validity_s
+        self.validity_to_store_s = lease.validity_s
 
-    async def store_first(self) -> None:
+    async def store_initial(self) -> None:
         """Write ``key`` for the first time, with the validity that renewals need now. Raises ``NetworkError``."""
         needed_s = self._validity_for(self._store.held_leases.renewal_s)
         # ``held_leases.renewal_s`` above is the measured latency of renewals. The write has the timeout ``ANSWER_S``,
         # and the fence makes it fail if the lock was lost.
-        done = await change(self._store, (), self._validity_writes(needed_s), ANSWER_S, self._term.fence)
+        done = await change(self._store, (), self._validity_writes(needed_s), ANSWER_S, self._lock.fence)
         self._revision = done.revision
         self._min_stored_s = needed_s
         self._max_stored_s = needed_s
@@ -95,16 +94,16 @@ class AdaptiveLease:
         """Adjust the validity to the latency of renewals until the lock is lost. Safe to cancel and to restart."""
         lease = self._lease
         held_leases = self._store.held_leases
-        while not self._term.is_lost:
+        while not self._lock.is_lost:
             if self._validity_for(held_leases.renewal_s) > lease.validity_s:
                 # Renewals have become slow. Store a longer validity, and then use it (rule 1).
                 await self.extend()
             elif (shorter_s := self._validity_for(HYSTERESIS * held_leases.renewal_s)) < lease.validity_s:
                 # Renewals have become quick. Use the shorter validity now, but do not store it yet.
-                self._promised_until = lease.valid_until
+                self._longer_validity_ends_at = lease.valid_until
                 # With ``is_in_use``, the current renewal keeps its longer validity.
                 lease.set_validity(shorter_s, is_in_use=True)
-            elif self._max_stored_s > lease.validity_s and self._store.clock() >= self._promised_until:
+            elif self._max_stored_s > lease.validity_s and self._store.clock() >= self._longer_validity_ends_at:
                 # All renewals with the longer validity have expired, so the shorter one can be stored (rule 2).
                 self._min_stored_s = lease.validity_s
                 await self._write(lease.validity_s)
@@ -127,7 +126,7 @@ class AdaptiveLease:
 
         The result grows by doubling, up to the lease's TTL, so that few changes must be stored.
         """
-        validity_s = self._min_s
+        validity_s = self._min_validity_s
         # A holder renews ``RENEWALS`` times per validity, so that many renewals must fit into it.
         while validity_s < RENEWALS * renewal_s:
             validity_s *= 2
@@ -138,9 +137,9 @@ class AdaptiveLease:
 
         The write is conditional on the key's revision, so that a write that arrives late cannot replace a newer one.
         """
-        self.announced_s = validity_s
+        self.validity_to_store_s = validity_s
         self._max_stored_s = max(validity_s, self._max_stored_s)
-        is_held = Compare(self._term.fence.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, self._term.fencing_token)
+        is_held = Compare(self._lock.fence.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, self._lock.fencing_token)
         is_unchanged = Compare(self._key, CompareTarget.MOD_REVISION, Relation.LESS, self._revision + 1)
         try:
             txn = Txn((is_held, is_unchanged), self._validity_writes(validity_s))

@@ -497,7 +497,7 @@ class Singleton:
         adaptive_lease = AdaptiveLease(
             self.name, self._store, term, self._marker_key, self._marker_writes, self._incidents
         )
-        await adaptive_lease.store_first()
+        await adaptive_lease.store_initial()
 
         # On a slow store, renewals may expire before they arrive. Lengthen the validity until one arrives in time.
         # Otherwise ``_run_term`` would give up, and so would every later holder.

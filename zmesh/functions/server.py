@@ -152,11 +152,11 @@ class FunctionServer:
         # Inspect the function as given, without unwrapping its decorators. A synchronous wrapper around an ``async
         # def`` may block, so it must run in a thread like any plain ``def``.
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
-        self._is_plain = not (is_coroutine_function(function) or self._yields_async)
+        self._is_sync = not (is_coroutine_function(function) or self._yields_async)
         # A function that needs no concurrency slot, context or middleware is called directly, without ``_run``.
         self._is_direct = not (options.concurrency or signature.takes_context or middleware)
-        self.can_defer = self._is_plain and self._is_direct and not signature.is_stream
-        self._max_running = options.concurrency or (DEFAULT_THREADS if self._is_plain else None)
+        self.can_defer = self._is_sync and self._is_direct and not signature.is_stream
+        self._max_running = options.concurrency or (DEFAULT_THREADS if self._is_sync else None)
         # If the user has marked a generator as ``resumable`` (its stream can continue on another worker), mark the
         # handler too. The mark is an attribute, which a bound method does not accept. An empty ``partial`` does.
         self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
@@ -182,7 +182,7 @@ class FunctionServer:
             raise
 
         # Under an access policy, the function's own calls must come from its agent, which ``SERVING`` identifies.
-        serving_token = None if self._access.policy is None else SERVING.set(self)
+        serving_token = None if self._access.enforced_or_observed is None else SERVING.set(self)
         if signature.is_stream:
             items = self._items(message, arguments)
             # The mailbox sends the items as a stream, or joins them into one reply. Lines of JSON can simply be joined,
@@ -192,7 +192,7 @@ class FunctionServer:
         try:
             if not self._is_direct:
                 result = await self._run(message, arguments)
-            elif self._is_plain:
+            elif self._is_sync:
                 result = await self.threads.call(partial(self._function, **arguments))
             else:
                 result = await self._function(**arguments)
@@ -228,7 +228,7 @@ class FunctionServer:
             self.history.record_error(began)
             raise_as_failure(error)
             raise
-        if self._access.policy is not None:
+        if self._access.enforced_or_observed is not None:
             context.run(SERVING.set, self)
         call = _DeferredCall(self, self._function, arguments, context, message, began, on_done, work)
         self.threads.submit(call)
@@ -319,7 +319,7 @@ class FunctionServer:
 
     async def run_job(self, execution: Invocation, arguments: dict[str, Any]) -> Any:
         """Run the function as a job. The caller must already hold a concurrency slot."""
-        SERVING.set(self if self._access.policy is not None else None)
+        SERVING.set(self if self._access.enforced_or_observed is not None else None)
         if self.signature.takes_context:
             call = partial(self._function, self.new_context(execution), **arguments)
         else:
@@ -327,9 +327,9 @@ class FunctionServer:
         try:
             if self._middleware is not None:
                 execution.use_middleware(self._middleware, self.name)
-                in_thread = partial(execution.call_in_thread, self.threads) if self._is_plain else None
+                in_thread = partial(execution.call_in_thread, self.threads) if self._is_sync else None
                 return await self._middleware.run(execution.describe(), call, in_thread)
-            return await (execution.call_in_thread(self.threads, call) if self._is_plain else call())
+            return await (execution.call_in_thread(self.threads, call) if self._is_sync else call())
         except BaseException as error:
             raise_as_failure(error)
             raise
@@ -358,9 +358,9 @@ class FunctionServer:
         slot = None if self.slots is None else await _CallSlot.acquire(self.slots, message)
         try:
             if self._middleware is not None:
-                in_thread = partial(self._call_in_thread, slot) if self._is_plain else None
+                in_thread = partial(self._call_in_thread, slot) if self._is_sync else None
                 return await self._middleware.run(self._describe(message), call, in_thread)
-            return await (self._call_in_thread(slot, call) if self._is_plain else call())
+            return await (self._call_in_thread(slot, call) if self._is_sync else call())
         except asyncio.CancelledError:
             if invocation is not None:
                 invocation.stop()
@@ -414,7 +414,7 @@ class FunctionServer:
 
         if self._middleware is None:
             return items_of(call)
-        return self._middleware.stream(self._describe(message), call, items_of, is_plain=self._is_plain)
+        return self._middleware.stream(self._describe(message), call, items_of, is_sync=self._is_sync)
 
     async def _iterate_items(self, call: Callable[[], Any], slot: _CallSlot | None) -> AsyncGenerator[Any]:
         """Yield the items of a streaming function that is not an async generator.
@@ -424,7 +424,7 @@ class FunctionServer:
         thread = PinnedThread(self.threads, None if slot is None else slot.share_with_thread())
         items: Any = None
         try:
-            items = outcome_of(*await thread.run(call)) if self._is_plain else call()
+            items = outcome_of(*await thread.run(call)) if self._is_sync else call()
             if inspect.isawaitable(items):
                 items = await items
             if isinstance(items, AsyncIterable):

@@ -76,7 +76,7 @@ class Denials:
 
         Call this when the policy or an agent of this node has changed.
         """
-        if self._access.policy is None and not self._pauses:
+        if self._access.enforced_or_observed is None and not self._pauses:
             return
         agents = self._registry.agents_of(self._runtime.node_id)
         for (agent_id, topic), (queue, join) in list(self._waiting.items()):

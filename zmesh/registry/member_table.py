@@ -39,7 +39,7 @@ LIVENESS_AFTER: Final = {
     MemberEventKind.DIED: NodeStatus.DISCONNECTED,
     MemberEventKind.LEFT: NodeStatus.DISCONNECTED,
 }
-KIND_OF: Final = {kind: RegistryEventKind[f"NODE_{kind.name}"] for kind in MemberEventKind}
+REGISTRY_KIND_OF: Final = {kind: RegistryEventKind[f"NODE_{kind.name}"] for kind in MemberEventKind}
 
 
 class ListedNode:
@@ -47,6 +47,7 @@ class ListedNode:
 
     __slots__ = (
         "agents",
+        "agents_updated_ms",
         "fingerprint",
         "former_agents",
         "former_queues",
@@ -59,7 +60,6 @@ class ListedNode:
         "record",
         "relay",
         "routable",
-        "seen_ms",
         "shift",
     )
 
@@ -87,8 +87,7 @@ class ListedNode:
         self.shift = 0
         # When the node was last heard, or 0 if never.
         self.heard_ms = 0
-        # When its list of agents was last updated here.
-        self.seen_ms = 0
+        self.agents_updated_ms = 0
 
     @property
     def status(self) -> NodeStatus:
@@ -351,7 +350,7 @@ class MeshMemberTable:
             self._emit()  # Nobody reads events, so build none, and only wake the callers of ``wait``.
         elif event.kind is not MemberEventKind.CHANGED or node.info(heard_ms=0) != before:
             # The node gets no event if only its agents have changed.
-            self._emit(self._event(node, KIND_OF[event.kind], event.reason))
+            self._emit(self._event(node, REGISTRY_KIND_OF[event.kind], event.reason))
         if event.kind is not MemberEventKind.LEFT:
             self._replace_agents(node, record.agents, has_new_port, has_restarted)
 
@@ -432,7 +431,7 @@ class MeshMemberTable:
         # A restarted node claims its agent ids again, because other nodes may have taken them over.
         if has_restarted:
             # The previous process's list of agents must not limit the new claims (see ``_claimed_since_ms``).
-            node.seen_ms = 0
+            node.agents_updated_ms = 0
             for agent in remaining:
                 self.index.claim(node_id, agent.agent_id, self._claimed_since_ms(node, agent))
         for agent in gone:
@@ -441,7 +440,7 @@ class MeshMemberTable:
             self.index.change(node_id, before[agent.agent_id], agent)
         for agent in added:
             self._add_agent(node_id, agent)
-        node.seen_ms = self._wall_ms()
+        node.agents_updated_ms = self._wall_ms()
         node.agents = after
 
         self._emit_agents(node, RegistryEventKind.AGENT_REMOVED, gone)
@@ -457,7 +456,7 @@ class MeshMemberTable:
         """
         # An incarnation is normally the node's start time in ms.
         since_ms = max(agent.since_ms, node.record.incarnation)
-        return node.seen_ms if since_ms < node.seen_ms - CLOCKS_APART_MS else since_ms
+        return node.agents_updated_ms if since_ms < node.agents_updated_ms - CLOCKS_APART_MS else since_ms
 
     def _add_agent(self, node_id: str, agent: AgentRecord) -> None:
         """Index an agent, and report a conflict if both this node and another live node have its id."""

@@ -14,13 +14,12 @@ from zmesh.security.auditing.log import (
 )
 from zmesh.security.auditing.verify import AuditProblem, AuditVerdict
 from zmesh.security.ca.administration import Administration, Outcome, UnknownNode, key_label, revocations
-from zmesh.security.ca.authority import (
-    Authority,
+from zmesh.security.ca.authority import Authority, IssuedCertificate
+from zmesh.security.ca.enrolment import (
     EnrolAnswer,
     Enrolment,
     EnrolRequest,
     Invitation,
-    IssuedCertificate,
     make_request,
     open_answer,
     parse_join_string,

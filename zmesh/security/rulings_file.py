@@ -62,8 +62,7 @@ from zmesh.security.protocol.rulings import (
 
 # This prefix is signed too, so that a signature for another purpose is not valid here.
 CONTEXT: Final = b"zmesh ruling 1\0"
-# This many verified rulings are cached.
-MAX_REMEMBERED: Final = 8192
+MAX_CACHED_RULINGS: Final = 8192
 # After this many invalid rulings, the rest of a message is ignored.
 MAX_REFUSED: Final = 16
 # The certificates of this many machines are stored, at about 300 bytes each.
@@ -93,7 +92,7 @@ def signed_part(ruling: Ruling) -> bytes:
 
 
 # The result is cached, because nodes whose rulings differ send each other all of them, including the known ones.
-@lru_cache(maxsize=MAX_REMEMBERED)
+@lru_cache(maxsize=MAX_CACHED_RULINGS)
 def read_ruling(data: bytes, mesh_id: str, authority_public: bytes) -> SignedRuling:
     """Decode a ruling, and check that the authority of this mesh has signed it. Raises ``ProtocolViolation``.
 
@@ -399,9 +398,9 @@ class Rulings:
         except OSError:
             with explained("access", self._path):  # entered only here, because each sealed message calls this method
                 raise
-        return () if self._last_stamp == _stamp(status) else self._read()
+        return () if self._last_stamp == _stamp(status) else self._merge_file()
 
-    def _read(self) -> tuple[bytes, ...]:
+    def _merge_file(self) -> tuple[bytes, ...]:
         if self._path is None or not is_there(self._path):
             return ()
         seen = _stamp(self._path.stat())  # taken before reading, since the file may be replaced meanwhile
@@ -431,7 +430,7 @@ class Rulings:
         lock = FileLock(self._path.with_suffix(".lock"))
         lock.acquire(LOCK_TIMEOUT_S)
         try:
-            self._read()  # changes that another process has stored meanwhile
+            self._merge_file()  # changes that another process has stored meanwhile
             save(self._path, RulingsFile(self.data()))
             self._last_stamp = _stamp(self._path.stat())
             # A failure is retried with the next ruling, and other machines have the history too.

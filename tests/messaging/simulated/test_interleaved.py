@@ -150,7 +150,7 @@ async def test_the_policy_and_seals_are_checked(mesh: SimulatedMesh) -> None:
         link.append(Route(link, Kind.MESSAGE, to, 1, SEALED, 1, 0), b"not sealed")
     await until(lambda: b.statistics().lost_refused == 8, "the invalid seals are refused")
     await a.apply_policy(b'[sender]\nnodes = ["a"]\nmay.administer = true\n')
-    await until(lambda: node_of(b).access.policy, "b has the policy")
+    await until(lambda: node_of(b).access.enforced_or_observed, "b has the policy")
     for to in AGENTS:
         await sender.send(to, b"forbidden")
     await until(lambda: b.statistics().lost_refused == 16, "the forbidden messages are refused")

@@ -13,7 +13,7 @@ from tests.support.stateful import Steps
 from tests.tools.programs import PATIENCE_S, config_of, run_here, start_node
 from zmesh.base.model import now_ms
 from zmesh.base.sqlite.journal import Journal
-from zmesh.security.keystore import MACHINE, Keystore
+from zmesh.security.keystore import MACHINE_NAME_FILE, Keystore
 from zmesh.state.weak.tables import RESTORED, SHARDS_FILE, Shards
 
 # The Raft store keeps small values in its log and snapshots, and larger ones separately.
@@ -150,7 +150,7 @@ class MachineModel:
         self.write()
         self.stop(signal.SIGTERM)
         # The home directories of earlier releases do not store the machine's name.
-        (self.home / "default" / MACHINE).unlink()
+        (self.home / "default" / MACHINE_NAME_FILE).unlink()
         for _ in range(2):
             self.restore(self.back_up())
 

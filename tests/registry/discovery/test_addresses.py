@@ -97,14 +97,14 @@ def test_what_the_user_advertises_wins_over_everything() -> None:
 def test_a_node_with_mapped_ports_announces_those_first_and_then_its_own() -> None:
     own = OwnAddresses("10.0.0.5", 7650, (("desk.lan", None), ("home.example", 17650), ("vpn.example", 27650)))
     assert (own.hosts(), own.port) == (("home.example",), 17650)
-    assert own.more() == (("10.0.0.5", 7650), ("desk.lan", 7650), ("vpn.example", 27650))
-    assert own.on_link() == ("desk.lan", "10.0.0.5")
+    assert own.extra_addresses() == (("10.0.0.5", 7650), ("desk.lan", 7650), ("vpn.example", 27650))
+    assert own.lan_hosts() == ("desk.lan", "10.0.0.5")
 
 
 def test_the_machines_own_addresses_follow_an_advertised_host() -> None:
     own = OwnAddresses("*", 7660, (("home.example", None),))
     hosts = ("home.example", *advertised_hosts("*"))[:16]
-    assert (own.hosts(), own.port, own.more(), own.on_link()) == (hosts, 7660, (), hosts)
+    assert (own.hosts(), own.port, own.extra_addresses(), own.lan_hosts()) == (hosts, 7660, (), hosts)
 
 
 def test_a_choice_among_the_machines_own_addresses_is_kept() -> None:

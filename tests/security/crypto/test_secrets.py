@@ -25,7 +25,8 @@ from zmesh.security import (
     open_answer,
     parse_join_string,
 )
-from zmesh.security.ca import authority as invitations
+from zmesh.security.ca import authority as authority_module
+from zmesh.security.ca import enrolment as invitations
 from zmesh.security.ca.authority import AuthorityStore
 from zmesh.security.crypto import certificates, keys
 from zmesh.security.crypto.keys import AuthorityFile, IdentityFile, MeshFile, load, z85_decode
@@ -148,7 +149,7 @@ def test_every_class_with_a_secret_field_is_masked() -> None:
     """So a new class cannot miss the base class."""
     named = {"secret", "curve_secret", "gate_secret", "signing_seed", "keys"}
     modules = [Identity, NodeKeys, Enrolment, invitations.Invitation, StoredNode, MeshFile, AuthorityFile, IdentityFile]
-    for kind in [*modules, *vars(invitations).values(), *vars(certificates).values()]:
+    for kind in [*modules, *vars(invitations).values(), *vars(authority_module).values(), *vars(certificates).values()]:
         if isinstance(kind, type) and named & set(getattr(kind, "__annotations__", {})):
             assert issubclass(kind, keys.HoldsSecrets), kind
             assert issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind), kind

@@ -20,7 +20,7 @@ from nacl.signing import VerifyKey
 
 from zmesh.security import Invitation, NodeKeys, Verifier, fingerprint_of, make_request, parse_join_string
 from zmesh.security.auditing.verify import read_checkpoint
-from zmesh.security.ca.authority import make_join_string
+from zmesh.security.ca.enrolment import make_join_string
 from zmesh.security.crypto.certificates import encode_chain, sign
 from zmesh.security.crypto.keys import curve_public_of, mesh_id_of, signing_public_of, z85_decode, z85_encode
 from zmesh.security.crypto.sealing import Sealer, purpose_of_message

@@ -172,8 +172,8 @@ def test_advice_says_what_other_machines_need_and_names_a_party_that_can_have_th
 
 def test_a_node_that_joins_waits_while_a_new_policy_is_read():
     mesh = Mesh()
-    mesh.access.await_policy({"hub"})
+    mesh.access.begin_policy_change({"hub"})
     assert (mesh.access.may_send("hub", 5, 1), mesh.access.may_send("phone", 8, 1)) == (True, None)
-    assert (mesh.access.may("phone", Act.READ, "k"), mesh.access.may_some("phone", Act.READ)) == (None, False)
+    assert (mesh.access.may("phone", Act.READ, "k"), mesh.access.may_on_some_target("phone", Act.READ)) == (None, False)
     mesh.access.install(None)
     assert mesh.access.may_send("phone", 8, 1)

@@ -134,7 +134,7 @@ def test_roles_change_with_the_certificate(mesh: Mesh) -> None:
 
 
 def test_observing_refuses_nothing_and_counts(mesh: Mesh) -> None:
-    mesh.access.install(None, beside=POLICY)
+    mesh.access.install(None, observed=POLICY)
     mesh.tell("phone", AgentRecord(8), AgentRecord(9, ("clean",)))
     assert mesh.access.may_send("phone", 8, 1) is True
     assert mesh.access.may("phone", Act.WRITE, "k") is True
@@ -173,13 +173,13 @@ def test_an_agent_of_this_node_learns_what_is_missing(mesh: Mesh) -> None:
     assert mesh.access.refusals() == [Refusal(own, "write k", 1), Refusal(own, "ask plan", 1)], (
         "nobody else counts them"
     )
-    mesh.access.install(None, beside=POLICY)
+    mesh.access.install(None, observed=POLICY)
     mesh.access.check(Act.WRITE, "k")
 
 
 def test_a_new_policy_starts_new_counts_and_is_announced(mesh):
     announced = []
-    mesh.access.on_policy.append(lambda: announced.append(mesh.access.policy))
+    mesh.access.on_policy.append(lambda: announced.append(mesh.access.enforced_or_observed))
     mesh.access.count_refusal("phone/2", "ask map", 3, is_logged=True)
     mesh.access.count_refusal("phone/3", "ask map", 1)
     assert mesh.access.refusals() == [Refusal("phone", "ask map", 4)]
@@ -263,8 +263,8 @@ may.do = "everything"
 def test_only_what_the_policy_names_must_be_sealed(mesh):
     access = mesh.access
     access.install(SEALING)
-    assert [access.may_hold("secrets/door", value) for value in (MAGIC, b"open", None)] == [True, False, False]
-    assert access.may_hold("door", b"open")
+    assert [access.may_store_value("secrets/door", value) for value in (MAGIC, b"open", None)] == [True, False, False]
+    assert access.may_store_value("door", b"open")
     assert [access.may_publish_unsealed("hub", group) for group in ("alarms.fire", "news", None)] == [False, True, True]
     with pytest.raises(Refused, match="requires the value of 'secrets/door' to be sealed"):
         access.check_sealed("secrets/door", b"open")
@@ -275,7 +275,7 @@ def test_only_what_the_policy_names_must_be_sealed(mesh):
 
 
 def test_an_observed_policy_wants_nothing_sealed(mesh):
-    mesh.access.install(None, beside=SEALING)
+    mesh.access.install(None, observed=SEALING)
     mesh.access.check_sealed("secrets/door", b"open")
     mesh.access.check_publish_unsealed("alarms.fire")
     assert mesh.access.may_publish_unsealed("hub", "alarms.fire")
@@ -312,9 +312,11 @@ def test_only_a_node_that_may_read_and_write_everything_keeps_state(mesh):
     nodes = ["hub", "screen", "sensor", "here"]
     mesh.access.install(STATE)
     assert list(filter(mesh.access.may_replicate_state, nodes)) == ["hub"]
-    assert [node for node in nodes if not mesh.access.may_some(node, Act.READ)] == ["sensor"]
-    mesh.access.install(None, beside=STATE)
-    assert all(mesh.access.may_replicate_state(node) and mesh.access.may_some(node, Act.READ) for node in nodes)
+    assert [node for node in nodes if not mesh.access.may_on_some_target(node, Act.READ)] == ["sensor"]
+    mesh.access.install(None, observed=STATE)
+    assert all(
+        mesh.access.may_replicate_state(node) and mesh.access.may_on_some_target(node, Act.READ) for node in nodes
+    )
 
 
 def test_a_node_knows_what_others_allow_it(mesh):
@@ -325,7 +327,7 @@ def test_a_node_knows_what_others_allow_it(mesh):
     access.check_below(Act.READ, "ro")
     with pytest.raises(Refused, match="does not allow here to read door"):
         access.check_below(Act.READ, "door")
-    access.install(None, beside=STATE)
+    access.install(None, observed=STATE)
     assert (access.allows(Act.READ, "door"), access.is_granted("here", Act.READ, "door")) == (True, False)
 
 
@@ -364,7 +366,7 @@ def test_a_role_must_be_allowed_to_reach_every_agent_that_may_be_chosen(mesh, ac
         mesh.access.check_roles(("driver",), act, target, reached)
     with pytest.raises(Refused, match="does not allow the role guest"):
         mesh.access.check_roles(("guest",), act, target, reached)
-    mesh.access.install(None, beside=DRIVERS)
+    mesh.access.install(None, observed=DRIVERS)
     mesh.access.check_roles(("guest",), act, target, reached)
     assert len(mesh.access.refusals()) == 1
 

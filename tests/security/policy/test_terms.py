@@ -119,7 +119,7 @@ def test_a_delegate_that_knows_no_terms_can_sign_the_first_policy(machines, ende
 
 def test_a_delegate_cannot_begin_a_term(machines):
     machines.share()
-    term = Amendment(AmendmentKind.TERM, delegation_of(machines).subject + bytes([0, 0, 0, 1]))
+    term = Amendment(AmendmentKind.POLICY_TERM, delegation_of(machines).subject + bytes([0, 0, 0, 1]))
     content = msgspec.msgpack.encode(term)
     ruling = replace(
         delegation_of(machines), subject=term.subject, number=2**62, standing=Standing.MEMBER, certificate=content

@@ -56,7 +56,11 @@ class Judge:
 
     def judge(self, network: AgentNetwork, skill: str, message: AgentMessage) -> None:
         """By the policy that is in force on this node now. The agents of a node trust each other."""
-        own, sender, policy = network.info().node_id, message.payload.decode(), node_of(network).access.policy
+        own, sender, policy = (
+            network.info().node_id,
+            message.payload.decode(),
+            node_of(network).access.enforced_or_observed,
+        )
         if sender == own or own == "rogue":
             return
         act, target = (Act.ASK, skill) if message.group is None else (Act.PUBLISH, message.group)

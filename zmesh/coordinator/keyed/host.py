@@ -180,7 +180,9 @@ class KeyedHost:
     async def _update_entry(self, term: Lock, adaptive_lease: AdaptiveLease) -> None:
         """Update this node's entry in the table. If the entry is still outdated afterwards, ``reconcile`` retries."""
         with suppress(NetworkError):
-            await self._store.transact(Txn((), (self._entry_write(term, adaptive_lease.announced_s),)), ANSWER_S)
+            await self._store.transact(
+                Txn((), (self._entry_write(term, adaptive_lease.validity_to_store_s),)), ANSWER_S
+            )
         # Give this node's copy of the table time to show the change, or ``reconcile`` would write it again at once.
         await asyncio.sleep(LEASE_CHECK_S)
         self._is_updating_entry = False

@@ -190,7 +190,7 @@ class AgentLocator(Protocol):
     def is_for_earlier_group(self, work: StoredSpan) -> bool:
         """Whether these are events of a durable group whose last recorded member ran a version before 0.8."""
 
-    def may_hear(self, agent_id: int, group: str, queue: str) -> bool:
+    def may_receive_from_group(self, agent_id: int, group: str, queue: str) -> bool:
         """Whether the policy still lets a member receive a group's messages, in a ``queue`` unless that is ""."""
 
     def may_send(

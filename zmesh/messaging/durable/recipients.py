@@ -315,7 +315,7 @@ class Recipients:
             # Prefer the members that are ready, and fall back to any that is present.
             for members in (self._ready_members(key), self._refreshed_members(key)):
                 present = (member for member in members if self.reachability(member) is Reachability.PRESENT)
-                allowed = tuple(member for member in present if self.may_hear(member, *key))
+                allowed = tuple(member for member in present if self.may_receive_from_group(member, *key))
                 if allowed:
                     heirs.append(heir._replace(members=allowed))
                     break
@@ -369,17 +369,17 @@ class Recipients:
         """Whether the policy allows a message to an agent, directly or through ``group``. None means not known yet."""
         access = self._runtime.access
         if not group:
-            return access.may_deliver(node_id, from_agent, to_agent, group, certificate)
+            return access.may_send_stored(node_id, from_agent, to_agent, group, certificate)
         if access.enforced is not None and not self.is_member(to_agent, group):
             # The agent is not in the group. Allowing the message would let a publisher send to any agent. Leave the
             # decision open instead of refusing, because the agent may join soon.
             return None
-        is_checked = access.policy is not None and node_id != self._runtime.node_id
-        if is_checked and not access.may_here(access.receiving_act(to_agent, group), group, to_agent):
+        is_checked = access.enforced_or_observed is not None and node_id != self._runtime.node_id
+        if is_checked and not access.may_this_node(access.receiving_act(to_agent, group), group, to_agent):
             return False
         if not is_sealed and not access.may_publish_unsealed(node_id, group):
             return False
-        return access.may_deliver(node_id, from_agent, to_agent, group, certificate)
+        return access.may_send_stored(node_id, from_agent, to_agent, group, certificate)
 
     def is_member(self, agent_id: int, group: str) -> bool:
         agent = self._agents.get(agent_id)
@@ -497,7 +497,9 @@ class Recipients:
         candidates = chain.from_iterable(choices)
         plan = self._plans[from_agent, group] = PublishPlan(
             choices,
-            forbidden={copy for copy in candidates if not self.may_hear(copy.to_agent, group, copy.target)},
+            forbidden={
+                copy for copy in candidates if not self.may_receive_from_group(copy.to_agent, group, copy.target)
+            },
             older_nodes=[node_id for node_id in nodes if not self._reports_members(node_id)],
             nodes=nodes,
             directory_version=self._directory.table.version,
@@ -531,12 +533,14 @@ class Recipients:
             # No member can take the event now. If the group is durable, or has a member that may receive the event
             # later, the copy waits in the queue's backlog.
             away = [member for member in self._refreshed_members(key) if member != from_agent]
-            if key in self._directory.table.records or any(self.may_hear(member, group, target) for member in away):
+            if key in self._directory.table.records or any(
+                self.may_receive_from_group(member, group, target) for member in away
+            ):
                 yield [MemberCopy(address_of(target), target=target)]
             elif away:  # The policy forbids them all, which ``publish`` reports.
                 yield [MemberCopy(agent_id, target=target) for agent_id in away]
 
-    def may_hear(self, agent_id: int, group: str, queue: str) -> bool:
+    def may_receive_from_group(self, agent_id: int, group: str, queue: str) -> bool:
         """Whether the policy lets an agent receive this group. An absent agent may, as it was checked on joining."""
         node_id = self.home_of(agent_id)
         # It only matters whether ``queue`` is empty, so callers may pass a queue's name or its encoded target.

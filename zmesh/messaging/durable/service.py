@@ -708,7 +708,7 @@ class DurableMessages:
                 # Only an unsent letter names its agent's node.
                 if not span.node:
                     continue
-                if not span.group or self.locator.may_hear(span.to_agent, span.group, span.target):
+                if not span.group or self.locator.may_receive_from_group(span.to_agent, span.group, span.target):
                     allowed[letter] = span
         await asyncio.gather(*map(outbox.send_unsent, allowed.values()))
         return await self.purge(list(allowed)) if allowed else 0

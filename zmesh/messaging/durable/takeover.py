@@ -302,7 +302,7 @@ class WaitingMessages:
         """Return an addition to the advice if the missing agent must run on this node, and otherwise ""."""
         # Under a policy, this node may lack the right to pass on messages that another node has sent.
         has_foreign_work = any((span.from_node and span.target) or span.origin for span in spans)
-        if self._access.policy is not None and has_foreign_work:
+        if self._access.enforced_or_observed is not None and has_foreign_work:
             return ", on this node (unless the policy allows this node to forward such messages)"
         if is_in_inbox and not all(span.target for span in spans):
             return ", on this node (messages that it has received for an id do not move to another node)"

@@ -366,7 +366,7 @@ class Subscriptions:
 
     def policy_changed(self) -> None:
         """Mark the subscriptions that the new access policy forbids, and resubscribe to those that it allows again."""
-        may = self._runtime.access.may_here
+        may = self._runtime.access.may_this_node
         for peer in self.peers.values():
             for feed in peer.feeds.values():
                 if feed.origin.group is not None and not may(Act.WATCH, feed.origin.group):

@@ -142,7 +142,7 @@ class MessageAccessCheck:
             )
         # A QUEUED record is a message for a queue group, so its sender needs the permission to publish.
         # Under a policy, each message is checked, since refusals are counted. Without one, only the sender matters.
-        checked = record_group.payloads[:1] if self._access.policy is None else record_group.payloads
+        checked = record_group.payloads[:1] if self._access.enforced_or_observed is None else record_group.payloads
         groups = list(map(_group_of, checked))
         verdicts = [self._access.may_publish(node_id, group, record_group.from_agent) for group in groups]
         if None in verdicts:

@@ -148,7 +148,7 @@ class Router:
 
     def choose(self, capability: Capability, from_agent: int, excluding: Collection[Destination] = ()) -> Destination:
         """An active agent with the capability. Raises ``UnknownAgent``, ``UsageError``, ``Refused``."""
-        if self._access.policy is not None:
+        if self._access.enforced_or_observed is not None:
             self._access.check_ask(capability.name, from_agent)
         choice = capability.choice
         pool = self._pools.get(capability.name)

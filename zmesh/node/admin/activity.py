@@ -138,8 +138,8 @@ class MeshActivity:
 
     def _with_problems(self, report: ActivityReport, asker: str) -> ActivityReport:
         """Add as many problems and errors to a report as fit. Only an administrator gets their texts."""
-        # Unlike ``may``, ``may_some`` does not count a refusal. That matters because a dashboard asks every second.
-        may_read = self._runtime.access.may_some(asker, Act.ADMINISTER)
+        # Unlike ``may``, ``may_on_some_target`` counts no refusal. That matters because a dashboard asks every second.
+        may_read = self._runtime.access.may_on_some_target(asker, Act.ADMINISTER)
         problems = []
         for problem in _every_kind_first(self._problems()):
             if may_read:
@@ -189,7 +189,7 @@ class MeshActivity:
         except NetworkError:
             return Unreached(name, "off", "offline or unreachable")
         # A node that refuses the request answers with an empty list, so check whether that is the reason.
-        if not report.losses and not self._runtime.access.may_some(self._own, Act.ADMINISTER):
+        if not report.losses and not self._runtime.access.may_on_some_target(self._own, Act.ADMINISTER):
             return Unreached(
                 name,
                 "refused",

@@ -47,7 +47,13 @@ from zmesh.security.policy.dry_run import texts_of
 from zmesh.security.policy.enforcer import REFUSES, machine_of
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Reach, Unreached
-from zmesh.security.protocol.amendments import AmendmentKind, amendment_in, is_amendment, release_in, without_mark
+from zmesh.security.protocol.amendments import (
+    AmendmentKind,
+    amendment_in,
+    is_amendment,
+    release_in,
+    without_ephemeral_mark,
+)
 from zmesh.security.protocol.rulings import Ruling, Standing
 
 logger = logging.getLogger("zmesh.audit")
@@ -415,7 +421,7 @@ class Auditor:
             # The ruling is named "MACHINE/roles". Its roles may include a mark for an ephemeral machine, which is no
             # role.
             name = ruling.name.partition("/")[0]
-            roles = " and ".join(without_mark(amendment.roles)) or "no role"
+            roles = " and ".join(without_ephemeral_mark(amendment.roles)) or "no role"
             self.record(AuditEvent.ROLES_CHANGED, ruling.by, name, outcome="allowed", rule=rule, detail=roles)
         elif amendment is not None and amendment.kind is AmendmentKind.WITHDRAWAL:
             # The ruling is named "invitation/ID".

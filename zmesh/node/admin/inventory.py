@@ -32,7 +32,7 @@ from zmesh.node.environment import NodeHome
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice
 from zmesh.registry.registry import Registry
 from zmesh.security.ca.administration import ca_rulings
-from zmesh.security.ca.inventory import FOUNDER, Inventory, InventoryListing, Machine, warnings_about
+from zmesh.security.ca.inventory import UNNAMED_ROOT_CA, Inventory, InventoryListing, Machine, warnings_about
 from zmesh.security.policy.enforcer import explain_refusal, machine_of
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Reach, Unreached
@@ -102,8 +102,8 @@ class MeshInventory:
         offline = self._offline_issuers(inventory, listing, now_ms)
         if not (offline or asked or self._is_issuer()):
             # No issuer is known at all, but every mesh has a founder.
-            # ``FOUNDER`` is a description that stands in for its unknown name.
-            offline = {FOUNDER}
+            # ``UNNAMED_ROOT_CA`` is a description that stands in for its unknown name.
+            offline = {UNNAMED_ROOT_CA}
         unreached = [failure for failure in failures if failure is not None]
         unreached += [Unreached(name, "off", "offline or unreachable") for name in sorted(offline)]
         reached = tuple(record.node_id for record, failure in zip(asked, failures, strict=True) if failure is None)

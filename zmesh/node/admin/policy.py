@@ -126,7 +126,7 @@ class MeshPolicy:
         elif _is_large(order):
             self._pending_order = order
             # The old policy is outdated, so admit no further nodes until the new one is installed.
-            self._access.await_policy({record.node_id for record in self._registry.records_up()})
+            self._access.begin_policy_change({record.node_id for record in self._registry.records_up()})
             self._runtime.tasks.spawn(self._parse_newest(), "reading the policy")
         else:
             texts = texts_of(order)
@@ -156,7 +156,7 @@ class MeshPolicy:
                 f"one: {enforced}"
             )
             incidents.begin(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
-            self._access.end_waiting()
+            self._access.cancel_policy_change()
             return
         if isinstance(observed, PolicyError):
             reason = (
@@ -168,7 +168,7 @@ class MeshPolicy:
         self._order = order
         self._texts = texts
         self._digest = zlib.crc32(order.text, order.is_observed)
-        self._access.install(enforced, beside=observed)
+        self._access.install(enforced, observed=observed)
         if enforced:
             what = "is in force"
         elif observed:
@@ -201,7 +201,7 @@ class MeshPolicy:
 
     def explain(self, question: str) -> tuple[PolicySentence, PolicyAnswer]:
         """Parse a sentence such as "phone may ask lights", and return it with what the policy decides."""
-        policy = self._access.policy
+        policy = self._access.enforced_or_observed
         if policy is None:
             raise UsageError("there is no access policy, so every node is allowed to do everything")
         sentence = parse_sentence(question, policy)
@@ -272,7 +272,7 @@ class MeshPolicy:
         is_administrator = order is not None and self._may_see_refusals(asker, order)
         # ``wants_history`` asks for the numbers of past policies, and ``wanted`` for the policy with that number.
         asks_for_history = request.wants_history or request.wanted
-        if asks_for_history and (is_administrator or self._access.may_some(asker, Act.ADMINISTER)):
+        if asks_for_history and (is_administrator or self._access.may_on_some_target(asker, Act.ADMINISTER)):
             self._runtime.tasks.spawn(self._send_history(reply_to, request))
             return
         refusals = self._access.refusals() if is_administrator else []

@@ -34,7 +34,7 @@ from zmesh.node.files.file_service import COPY_PREFIX, BeginCopy, FileClient, Fi
 from zmesh.security.auditing.log import DIRECTORY as AUDIT
 from zmesh.security.backup_file import MAX_DEPTH, BackupEntry, BackupHeader, BackupReader, BackupWriter
 from zmesh.security.crypto.keys import FileLock, sync_directory
-from zmesh.security.keystore import RESTORED_ON, Keystore
+from zmesh.security.keystore import RESTORED_ON_FILE, Keystore
 from zmesh.security.node_identities import StateFiles, default_node_name
 from zmesh.state.backup import purge_raft_copy
 
@@ -172,7 +172,7 @@ def _write_with_retries(
 def _write(keystore: Keystore, directory: Path, draft: Path, key: StorageKey | None, timeout_s: float) -> int:
     """Write the backup to the temporary file ``draft``. Returns the number of files."""
     # A machine that was restored from a backup has its original name in this file.
-    restored_on = directory / "authority" / RESTORED_ON
+    restored_on = directory / "authority" / RESTORED_ON_FILE
     header = BackupHeader(
         mesh=directory.name,
         mesh_id=keystore.mesh_id(),

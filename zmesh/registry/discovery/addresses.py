@@ -141,9 +141,9 @@ class OwnAddresses(Struct, frozen=True):
     A node's description has one list of hosts that share a port, and a second list for all other addresses. If the
     machine in the example listens on 10.0.0.5, the results are:
 
-        hosts(), port   example.com, 9000   the main addresses
-        more()          10.0.0.5:7650       the other addresses
-        on_link()       10.0.0.5            the hosts for machines on the local network
+        hosts(), port       example.com, 9000   the main addresses
+        extra_addresses()   10.0.0.5:7650       the other addresses
+        lan_hosts()         10.0.0.5            the hosts for machines on the local network
     """
 
     listen_host: str
@@ -165,9 +165,9 @@ class OwnAddresses(Struct, frozen=True):
         """The hosts at which the node is reached on ``port``, best first."""
         with_main_port = [host for host, port in self.advertise if (port or self.listen_port) == self.port]
         is_mapped = any(port is not None for _, port in self.advertise)
-        return advertised_hosts(self.listen_host, with_main_port) if is_mapped else self.on_link()
+        return advertised_hosts(self.listen_host, with_main_port) if is_mapped else self.lan_hosts()
 
-    def more(self) -> tuple[tuple[str, int], ...]:
+    def extra_addresses(self) -> tuple[tuple[str, int], ...]:
         """Return the (host, first port) pairs that are announced besides ``hosts()``. Empty if no address is mapped.
 
         They include the machine's own addresses, because many routers do not forward connections from their own
@@ -176,12 +176,12 @@ class OwnAddresses(Struct, frozen=True):
         if all(port is None for _, port in self.advertise):
             return ()
         given = [(host, port or self.listen_port) for host, port in self.advertise]
-        on_local_network = [(host, self.listen_port) for host in self.on_link() if not is_loopback(host)]
+        on_local_network = [(host, self.listen_port) for host in self.lan_hosts() if not is_loopback(host)]
         main_addresses = {(host, self.port) for host in self.hosts()}
         unique = dict.fromkeys((self.local_address, *given, *on_local_network))
         return tuple(address for address in unique if address not in main_addresses)[:MAX_HOSTS]
 
-    def on_link(self) -> tuple[str, ...]:
+    def lan_hosts(self) -> tuple[str, ...]:
         """The hosts at which machines of the same network reach the ``listen_port``."""
         unmapped = [host for host, port in self.advertise if port is None]
         given = advertised_hosts(self.listen_host, unmapped)
@@ -388,7 +388,7 @@ class AnnouncementTracker:
         # The nodes of this mesh are indexed by the name of their announcement.
         self._known: dict[str, _AnnouncedNode] = {}
         # Nodes of other meshes are stored separately, so that they cannot displace nodes of this mesh.
-        self._strangers: dict[str, Announcement] = {}
+        self._of_other_meshes: dict[str, Announcement] = {}
 
     def __len__(self) -> int:
         """The number of other nodes of this mesh that are announced."""
@@ -405,7 +405,7 @@ class AnnouncementTracker:
             # host has 172.17.0.1, which identifies no machine.
             own_addresses = _interface_addresses()
             stranger = replace(seen, hosts=tuple(sorted(hosts, key=lambda host: host in own_addresses)))
-            if _store_if_new(self._strangers, name, stranger):
+            if _store_if_new(self._of_other_meshes, name, stranger):
                 self._nearby(stranger)
             return
         node = DiscoveredNode(hosts, seen.port, f"{self._method}: {seen.node_id}", is_client)
@@ -417,7 +417,7 @@ class AnnouncementTracker:
 
     def forget(self, name: str) -> None:
         """Handle the end of an announcement."""
-        self._strangers.pop(name, None)
+        self._of_other_meshes.pop(name, None)
         known = self._known.pop(name, None)
         if known is not None:
             self._gone(known.node)
@@ -425,7 +425,7 @@ class AnnouncementTracker:
     def clear(self) -> None:
         """Forget all announcements, so that they are reported again."""
         self._known.clear()
-        self._strangers.clear()
+        self._of_other_meshes.clear()
 
 
 def _store_if_new(known: dict[str, T], name: str, report: T) -> bool:
@@ -494,14 +494,14 @@ class BootstrapDiscovery:
             if is_numeric(host):
                 self._found(DiscoveredNode((host,), port, f"bootstrap: {address}"))
             else:
-                self._tasks.supervise(f"look-ups of {host}", partial(self._follow, address, host, port))
+                self._tasks.supervise(f"look-ups of {host}", partial(self._keep_resolving, address, host, port))
 
     async def stop(self) -> None:
         """Stop resolving. Idempotent."""
         self._stopped = True
         await self._tasks.close()
 
-    async def _follow(self, address: str, host: str, port: int) -> None:
+    async def _keep_resolving(self, address: str, host: str, port: int) -> None:
         known: DiscoveredNode | None = None
         failures = 0
         while True:

@@ -175,12 +175,12 @@ class Discovery:
 
         Args:
             own: What this node publishes about itself. Its *pairing port* accepts requests to join the mesh.
-            listening: This node's addresses. ``hosts()`` are the main ones, ``more()`` the further ones of a node
-                with a port mapping, and ``on_link()`` those for the local network.
+            listening: This node's addresses. ``hosts()`` are the main ones, ``extra_addresses()`` the further ones of
+                a node with a port mapping, and ``lan_hosts()`` those for the local network.
             addresses: The bootstrap addresses, all of which are dialled.
             discover: The addresses of DNS names and of *catalogs* (Consul or etcd) that list nodes.
             registers: Whether this node enters itself into those catalogs.
-            hosts_changed: Is called with the new ``hosts()`` and ``more()``.
+            hosts_changed: Is called with the new ``hosts()`` and ``extra_addresses()``.
             is_alone: Tells whether no other machine has joined this mesh.
             nearby: Is called for each discovered node of another mesh.
             least_wait_s: The minimum for timeouts.
@@ -190,7 +190,7 @@ class Discovery:
         self._own = own
         self._is_client = is_ephemeral or not registers
         self._listening = listening
-        self._more_addresses = listening.more()
+        self._more_addresses = listening.extra_addresses()
         self._candidates = Candidates(dial, forget, members)
         self._hosts_changed = hosts_changed
         self._incidents = incidents
@@ -226,7 +226,7 @@ class Discovery:
             incarnation=self._own.incarnation,
             # mDNS does not cross a router, so no port mapping applies.
             port=self._listening.listen_port,
-            hosts=self._listening.on_link(),
+            hosts=self._listening.lan_hosts(),
             found=self._candidates.add,
             failed=lambda reason: self._failed("mdns", reason),
             tasks=Tasks(self._incidents),
@@ -345,10 +345,10 @@ class Discovery:
         async with aclosing(watch_addresses()) as changes:
             async for _ in changes:
                 hosts = self._listening.hosts()
-                more = self._listening.more()
+                more = self._listening.extra_addresses()
                 if (hosts, more) != (self._own.hosts, self._more_addresses):
                     self._more_addresses = more
                     self._change(replace(self._own, hosts=hosts))
                     self._hosts_changed(hosts, more)
                 if self._mdns is not None:
-                    await self._mdns.update_hosts(self._listening.on_link())
+                    await self._mdns.update_hosts(self._listening.lan_hosts())

@@ -70,6 +70,9 @@ ANSWER_SHARE: Final = 0.5
 # After a burst of joins, nodes wait before they connect (``DialOrder``), and have many signatures to verify.
 GRACE_PER_JOIN_S: Final = 0.1
 FOREVER: Final = float("inf")
+# These are the two extremes of ``Neighbour.monitored_until``.
+ALWAYS_MONITORED: Final = FOREVER
+NOT_MONITORED: Final = -FOREVER
 # The settings have ``near`` timings for a small mesh, and ``wide`` timings for a large one.
 DEFAULT_TIMINGS: Final = MembershipSettings().near
 WATCHES_WITH_HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
@@ -84,35 +87,35 @@ class Neighbour:
 
     __slots__ = (
         "accepts_pauses",
+        "accuse_not_before",
         "alerted_at",
         "alive",
-        "answer_by",
-        "asked_by",
+        "beats_to_skip",
         "counts_losses",
-        "first",
+        "data_link_active_until",
+        "first_number",
         "has_answered",
+        "has_emitted_suspected",
         "has_hung_up",
         "has_left",
         "heard_at",
         "is_accused",
         "is_disconnected",
         "is_lossy",
-        "is_reported",
         "is_suspect",
         "kind",
-        "lost",
+        "last_number",
+        "lost_numbers",
+        "lower_incarnation_heard_at",
         "monitored_until",
-        "number",
-        "older_heard_at",
         "paused_until",
         "poll_at",
-        "probe",
         "probe_at",
-        "rulings",
-        "skips",
+        "probe_outcome",
+        "synced_rulings_digest",
         "timings",
         "unpaused_beats",
-        "used_until",
+        "waiting_leaders",
         "watch",
     )
 
@@ -124,10 +127,10 @@ class Neighbour:
         self.watch = Watch.UNDECIDED
         self.timings = timings
         # The monitoring ends with the neighbour's first message at or after this time, so a neighbour that stays silent
-        # stays monitored. ``FOREVER`` means always monitored, and ``-FOREVER`` means not monitored.
-        self.monitored_until = FOREVER
+        # stays monitored.
+        self.monitored_until = ALWAYS_MONITORED
         # The link counts as recently used until this time. More data on a recently used link starts the monitoring.
-        self.used_until = -FOREVER
+        self.data_link_active_until = -FOREVER
 
         # -- signs of life
         self.heard_at = now
@@ -135,10 +138,10 @@ class Neighbour:
         # The neighbour's last heartbeat has announced a pause until this time. The next one is due an interval later.
         self.paused_until = -FOREVER
         # When the neighbour last sent a message with a lower incarnation number than expected.
-        self.older_heard_at = -FOREVER
+        self.lower_incarnation_heard_at = -FOREVER
         # Each heartbeat carries a digest of its sender's rulings. This caches the neighbour's last digest if no rulings
         # had to be exchanged, and is -1 otherwise.
-        self.rulings = -1
+        self.synced_rulings_digest = -1
 
         # -- signs of failure
         self.is_disconnected = False  # A connection has closed, and no message has arrived since.
@@ -146,24 +149,26 @@ class Neighbour:
         self.has_hung_up = False
         self.has_left = False  # The neighbour has announced its departure, so any further messages are stale.
         self.alerted_at = -FOREVER  # Another node last reported the neighbour as silent at this time.
-        self.probe: ProbeOutcome | None = None  # This holds the last probe's outcome, until the neighbour is heard.
+        self.probe_outcome: ProbeOutcome | None = (
+            None  # This holds the last probe's outcome, until the neighbour is heard.
+        )
 
         # -- this node's reaction, from the first stage to the last
         self.poll_at = now  # No poll is due before this time. ``FOREVER`` disables regular polls.
         self.is_suspect = False  # The neighbour was silent for ``suspect_after_s``, and has been polled.
         self.probe_at = FOREVER  # The probe is repeated at this time.
-        self.is_reported = False  # A SUSPECTED event has been emitted.
+        self.has_emitted_suspected = False
         self.is_accused = False
 
         # -- queries of the view leaders
         # These leaders have asked whether the neighbour is alive, and are told when the neighbour responds.
-        self.asked_by: tuple[str, ...] = ()
+        self.waiting_leaders: tuple[str, ...] = ()
         # A leader's query has ended the pause, so the neighbour is not accused before it could answer by this time.
-        self.answer_by = -FOREVER
+        self.accuse_not_before = -FOREVER
 
         # -- the heartbeats that this node sends to the neighbour
         self.accepts_pauses = False
-        self.skips = 0  # This many of the next heartbeats skip the neighbour.
+        self.beats_to_skip = 0  # This many of the next heartbeats skip the neighbour.
         self.unpaused_beats = FIRST_BEATS  # The neighbour gets this many heartbeats before the next pause.
 
         # -- lost heartbeats
@@ -178,7 +183,7 @@ class Neighbour:
         return max(self.heard_at, self.paused_until)
 
     @property
-    def has_paused(self) -> bool:
+    def is_silent_since_pause(self) -> bool:
         """Whether the neighbour's silence began with a pause, which may be over by now."""
         return self.paused_until > self.heard_at
 
@@ -189,22 +194,22 @@ class Neighbour:
         Incarnation numbers are based on a process's start time. So a lower number can come from a new process, if the
         machine's clock was set back.
         """
-        return self.older_heard_at >= self.heard_at
+        return self.lower_incarnation_heard_at >= self.heard_at
 
     @property
-    def is_doubted(self) -> bool:
+    def has_sign_of_failure(self) -> bool:
         """Whether there is a sign that the neighbour has failed."""
         return self.is_suspect or self.is_accused or self.is_disconnected
 
     @property
     def is_monitored(self) -> bool:
         """Whether silence from the neighbour currently counts as a sign of failure."""
-        return self.heard_at < self.monitored_until or self.is_doubted
+        return self.heard_at < self.monitored_until or self.has_sign_of_failure
 
     @property
     def has_ended(self) -> bool:
         """Whether the neighbour's process is known to have ended."""
-        return self.has_left or self.probe is ProbeOutcome.REFUSED
+        return self.has_left or self.probe_outcome is ProbeOutcome.REFUSED
 
     @property
     def seems_gone(self) -> bool:
@@ -217,7 +222,7 @@ class Neighbour:
         return has_hung_up or self.has_ended or self.may_be_replaced
 
     @property
-    def is_connected(self) -> bool:
+    def keeps_connection(self) -> bool:
         """Whether this node keeps a connection to the neighbour."""
         return self.watch not in (Watch.NONE, Watch.UNDECIDED)
 
@@ -239,42 +244,45 @@ class Neighbour:
         return max(self.poll_at, self.silent_since + self.poll_after_s)
 
     def reset_loss_count(self) -> None:
-        # All three hold heartbeat sequence numbers. Counting began at ``first``. ``number`` is the latest that has
-        # arrived, or that a pause skips. ``lost`` lists the recent ones that are missing.
-        self.first = self.number = NO_HEARTBEAT_YET
-        self.lost: tuple[int, ...] = ()
+        # These are sequence numbers of heartbeats. ``last_number`` includes those that an announced pause will skip.
+        self.first_number = self.last_number = NO_HEARTBEAT_YET
+        self.lost_numbers: tuple[int, ...] = ()
 
-    def count(self, number: int) -> None:
+    def record_heartbeat(self, number: int) -> None:
         """Record a heartbeat's sequence number, and count any skipped numbers as lost heartbeats.
 
-        If no number was skipped, the caller may assign ``self.number`` instead of calling this method.
+        If no number was skipped, the caller may assign ``self.last_number`` instead of calling this method.
         """
-        missed = number - self.number - 1
-        if self.number == NO_HEARTBEAT_YET or missed > LOSS_WINDOW or not self.counts_losses:
-            self.first = number
-            self.lost = ()
+        missed = number - self.last_number - 1
+        if self.last_number == NO_HEARTBEAT_YET or missed > LOSS_WINDOW or not self.counts_losses:
+            self.first_number = number
+            self.lost_numbers = ()
         elif missed > 0:
-            kept = [lost for lost in self.lost if lost > number - LOSS_WINDOW]
-            self.lost = (*kept, *range(max(self.number, number - LOSS_WINDOW) + 1, number))
-        self.number = max(self.number, number)
+            kept = [lost for lost in self.lost_numbers if lost > number - LOSS_WINDOW]
+            self.lost_numbers = (*kept, *range(max(self.last_number, number - LOSS_WINDOW) + 1, number))
+        self.last_number = max(self.last_number, number)
 
-    def pause(self, now: float, number: int, beats: int) -> None:
+    def record_pause(self, now: float, number: int, beats: int) -> None:
         """Record that the next ``beats`` heartbeats after ``number`` will skip this node, and are not lost."""
         self.paused_until = now + beats * self.timings.interval_s
-        self.number = max(self.number, number + beats)
+        self.last_number = max(self.last_number, number + beats)
 
     def _lost_of(self, window: int) -> int:
-        return sum(1 for lost in self.lost if lost > self.number - window)
+        return sum(1 for lost in self.lost_numbers if lost > self.last_number - window)
 
     @property
-    def seen(self) -> int:
+    def loss_sample_size(self) -> int:
         """The sample size of ``lost_share``: the heartbeats that were received or lost, up to ``LOSS_WINDOW``."""
-        return min(self.number - self.first + 1, LOSS_WINDOW) if self.number != NO_HEARTBEAT_YET else 0
+        return min(self.last_number - self.first_number + 1, LOSS_WINDOW) if self.last_number != NO_HEARTBEAT_YET else 0
 
     @property
     def lost_share(self) -> float:
         """The fraction of the last ``LOSS_WINDOW`` heartbeats that were lost."""
-        return self._lost_of(LOSS_WINDOW) / self.seen if self.lost and self.seen >= MIN_LOSS_SAMPLE else 0.0
+        return (
+            self._lost_of(LOSS_WINDOW) / self.loss_sample_size
+            if self.lost_numbers and self.loss_sample_size >= MIN_LOSS_SAMPLE
+            else 0.0
+        )
 
     @property
     def has_gaps(self) -> bool:
@@ -282,13 +290,13 @@ class Neighbour:
         return self._lost_of(GAP_WINDOW) >= 2
 
     @property
-    def is_sound(self) -> bool:
+    def has_few_losses(self) -> bool:
         """Whether enough heartbeats were counted, and most of them arrived."""
-        return self.seen >= MIN_LOSS_SAMPLE and self.lost_share < LOSSY_SHARE
+        return self.loss_sample_size >= MIN_LOSS_SAMPLE and self.lost_share < LOSSY_SHARE
 
 
 # A neighbour no longer counts as lossy once its fraction of lost heartbeats has fallen to this value.
-SOUND_SHARE: Final = 0.25
+RECOVERED_LOSS_SHARE: Final = 0.25
 MAX_LOCAL_HEALTH: Final = 4
 # Each point of ``local_health`` lengthens the timeouts by this fraction.
 TIMEOUT_SHARE_PER_POINT: Final = 0.25
@@ -326,13 +334,13 @@ class FailureDetector:
         self.timings = self._current_timings()
         # These slower timings apply to neighbours on this machine.
         self.local_timings = local_timings(state.settings, state.view)
-        # ``contacts`` lists the neighbours that get every heartbeat. ``all_contacts`` also lists those that get fewer.
-        self.contacts: tuple[Contact, ...] = ()
-        self.all_contacts: tuple[Contact, ...] = ()
+        # These are the receivers of this node's heartbeats, by their ``Watch``.
+        self.fast_contacts: tuple[Contact, ...] = ()
+        self.fast_and_slow_contacts: tuple[Contact, ...] = ()
         # In a wide view, these neighbours are in neither list, because they take turns at getting the heartbeats.
         self.fast_rotation: list[Neighbour] = []
         self.slow_rotation: list[Neighbour] = []
-        # This is true while a neighbour's membership record is missing. Call ``plan`` again when the record arrives.
+        # This is true while a neighbour's membership record is missing. Its arrival calls for ``assign_watches``.
         self.lacks_records = False
         # This is Lifeguard's local health score, where 0 means healthy. The score rises when this node itself seems
         # faulty, and each point adds 25% to the timeouts.
@@ -357,7 +365,7 @@ class FailureDetector:
 
     # -- whom to observe, and how --------------------------------------------------------------------------------------
 
-    def follow(self) -> None:
+    def view_changed(self) -> None:
         """Update the set of monitored neighbours after the membership view has changed."""
         state = self.state
         before = self._neighbours
@@ -382,22 +390,21 @@ class FailureDetector:
             # A member that is no longer a neighbour must not stay listed as suspected.
             if node_id not in self._neighbours and member is not None:
                 self._report_recovered(neighbour, member, "other nodes have taken over monitoring its heartbeats")
-        self.plan()
+        self.assign_watches()
 
-    def plan(self) -> None:
+    def assign_watches(self) -> None:
         """Choose a ``Watch`` for each neighbour: fast heartbeats, slow heartbeats, only a connection, or nothing."""
         state = self.state
-        # With *sparse* heartbeats, only some neighbours exchange them. Earlier versions send them to all.
-        is_sparse = state.own_kind is not NodeKind.EARLIER
+        is_current_version = state.own_kind is not NodeKind.EARLIER
         is_small = state.view.is_small_mesh
         may_pause = not is_small and state.accepts_pauses(state.own.node_id)
         for neighbour in self:
             if is_small and neighbour.is_lossy:  # Only a wide view removes lossy nodes.
                 self._withdraw_lossy(neighbour)
             if neighbour.kind is None:
-                neighbour.kind = state.kind_of(neighbour.alive) if is_sparse else NodeKind.EARLIER
-            is_sparse_too = neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
-            neighbour.accepts_pauses = may_pause and is_sparse_too and state.accepts_pauses(neighbour.alive.node_id)
+                neighbour.kind = state.kind_of(neighbour.alive) if is_current_version else NodeKind.EARLIER
+            is_current_too = neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
+            neighbour.accepts_pauses = may_pause and is_current_too and state.accepts_pauses(neighbour.alive.node_id)
 
         kinds = {node_id: neighbour.kind for node_id, neighbour in self._neighbours.items()}
         for node_id, watch in plan_watches(state.view, state.own, state.own_kind, kinds).items():
@@ -405,7 +412,7 @@ class FailureDetector:
             self._set_watch(neighbour, watch)
             # Regular polls are needed only if the neighbour may leave this node out of some of its heartbeats.
             may_skip_beats = is_small or watch is Watch.SLOW or neighbour.accepts_pauses
-            if is_sparse and may_skip_beats:
+            if is_current_version and may_skip_beats:
                 neighbour.poll_at = min(neighbour.poll_at, state.now + self.timings.interval_s)
             else:
                 neighbour.poll_at = FOREVER
@@ -418,8 +425,8 @@ class FailureDetector:
     def _group_heartbeat_receivers(self) -> None:
         """Update the lists from which ``HeartbeatSender`` takes the receivers of each heartbeat."""
         regular = [neighbour for neighbour in self if not neighbour.accepts_pauses]
-        self.contacts = tuple(neighbour.alive.contact for neighbour in regular if neighbour.watch is Watch.FAST)
-        self.all_contacts = tuple(
+        self.fast_contacts = tuple(neighbour.alive.contact for neighbour in regular if neighbour.watch is Watch.FAST)
+        self.fast_and_slow_contacts = tuple(
             neighbour.alive.contact for neighbour in regular if neighbour.watch in WATCHES_WITH_HEARTBEATS
         )
         self.fast_rotation = [
@@ -432,8 +439,7 @@ class FailureDetector:
     def _share_neighbour_sets(self, kinds: dict[str, NodeKind | None]) -> None:
         """Update the sets in ``MembershipState`` by which the other parts of the protocol decide whom to send to."""
         state = self.state
-        # ``beside`` names the neighbours that exchange heartbeats with this node, except those of earlier versions.
-        state.beside = tuple(
+        state.heartbeat_partners = tuple(
             neighbour.alive.node_id
             for neighbour in self
             if neighbour.watch in WATCHES_WITH_HEARTBEATS and neighbour.kind is not NodeKind.EARLIER
@@ -462,12 +468,12 @@ class FailureDetector:
         had_heartbeats = neighbour.watch in WATCHES_WITH_HEARTBEATS
         owes_heartbeat = had_heartbeats and neighbour.silent_since + neighbour.poll_after_s <= now
         if has_heartbeats or watch is Watch.UNDECIDED:
-            neighbour.monitored_until = FOREVER
+            neighbour.monitored_until = ALWAYS_MONITORED
         elif needs_answer or owes_heartbeat:
             # This is the instant after ``now``, so the neighbour's next message ends the monitoring.
             neighbour.monitored_until = nextafter(now, FOREVER)
         else:
-            neighbour.monitored_until = -FOREVER
+            neighbour.monitored_until = NOT_MONITORED
 
         if neighbour.watch is not Watch.UNDECIDED:
             neighbour.reset_loss_count()
@@ -478,9 +484,9 @@ class FailureDetector:
     def _excuse_allowed_silence(self, neighbour: Neighbour, new_timings: HeartbeatTimings) -> None:
         """Count a neighbour's silence only from now, if it must respond sooner than it had to before."""
         was_allowed = new_timings.interval_s < neighbour.timings.interval_s or not neighbour.is_monitored
-        if not was_allowed or neighbour.is_doubted:
+        if not was_allowed or neighbour.has_sign_of_failure:
             return
-        if neighbour.has_paused:
+        if neighbour.is_silent_since_pause:
             # It may have failed during its pause. Leave ``heard_at`` alone, so that this node does not vouch for it.
             neighbour.paused_until = self.state.now
         else:
@@ -504,7 +510,7 @@ class FailureDetector:
         neighbour.heard_at = self.state.now
         neighbour.is_disconnected = False
         neighbour.probe_at = FOREVER
-        neighbour.probe = None
+        neighbour.probe_outcome = None
         neighbour.is_suspect = False
         self._report_recovered(neighbour, neighbour.alive, "it is responding again")
         self._vouch_for(neighbour)
@@ -515,11 +521,11 @@ class FailureDetector:
         This answers the view leaders that have asked about the neighbour. It also withdraws this node's
         accusation that the neighbour is silent.
         """
-        if neighbour.asked_by:
+        if neighbour.waiting_leaders:
             alive = neighbour.alive
             refutation = Refutation(alive.node_id, alive.incarnation, alive.life, AccusationReason.SILENT)
-            self._proposals.refute(neighbour.asked_by, refutation)
-            neighbour.asked_by = ()
+            self._proposals.refute(neighbour.waiting_leaders, refutation)
+            neighbour.waiting_leaders = ()
         if neighbour.is_accused and not neighbour.is_lossy:
             neighbour.is_accused = False
             self._proposals.withdraw(neighbour.alive.node_id)
@@ -535,27 +541,27 @@ class FailureDetector:
         neighbour = self._neighbours.get(node_id)
         if neighbour is None or neighbour.may_be_replaced:
             return
-        is_probing = neighbour.is_disconnected and neighbour.probe is None
-        if is_probing or neighbour.probe is ProbeOutcome.REFUSED:
+        is_probing = neighbour.is_disconnected and neighbour.probe_outcome is None
+        if is_probing or neighbour.probe_outcome is ProbeOutcome.REFUSED:
             return
 
         # Data says nothing about a closed control connection, so keep the fields that track it.
-        connection_state = neighbour.is_disconnected, neighbour.probe_at, neighbour.probe
+        connection_state = neighbour.is_disconnected, neighbour.probe_at, neighbour.probe_outcome
         self.heard(neighbour)
-        neighbour.is_disconnected, neighbour.probe_at, neighbour.probe = connection_state
+        neighbour.is_disconnected, neighbour.probe_at, neighbour.probe_outcome = connection_state
 
         # If data arrives frequently, watch this link for silence. A link can break while both nodes stay healthy, and
         # other nodes cannot detect that. A rarely used link is not worth the extra heartbeats.
-        was_used = neighbour.used_until > self.state.now
-        neighbour.used_until = self.state.now + self.timings.accuse_after_s
+        was_used = neighbour.data_link_active_until > self.state.now
+        neighbour.data_link_active_until = self.state.now + self.timings.accuse_after_s
         if was_used:
-            neighbour.monitored_until = max(neighbour.monitored_until, neighbour.used_until)
+            neighbour.monitored_until = max(neighbour.monitored_until, neighbour.data_link_active_until)
             self.due = min(self.due, neighbour.next_poll_at)
 
     def _report_recovered(self, neighbour: Neighbour, member: Alive, reason: str) -> None:
         """Emit a RECOVERED event for the member, if a SUSPECTED event was emitted earlier."""
-        if neighbour.is_reported:
-            neighbour.is_reported = False
+        if neighbour.has_emitted_suspected:
+            neighbour.has_emitted_suspected = False
             self.state.effects.append(NotifyMember(MemberEventKind.RECOVERED, member, reason))
 
     # -- signs of failure ----------------------------------------------------------------------------------------------
@@ -565,7 +571,7 @@ class FailureDetector:
         neighbour = self._neighbours.get(node_id)
         # Idle connections close routinely. So react only if this connection was meant to stay open, or if the neighbour
         # is being monitored.
-        if neighbour is not None and (neighbour.is_connected or neighbour.is_monitored):
+        if neighbour is not None and (neighbour.keeps_connection or neighbour.is_monitored):
             self._probe_until_heard(neighbour)
             neighbour.has_hung_up |= is_incoming
 
@@ -580,7 +586,7 @@ class FailureDetector:
         elif not neighbour.is_disconnected and not neighbour.is_accused:
             self.monitor_until_heard(neighbour)
             neighbour.is_disconnected = True
-            neighbour.probe = None
+            neighbour.probe_outcome = None
             self._poll_and_probe(neighbour)
 
     def monitor_until_heard(self, neighbour: Neighbour) -> None:
@@ -592,7 +598,7 @@ class FailureDetector:
             neighbour.monitored_until = nextafter(now, FOREVER)
             self.due = min(self.due, max(now, neighbour.next_poll_at))
 
-    def alerted(self, node_id: str) -> None:
+    def process_suspicion_notice(self, node_id: str) -> None:
         """Process another node's notice that the neighbour is silent."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None:
@@ -601,12 +607,12 @@ class FailureDetector:
 
     def investigate(self, neighbour: Neighbour, leader: str) -> None:
         """Check whether a neighbour is alive, on behalf of a view leader that has asked about it."""
-        if neighbour.has_paused:
+        if neighbour.is_silent_since_pause:
             # Another observer has missed a heartbeat, so the neighbour may have been silent throughout its pause.
             neighbour.paused_until = -FOREVER
-            neighbour.answer_by = self.state.now + ANSWER_SHARE * self.state.settings.ask_wait_s
+            neighbour.accuse_not_before = self.state.now + ANSWER_SHARE * self.state.settings.ask_wait_s
         may_be_busy = self.state.now < self._busy_until(neighbour)
-        if may_be_busy and neighbour.is_suspect and not neighbour.asked_by:
+        if may_be_busy and neighbour.is_suspect and not neighbour.waiting_leaders:
             # Probe again before reporting the neighbour alive: its machine may have failed since the last probe.
             self._poll_and_probe(neighbour)
         if neighbour.watch is Watch.FAST or neighbour.is_suspect or neighbour.accepts_pauses:
@@ -617,8 +623,8 @@ class FailureDetector:
 
         # Remember to tell the leader when the neighbour responds, unless its silence so far is evidence enough.
         sends_every_beat = neighbour.watch is Watch.FAST and neighbour.has_answered and not neighbour.accepts_pauses
-        if (may_be_busy or not sends_every_beat) and leader not in neighbour.asked_by:
-            neighbour.asked_by += (leader,)
+        if (may_be_busy or not sends_every_beat) and leader not in neighbour.waiting_leaders:
+            neighbour.waiting_leaders += (leader,)
 
     def record_leave(self, left: Left) -> None:
         """Record that a neighbour is leaving the mesh.
@@ -633,7 +639,7 @@ class FailureDetector:
         """Record a probe's outcome, unless the neighbour has responded in the meantime."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and (neighbour.is_suspect or neighbour.is_disconnected):
-            neighbour.probe = outcome
+            neighbour.probe_outcome = outcome
             self.due = self.state.now
             if self._is_busy(neighbour):
                 self._vouch_for(neighbour)
@@ -649,7 +655,7 @@ class FailureDetector:
 
     def _is_busy(self, neighbour: Neighbour) -> bool:
         """Whether a suspect's port is open, and its silence is still within its busy limit."""
-        is_frozen = neighbour.is_suspect and neighbour.probe is ProbeOutcome.OPEN
+        is_frozen = neighbour.is_suspect and neighbour.probe_outcome is ProbeOutcome.OPEN
         return is_frozen and self.state.now < self._busy_until(neighbour)
 
     def has_heard_from(self, node_id: str) -> bool:
@@ -703,7 +709,7 @@ class FailureDetector:
     def _end_pauses(self) -> None:
         """Poll the neighbours that are pausing, to find out whether they, or this node's network, have failed too."""
         for neighbour in self:
-            is_pausing = neighbour.has_answered and neighbour.has_paused
+            is_pausing = neighbour.has_answered and neighbour.is_silent_since_pause
             if is_pausing and self.state.now < neighbour.paused_until + neighbour.poll_after_s:
                 self._poll(neighbour)
 
@@ -715,7 +721,7 @@ class FailureDetector:
                 self._suspect(neighbour)
             now = self.state.now
             is_overdue = now - neighbour.heard_at > self.timings.suspect_after_s - self.timings.interval_s / 2
-            if is_overdue and neighbour.probe is not ProbeOutcome.OPEN:
+            if is_overdue and neighbour.probe_outcome is not ProbeOutcome.OPEN:
                 # Backdate the last sign of life, so that the accusation is due once the probe has had its time.
                 neighbour.heard_at = min(
                     neighbour.heard_at, now - self.timings.accuse_after_s + self.state.settings.probe_wait_s
@@ -753,7 +759,7 @@ class FailureDetector:
             self.check_losses()
         self.due = self._next_due(silent) if due_if_healthy is None else due_if_healthy
 
-    def postpone(self) -> None:
+    def refresh_due(self) -> None:
         """Recompute ``due``, to avoid waking up for the timeout of a neighbour that has responded in the meantime."""
         self.due = self._next_due_if_healthy() or self.due
 
@@ -774,7 +780,8 @@ class FailureDetector:
     def _next_due_if_healthy(self) -> float | None:
         """Return when to check the neighbours next, or None if one is already overdue or suspected."""
         due = FOREVER
-        # ``is_doubted`` and ``silent_since`` are inlined: this loop made half of an idle node's calls in a large mesh.
+        # ``has_sign_of_failure`` and ``silent_since`` are inlined, because this loop made half of an idle node's calls
+        # in a large mesh.
         for neighbour in self._neighbours.values():
             if neighbour.is_suspect or neighbour.is_accused or neighbour.is_disconnected:
                 return None
@@ -810,17 +817,19 @@ class FailureDetector:
 
     def _accuse_at(self, neighbour: Neighbour, timeout_factor: float) -> float:
         """Return when to accuse a silent neighbour, which depends on the outcome of probing its port."""
-        if neighbour.probe is ProbeOutcome.REFUSED:
+        if neighbour.probe_outcome is ProbeOutcome.REFUSED:
             return self.state.now
-        if neighbour.probe is ProbeOutcome.OPEN and not neighbour.may_be_replaced:
+        if neighbour.probe_outcome is ProbeOutcome.OPEN and not neighbour.may_be_replaced:
             frozen_after_s = max(self.state.settings.frozen_after_s, neighbour.timings.accuse_after_s)
             frozen_at = neighbour.silent_since + frozen_after_s * timeout_factor
-            return max(frozen_at, self._busy_until(neighbour), neighbour.answer_by)
+            return max(frozen_at, self._busy_until(neighbour), neighbour.accuse_not_before)
         if neighbour.has_gaps:
             # Wait twice as long, because the neighbour is probably alive and its heartbeats are lost in transit.
             # Persistent losses are handled by ``check_losses``.
             timeout_factor *= 2.0
-        return max(neighbour.silent_since + neighbour.timings.accuse_after_s * timeout_factor, neighbour.answer_by)
+        return max(
+            neighbour.silent_since + neighbour.timings.accuse_after_s * timeout_factor, neighbour.accuse_not_before
+        )
 
     # -- suspecting and accusing ---------------------------------------------------------------------------------------
 
@@ -847,7 +856,9 @@ class FailureDetector:
         was_probed = neighbour.is_suspect or neighbour.is_disconnected
         may_accuse = was_probed and not neighbour.is_accused
         if may_accuse and self._accuse_at(neighbour, timeout_factor) <= now:
-            reason = AccusationReason.ENDED if neighbour.probe is ProbeOutcome.REFUSED else AccusationReason.SILENT
+            reason = (
+                AccusationReason.ENDED if neighbour.probe_outcome is ProbeOutcome.REFUSED else AccusationReason.SILENT
+            )
             self._accuse(neighbour, reason)
 
     def _suspect(self, neighbour: Neighbour) -> None:
@@ -869,7 +880,7 @@ class FailureDetector:
         notice = SuspicionNotice(suspect.alive.node_id)
         for neighbour in self:
             is_own_client = neighbour.kind is NodeKind.CLIENT and neighbour.watch in WATCHES_WITH_HEARTBEATS
-            is_uninformed = neighbour.kind is NodeKind.SERVER and neighbour.is_connected and not is_known
+            is_uninformed = neighbour.kind is NodeKind.SERVER and neighbour.keeps_connection and not is_known
             if neighbour is not suspect and (is_own_client or is_uninformed):
                 state.send_to(neighbour.alive.contact, notice)
 
@@ -878,9 +889,9 @@ class FailureDetector:
 
         In a large mesh, one missed heartbeat means little, so callers wait until they accuse the neighbour.
         """
-        if not neighbour.is_reported:
-            neighbour.is_reported = True
-            if neighbour.probe is ProbeOutcome.REFUSED:
+        if not neighbour.has_emitted_suspected:
+            neighbour.has_emitted_suspected = True
+            if neighbour.probe_outcome is ProbeOutcome.REFUSED:
                 reason = "its process has exited"
             elif neighbour.heard_at + neighbour.timings.suspect_after_s > self.state.now:
                 reason = "other nodes receive no heartbeats from it"
@@ -892,8 +903,7 @@ class FailureDetector:
         neighbour.is_accused = True
         if reason is not AccusationReason.LOSSY:
             self._report_suspected(neighbour)
-        # A member is *excused* if it cannot dial this node, which explains its silence.
-        if not self.state.is_excused(neighbour.alive.node_id):
+        if not self.state.cannot_dial_this_node(neighbour.alive.node_id):
             self._proposals.accuse(neighbour.alive, reason)
 
     def _drop_suspicion(self, neighbour: Neighbour) -> None:
@@ -904,9 +914,9 @@ class FailureDetector:
         self._report_recovered(neighbour, neighbour.alive, "it reports that it is alive")
         neighbour.heard_at = self.state.now
         # The neighbour may have failed right after its announcement, so monitor it for one more heartbeat interval.
-        if neighbour.is_connected:
+        if neighbour.keeps_connection:
             neighbour.monitored_until = max(neighbour.monitored_until, self.state.now + self.timings.interval_s)
-        neighbour.asked_by = ()
+        neighbour.waiting_leaders = ()
         neighbour.reset_loss_count()
 
     # -- lost heartbeats -----------------------------------------------------------------------------------------------
@@ -918,7 +928,7 @@ class FailureDetector:
             # Heartbeats from most neighbours are being lost, so the fault is probably in this node's own network.
             return
         for neighbour in self._neighbours.values():
-            if neighbour.is_lossy and neighbour.lost_share <= SOUND_SHARE:
+            if neighbour.is_lossy and neighbour.lost_share <= RECOVERED_LOSS_SHARE:
                 self._withdraw_lossy(neighbour)
         for neighbour in lossy:
             if not neighbour.is_lossy:

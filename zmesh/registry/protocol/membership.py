@@ -34,7 +34,7 @@ from zmesh.base.config import MembershipSettings
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import AccusationReason, Alive, Contact, Departure, Left, Removal, Signer
 from zmesh.errors import check
-from zmesh.registry.protocol.failure_detector import WATCHES_WITH_HEARTBEATS, FailureDetector, Neighbour
+from zmesh.registry.protocol.failure_detector import POLL_NUMBER, WATCHES_WITH_HEARTBEATS, FailureDetector, Neighbour
 from zmesh.registry.protocol.messages import (
     WANTS_TO_JOIN,
     Heartbeat,
@@ -126,9 +126,8 @@ class Membership:
         # The next deadline of all parts except the heartbeats and the failure detector.
         self._rare_due = -FOREVER
         # When a pause of this process was last detected, and deducted from the silence of the neighbours.
-        self.excused_at = -FOREVER
-        # This is set by ``leave``.
-        self.left = False
+        self.own_pause_detected_at = -FOREVER
+        self.has_left = False
 
     # -- queries -------------------------------------------------------------------------------------------------------
 
@@ -138,7 +137,7 @@ class Membership:
 
     @property
     def views_installed(self) -> int:
-        return self.state.views
+        return self.state.views_installed
 
     @property
     def own(self) -> Alive:
@@ -150,8 +149,8 @@ class Membership:
         """Whether this node knows that the others have removed it."""
         return self._self_state.is_out
 
-    def hosts(self) -> list[str]:
-        """Return the names of the seeds, which may admit ("host") this node while it is alone. Safe on any thread."""
+    def seed_names(self) -> list[str]:
+        """Return the names of the seeds, which may admit this node while it is alone. Safe on any thread."""
         seeds = list(self._self_state.seeds) if len(self.state.view) == 1 else []
         return [name for name in seeds if name not in self.state.gone]
 
@@ -186,7 +185,7 @@ class Membership:
         A served function can hold the GIL, and so stop the heartbeats. The *busy limit* is how long that is tolerated.
         """
         neighbour = self._detector.get(node_id)
-        if neighbour is not None and (neighbour.seems_gone or neighbour.probe is ProbeOutcome.SILENT):
+        if neighbour is not None and (neighbour.seems_gone or neighbour.probe_outcome is ProbeOutcome.SILENT):
             return False
         may_have_limit = self.record_of(node_id) is None or self.records.busy_limit_of(node_id) > 0
         return node_id in self.view.members and may_have_limit
@@ -194,7 +193,7 @@ class Membership:
     def needs_connection(self, node_id: str) -> bool:
         """Whether to keep an idle connection to a node open, so that its closing reveals an exit of that node."""
         neighbour = self._detector.get(node_id)
-        return neighbour is not None and neighbour.is_connected
+        return neighbour is not None and neighbour.keeps_connection
 
     @property
     def interval_s(self) -> float:
@@ -219,14 +218,13 @@ class Membership:
 
     def next_deadline(self) -> float | None:
         """When to call ``handle_timeout``; None after ``leave``."""
-        return None if self.left else self._due
+        return None if self.has_left else self._due
 
     # -- inputs --------------------------------------------------------------------------------------------------------
 
     def receive(self, now: float, sender: str, message: MembershipMessage) -> Sequence[MembershipEffect]:
         """Process a message. ``sender`` is the name that the connection has authenticated."""
-        # The excluded nodes are those whose certificates are revoked.
-        if sender in self.state.excluded:
+        if sender in self.state.revoked:
             return ()
         # Nearly all messages are heartbeats that change nothing, so those get a fast path.
         if type(message) is Heartbeat:
@@ -234,25 +232,27 @@ class Membership:
             if (
                 neighbour is not None
                 # No heartbeat was lost, or losses are not counted.
-                and (message.number == neighbour.number + 1 or (message.number > 0 and not neighbour.counts_losses))
+                and (
+                    message.number == neighbour.last_number + 1 or (message.number > 0 and not neighbour.counts_losses)
+                )
                 # The sender has the same view, has not restarted, and has no new rulings.
                 and message.digest == self.state.view.digest
                 and message.incarnation == neighbour.alive.incarnation
-                and message.rulings == neighbour.rulings
+                and message.rulings == neighbour.synced_rulings_digest
                 # There is no suspicion to clear, and no timer is overdue.
                 and not (neighbour.is_suspect or neighbour.is_accused or now > self._due)
             ):
                 neighbour.heard_at = now
                 # ``pause`` announces how many of the sender's next heartbeats will skip this node.
                 neighbour.paused_until = now + message.pause * neighbour.timings.interval_s
-                neighbour.number = message.number + message.pause
+                neighbour.last_number = message.number + message.pause
                 # Move the detector's deadline, or the node would wake up only to find that nobody is silent.
                 if self._due < self._heartbeats.due:
-                    self._detector.postpone()
+                    self._detector.refresh_due()
                     self._due = min(self._heartbeats.due, self._detector.due, self._rare_due)
                 return ()
         self.begin(now)
-        if not self.left:
+        if not self.has_left:
             self._record_sign_of_life(sender, message)
             self.HANDLERS[type(message)](self, sender, message)
         return self._end()
@@ -261,10 +261,10 @@ class Membership:
         """Do everything that is due. The first call starts the protocol."""
         self.begin(now)
         is_first_call = self._heartbeats.due == FOREVER
-        if is_first_call and not self.left:
+        if is_first_call and not self.has_left:
             self._heartbeats.due = now
             self._self_state.start()
-        if not self.left:
+        if not self.has_left:
             self._run_due_timers()
         return self._end()
 
@@ -272,14 +272,14 @@ class Membership:
         """Add a node that was introduced: it can be written to, and its certificate is valid."""
         self.begin(now)
         self._rulings.admitted(contact.node_id)
-        if not self.left:
+        if not self.has_left:
             self._self_state.meet(contact, is_in_burst=is_in_burst)
         return self._end()
 
     def expect(self, now: float, alive: Alive) -> Sequence[MembershipEffect]:
         """Prefetch the record of a newcomer whose join is held back, because the members will request it from here."""
         self.begin(now)
-        if not self.left and self.state.is_new(alive) and self.state.verifies(alive):
+        if not self.has_left and self.state.is_new(alive) and self.state.verifies(alive):
             self.state.meet(alive.contact)
             # This node admits the newcomer, so it must not ask the newcomer for admission in turn.
             self._self_state.seeds.pop(alive.node_id, None)
@@ -290,7 +290,7 @@ class Membership:
         """Process the held requests to join, which are keyed by sender, so that they all go into one proposal."""
         self.begin(now)
         for sender, request in requests.items():
-            if not self.left and sender not in self.state.excluded:
+            if not self.has_left and sender not in self.state.revoked:
                 self.HANDLERS[type(request)](self, sender, request)
         return self._end()
 
@@ -303,7 +303,7 @@ class Membership:
     def disconnected(self, now: float, node_id: str, *, is_incoming: bool = False) -> Sequence[MembershipEffect]:
         """Process a closed connection with that node. The node may be gone, so it is asked at once."""
         self.begin(now)
-        if not self.left:
+        if not self.has_left:
             self._detector.connection_closed(node_id, is_incoming=is_incoming)
         return self._end()
 
@@ -311,14 +311,14 @@ class Membership:
         """Poll a neighbour that is not monitored, until it is heard."""
         self.begin(now)
         neighbour = self._detector.get(node_id)
-        if neighbour is not None and not self.left:
+        if neighbour is not None and not self.has_left:
             self._detector.monitor_until_heard(neighbour)
         return self._end()
 
     def heard(self, now: float, node_ids: Iterable[str]) -> Sequence[MembershipEffect]:
         """Process data-plane traffic from these nodes, which shows that they live."""
         self.begin(now)
-        if not self.left:
+        if not self.has_left:
             for node_id in node_ids:
                 self._detector.heard_on_data_plane(node_id)
         return self._end()
@@ -326,14 +326,14 @@ class Membership:
     def refused(self, now: float, above: int) -> Sequence[MembershipEffect]:
         """Process a refused handshake: a node of this name has departed in the incarnation ``above``."""
         self.begin(now)
-        if not self.left:
+        if not self.has_left:
             self._self_state.bumper.refused(above)
         return self._end()
 
     def ruled(self, now: float, rulings: tuple[bytes, ...]) -> Sequence[MembershipEffect]:
         """Spread rulings that were made on this machine, or that reached it other than by this protocol."""
         self.begin(now)
-        if not self.left:
+        if not self.has_left:
             self._rulings.spread(rulings)
         return self._end()
 
@@ -374,7 +374,7 @@ class Membership:
         """Ask a member to propose this node's latest statement, because this node may not reach the view leaders."""
         self.begin(now)
         state = self.state
-        if not self.left and len(state.view) > 1 and state.is_new(state.own):
+        if not self.has_left and len(state.view) > 1 and state.is_new(state.own):
             state.send(node_id, Hello(state.own, state.view.digest, size=WANTS_TO_JOIN))
         return self._end()
 
@@ -400,9 +400,9 @@ class Membership:
     def leave(self, now: float) -> Sequence[MembershipEffect]:
         """Announce that this node leaves. No effects follow."""
         self.begin(now)
-        if not self.left:
+        if not self.has_left:
             self._announce_leave()
-        self.left = True
+        self.has_left = True
         return self._end()
 
     def _announce_leave(self) -> None:
@@ -415,7 +415,7 @@ class Membership:
             state.send(leader, Proposal(rank, (left,)))
         # The neighbours must not mistake the silence for a failure. They act only if no leader does.
         for neighbour in self._detector:
-            if neighbour.alive.node_id not in leaders and (neighbour.is_connected or neighbour.is_monitored):
+            if neighbour.alive.node_id not in leaders and (neighbour.keeps_connection or neighbour.is_monitored):
                 state.send_to(neighbour.alive.contact, Proposal(LAST_RANK, (left,)))
         # A node that is alone tells its seeds, which may be about to admit it.
         if len(state.view) == 1:
@@ -426,7 +426,7 @@ class Membership:
         """For simulations: begin as a member of this view, which must contain this node's own statement."""
         check(view.members[self.own.node_id] == self.own, "the membership list does not include this node itself")
         self.state.view = view
-        self._detector.follow()
+        self._detector.view_changed()
         self._heartbeats.hurry()
         self._due = min(self._due, self._detector.due)
 
@@ -439,7 +439,7 @@ class Membership:
             return
         if isinstance(message, Heartbeat | HeartbeatAnswer):
             if message.incarnation < neighbour.alive.incarnation:
-                neighbour.older_heard_at = self.state.now
+                neighbour.lower_incarnation_heard_at = self.state.now
             if message.incarnation != neighbour.alive.incarnation:
                 return
         elif neighbour.may_be_replaced:
@@ -448,9 +448,9 @@ class Membership:
             return
         neighbour.has_answered = True
         self._detector.heard(neighbour)
-        if isinstance(message, Heartbeat) and message.number >= 0:
-            neighbour.count(message.number)
-            neighbour.pause(self.state.now, message.number, message.pause)
+        if isinstance(message, Heartbeat) and message.number > POLL_NUMBER:
+            neighbour.record_heartbeat(message.number)
+            neighbour.record_pause(self.state.now, message.number, message.pause)
 
     def on_heartbeat(self, sender: str, message: Heartbeat) -> None:
         state = self.state
@@ -461,8 +461,8 @@ class Membership:
             state.send(sender, HeartbeatAnswer(state.own.incarnation, state.view.digest))
             self._heartbeats.polled_by(sender)
         self.exchange.process_digest(sender, message.digest)
-        # A poll has the number -1, and carries no digest of rulings.
-        if message.number >= 0:
+        # A poll carries no digest of rulings.
+        if message.number > POLL_NUMBER:
             self._rulings.process_digest(sender, message.rulings)
 
     def _on_heartbeat_answer(self, sender: str, message: HeartbeatAnswer) -> None:
@@ -530,7 +530,7 @@ class Membership:
 
     def _on_suspicion_notice(self, sender: str, message: SuspicionNotice) -> None:
         if sender in self.state.view.members:
-            self._detector.alerted(message.node_id)
+            self._detector.process_suspicion_notice(message.node_id)
 
     def _can_refute(self, node_id: str, reason: AccusationReason, leader: str) -> bool:
         """Whether this node, as an observer, can refute an accusation with that reason. If not, it investigates."""
@@ -538,8 +538,7 @@ class Membership:
         if neighbour is None:
             return False
         if reason is AccusationReason.LOSSY:
-            # The accuser misses many of its heartbeats. The neighbour is *sound* if most of them arrive here.
-            return neighbour.is_sound
+            return neighbour.has_few_losses
         # The silence of a new neighbour counts from the view change, which is no evidence that it lives.
         if neighbour.has_answered and self._detector.has_heard_from(node_id):
             return True
@@ -606,7 +605,7 @@ class Membership:
     def _on_records(self, _sender: str, message: Records) -> None:
         self.records.on_records(message)
         if self._detector.lacks_records:
-            self._detector.plan()
+            self._detector.assign_watches()
             self._heartbeats.hurry()
 
     def _on_ruling_update(self, sender: str, message: RulingUpdate) -> None:
@@ -640,9 +639,9 @@ class Membership:
         state.now = now
         state.effects = []
         # A delay is excused only once, however many messages follow it.
-        late_s = now - max(self._due, self.excused_at)
+        late_s = now - max(self._due, self.own_pause_detected_at)
         if late_s > self._detector.timings.interval_s and late_s != FOREVER:
-            self.excused_at = now
+            self.own_pause_detected_at = now
             self._detector.ignore_silence(late_s)
             self._leader.restart()
             self._heartbeats.due = now
@@ -652,7 +651,7 @@ class Membership:
         self._proposals.flush()
         self.records.flush()
         self._rare_due = min(self._proposals.due, self._leader.due, self._self_state.due, self.records.due)
-        self._due = -FOREVER if self.left else min(self._heartbeats.due, self._detector.due, self._rare_due)
+        self._due = -FOREVER if self.has_left else min(self._heartbeats.due, self._detector.due, self._rare_due)
         return self.state.effects
 
     def _run_due_timers(self) -> None:
@@ -694,13 +693,12 @@ class Membership:
         state = self.state
         before = self.state.view
         update = state.install(put, drop, received_update)
-        # Each part now adapts to ("follows") the new view.
         self.records.follow(put, drop, source)
         self._leader.view_changed()
         for alive in put:
             # The member's certificate has been verified.
             self._rulings.admitted(alive.node_id)
-        self._detector.follow()
+        self._detector.view_changed()
         self._heartbeats.hurry()
         self._proposals.view_changed()
         self.exchange.announce(update, before, source)
@@ -708,9 +706,8 @@ class Membership:
         if own is not None:
             self._self_state.seen_in_view(own)
         # If a large share of the members was removed, there may be a partition, whose other side has removed this node.
-        # ``many_removed`` checks the share, and then plans a new life.
         removed = sum(1 for gone in drop if isinstance(gone, Removal))
-        self._self_state.many_removed(removed, len(before))
+        self._self_state.renew_life_if_many_removed(removed, len(before))
 
 
 MAX_TRACKED: Final = 1024
@@ -834,7 +831,7 @@ class ViewMerger:
         if neighbour is None or self.state.own_kind is NodeKind.CLIENT:
             return False
         # No poll is needed if its heartbeats should arrive here, or if this node has its own signs of a failure.
-        if neighbour.watch in WATCHES_WITH_HEARTBEATS or neighbour.is_doubted:
+        if neighbour.watch in WATCHES_WITH_HEARTBEATS or neighbour.has_sign_of_failure:
             return False
         self._detector.monitor_until_heard(neighbour)
         return True

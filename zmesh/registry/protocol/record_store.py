@@ -185,7 +185,7 @@ class RecordStore:
 
     def _prune(self) -> None:
         """Delete the records of nodes that are neither members, lost nor joining, once there are many of them."""
-        known = (self.state.view.members, self.state.lost, self.expected)
+        known = (self.state.view.members, self.state.presumed_dead, self.expected)
         if len(self.records) > sum(map(len, known)) + PRUNE_SLACK:
             self.records = {
                 name: entry for name, entry in self.records.items() if any(name in group for group in known)

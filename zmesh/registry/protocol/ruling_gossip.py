@@ -28,9 +28,8 @@ from zmesh.registry.protocol.view import MembershipState, NodeKind
 EXCHANGE: Final = Backoff(1.0, 64.0)
 # A table with an entry for each neighbour is cleared at this size. Later heartbeats fill it again.
 MAX_TRACKED: Final = 1024
-# The failure detector caches each neighbour's digest in ``neighbour.rulings``. A heartbeat that repeats the cached
-# digest can skip ``process_digest``. This value equals no digest, so it makes sure that the next heartbeat is
-# processed.
+# A heartbeat that repeats ``neighbour.synced_rulings_digest`` can skip ``process_digest``. This value equals no digest,
+# so it makes sure that the next heartbeat is processed.
 OUT_OF_SYNC: Final = -1
 
 
@@ -96,7 +95,7 @@ class RulingExchange:
         """Process the digest in a heartbeat, and exchange rulings if it differs. 0 means no support for rulings."""
         neighbour = self._detector.get(sender)
         if neighbour is not None:
-            neighbour.rulings = digest if digest in (0, self._store.digest) else OUT_OF_SYNC
+            neighbour.synced_rulings_digest = digest if digest in (0, self._store.digest) else OUT_OF_SYNC
         if not digest:
             self.digests.pop(sender, None)
             return
@@ -134,13 +133,13 @@ class RulingExchange:
         if not rulings:
             return
         for neighbour in self._detector:
-            neighbour.rulings = OUT_OF_SYNC
+            neighbour.synced_rulings_digest = OUT_OF_SYNC
         state = self.state
         own_id = self.state.own.node_id
         audience = state.view.ring_neighbours(own_id) if source else state.view.neighbours(own_id)
         # ``beside`` are the neighbours that exchange heartbeats with this node. ``unconnected`` are those that this
         # node neither monitors nor sends announcements to.
-        for node_id in dict.fromkeys((*audience, *state.beside)):
+        for node_id in dict.fromkeys((*audience, *state.heartbeat_partners)):
             if node_id != source and node_id not in state.unconnected and self._reads_rulings(node_id):
                 state.send(node_id, RulingUpdate(self._store.digest, rulings))
         self._apply_revocations()
@@ -160,27 +159,27 @@ class RulingExchange:
         if own_revocation and not self._has_reported_own:
             state.report(IncidentKind.REVOKED, source=state.own.node_id, reason=own_revocation)
         self._has_reported_own = bool(own_revocation)
-        for node_id, certificate in list(state.excluded.items()):
+        for node_id, certificate in list(state.revoked.items()):
             if not self._store.revocation_of(certificate):
-                del state.excluded[node_id]
+                del state.revoked[node_id]
         # ``lost`` has former members that were removed as dead, and may return. If a current member has taken the name
         # of one, only the current member is checked.
-        known = {**state.lost, **state.view.members}
+        known = {**state.presumed_dead, **state.view.members}
         for node_id, alive in known.items():
             if node_id != state.own.node_id and self._store.revocation_of(alive.certificate):
                 self.exclude(node_id, alive.certificate)
-        revoked = [alive for node_id, alive in state.view.members.items() if node_id in state.excluded]
+        revoked = [alive for node_id, alive in state.view.members.items() if node_id in state.revoked]
         if revoked:
             # A removal normally carries the accusations of the nodes that saw a failure. A revocation needs none.
             self._remove([Removal(alive.node_id, alive.incarnation, alive.life, accusations=()) for alive in revoked])
 
     def exclude(self, node_id: str, certificate: bytes) -> None:
         """Exclude a revoked node that was admitted, whether or not it is a member."""
-        self.state.excluded[node_id] = certificate
-        self.state.lost.pop(node_id, None)
+        self.state.revoked[node_id] = certificate
+        self.state.presumed_dead.pop(node_id, None)
         # A stranger is a node that was introduced to this one without being a member.
         self.state.strangers.pop(node_id, None)
 
     def admitted(self, node_id: str) -> None:
         """Stop excluding a node, because it has presented a valid certificate that is not revoked."""
-        self.state.excluded.pop(node_id, None)
+        self.state.revoked.pop(node_id, None)

@@ -10,7 +10,7 @@ higher ``order`` is newer. In a *small* view all members observe each other; a l
 
 A node's *neighbours* are the members with which it exchanges heartbeats. If they miss the heartbeats, they *accuse* the
 node. A *leader*, one of the members that decide the next view, then removes the node unless it *refutes* the
-accusation. ``state.gone`` has all nodes that left or were removed, and ``state.lost`` those that were removed as dead.
+accusation. ``state.gone`` has all nodes that left or were removed, and ``state.presumed_dead`` only the latter.
 
 A ``Hello`` carries the size of its sender's view. The special size ``WANTS_TO_JOIN`` asks for admission instead.
 """
@@ -213,7 +213,7 @@ class SelfState:
             self._return_at = FOREVER
             self._update_due()
 
-    def many_removed(self, removed: int, size: int) -> None:
+    def renew_life_if_many_removed(self, removed: int, size: int) -> None:
         """After many removals at once, plan to state a new life: the others may have removed this node too."""
         if removed >= max(2, PARTITION_SHARE * size) and self._new_life_at == FOREVER:
             wait_s = self._detector.timings.accuse_after_s
@@ -331,7 +331,7 @@ class SelfState:
         is_alone = len(state.view) == 1
         if self._removal is not None:
             state.send(self._informer, hello)
-            others = [name for name in (*state.view.members, *state.lost) if name != state.own.node_id]
+            others = [name for name in (*state.view.members, *state.presumed_dead) if name != state.own.node_id]
             # Also ask a random node. If there is none, ``send`` ignores the empty name.
             state.send(state.random.choice(others or [""]), hello)
         if is_alone:
@@ -346,10 +346,10 @@ class SelfState:
         state = self.state
         state.forget_gone()
         # If all members do this, each lost node gets about two greetings per interval.
-        probability = 2.0 * len(state.lost) / len(state.view)
-        if not state.lost or self.is_out or state.random.random() >= probability:
+        probability = 2.0 * len(state.presumed_dead) / len(state.view)
+        if not state.presumed_dead or self.is_out or state.random.random() >= probability:
             return
-        lost = state.random.choice(list(state.lost.values()))
+        lost = state.random.choice(list(state.presumed_dead.values()))
         # A client that is not alone leaves lost clients to the other nodes.
         skips_clients = state.own_kind is NodeKind.CLIENT and len(state.view) > 1
         if skips_clients and state.kind_of(lost) is NodeKind.CLIENT:
@@ -375,7 +375,7 @@ class HeartbeatSender:
     """Sends heartbeats to the neighbours that expect them, and more often while this node is accused.
 
     There are two rates. Neighbours on other machines get *fast* beats, and those on this machine less frequent *slow*
-    ones. ``detector.contacts`` lists the receivers of fast beats, and ``detector.all_contacts`` those of both kinds.
+    ones. The detector lists the receivers in ``fast_contacts`` and ``fast_and_slow_contacts``.
     Neighbours that take turns (see below) are in its ``fast_rotation`` or ``slow_rotation`` instead.
 
     Heartbeats carry the loads of agents, so a busy node sends them to all that may choose among its agents.
@@ -423,7 +423,7 @@ class HeartbeatSender:
         """End a neighbour's pause, because it has asked for a heartbeat."""
         neighbour = self._detector.get(node_id)
         if neighbour is not None:
-            neighbour.skips = 0
+            neighbour.beats_to_skip = 0
             neighbour.unpaused_beats = MIN_LOSS_SAMPLE
 
     def set_slowdown(self, slowdown: float) -> None:
@@ -471,7 +471,7 @@ class HeartbeatSender:
         else:
             self._refutations.clear()
         self.due = state.now + interval_s * (1.0 - JITTER * state.random.random())
-        needs_fast_beats = detector.contacts or detector.fast_rotation or is_accused or self.loads
+        needs_fast_beats = detector.fast_contacts or detector.fast_rotation or is_accused or self.loads
         if not needs_fast_beats:
             self.due = self._slow_due
 
@@ -486,7 +486,7 @@ class HeartbeatSender:
         if self.loads or self._load_readers or is_accused:
             return {NO_PAUSE: self._widest_audience()}
 
-        audience = {NO_PAUSE: detector.all_contacts if is_slow_due else detector.contacts}
+        audience = {NO_PAUSE: detector.fast_and_slow_contacts if is_slow_due else detector.fast_contacts}
         _add_turn(audience, detector.fast_rotation, self._number)
         if is_slow_due:
             self._slow_beats += 1
@@ -500,9 +500,9 @@ class HeartbeatSender:
         """
         receivers = []
         for neighbour in self._detector:
-            neighbour.skips = 0
+            neighbour.beats_to_skip = 0
             has_stale_loads = not self.loads and neighbour.alive.node_id in self._load_readers
-            if neighbour.is_connected or neighbour.is_monitored or has_stale_loads:
+            if neighbour.keeps_connection or neighbour.is_monitored or has_stale_loads:
                 receivers.append(neighbour.alive)
         if self.loads:
             self._load_readers |= dict.fromkeys(alive.node_id for alive in receivers)
@@ -519,11 +519,11 @@ def _add_turn(audience: dict[int, tuple[Contact, ...]], rotation: list[Neighbour
     """
     turns = min((len(rotation) + 1) // 2, MAX_PAUSE + 1)
     for place, neighbour in enumerate(rotation):
-        if neighbour.skips:
-            neighbour.skips -= 1
+        if neighbour.beats_to_skip:
+            neighbour.beats_to_skip -= 1
             continue
         if neighbour.unpaused_beats:
             neighbour.unpaused_beats -= 1
         else:
-            neighbour.skips = (place - beat - 1) % turns
-        audience[neighbour.skips] = (*audience.get(neighbour.skips, ()), neighbour.alive.contact)
+            neighbour.beats_to_skip = (place - beat - 1) % turns
+        audience[neighbour.beats_to_skip] = (*audience.get(neighbour.beats_to_skip, ()), neighbour.alive.contact)

@@ -291,7 +291,7 @@ class MembershipState:
 
         # -- the present view and the last few
         self.view = store.changed(None, [own], [])
-        self.views = 0  # This counts the views installed since the start.
+        self.views_installed = 0
         self.installed_at: deque[float] = deque(maxlen=HISTORY)
         # These map an earlier view's digest to that view, to the time when it was replaced, and to the cached update
         # that leads from it to the present view.
@@ -306,11 +306,11 @@ class MembershipState:
         # The departures of these nodes are unverified, so they are not forwarded to newcomers.
         self.unverified: dict[str, None] = {}
         # Of the nodes in ``gone``, these were removed as dead. Their last statements are kept, since they may return.
-        self.lost: dict[str, Alive] = {}
+        self.presumed_dead: dict[str, Alive] = {}
         # These nodes were not members when they were introduced.
         self.strangers: dict[str, Contact] = {}
         # This maps revoked nodes to their certificates. Nothing is sent to these nodes.
-        self.excluded: dict[str, bytes] = {}
+        self.revoked: dict[str, bytes] = {}
 
         # -- what the records say. ``Membership`` replaces the callbacks with the methods of its ``RecordStore``.
         self.own_kind = NodeKind.EARLIER
@@ -322,13 +322,13 @@ class MembershipState:
 
         # -- neighbours. ``FailureDetector`` maintains the three sets, of which the last two are empty in a wide view.
         # These neighbours exchange heartbeats with this node. Those of the kind ``EARLIER`` are left out.
-        self.beside: tuple[str, ...] = ()
+        self.heartbeat_partners: tuple[str, ...] = ()
         # This node does not monitor these neighbours, and announces no views to them.
         self.unconnected: frozenset[str] = frozenset()
         # These neighbours are or may be clients, so they are not asked to take part in decisions.
         self.clients: frozenset[str] = frozenset()
-        # An excused member is not accused of silence, because it cannot dial this node.
-        self.is_excused: Callable[[str], bool] = lambda node_id: False
+        # Such a member is not accused, because that explains its silence.
+        self.cannot_dial_this_node: Callable[[str], bool] = lambda node_id: False
 
     # -- queries -------------------------------------------------------------------------------------------------------
 
@@ -356,7 +356,7 @@ class MembershipState:
         is_new = is_newer and outlives(alive, self.gone.get(alive.node_id))
         return is_new and not self.revocation_of(alive.certificate)
 
-    def is_in_force(self, node_id: str, incarnation: int, life: int) -> bool:
+    def is_current_life(self, node_id: str, incarnation: int, life: int) -> bool:
         """Whether the member with that name is in this incarnation and life."""
         current = self.view.members.get(node_id)
         return current is not None and current.incarnation == incarnation and current.life == life
@@ -416,7 +416,7 @@ class MembershipState:
         """Check the signature, and that the author is not revoked. ``author`` is needed only if it is not a member."""
         if author is None:
             author = statement if isinstance(statement, Alive) else self._author_of(statement)
-        if author is None or self.excluded.get(author.node_id) == author.certificate:
+        if author is None or self.revoked.get(author.node_id) == author.certificate:
             return False
         return self.signer.verify(author, statement) and not self.revocation_of(author.certificate)
 
@@ -491,7 +491,7 @@ class MembershipState:
         self._history.pop(new.digest, None)
         self._replaced_at.pop(new.digest, None)
         self.view = new
-        self.views += 1
+        self.views_installed += 1
         self.installed_at.append(self.now)
         if update is None or (update.base, update.digest) != (old.digest, new.digest):
             update = ViewUpdate(old.digest, new.digest, tuple(put), tuple(drop))
@@ -531,26 +531,26 @@ class MembershipState:
                 if isinstance(gone, Left) and stranger is not None and stranger.incarnation <= gone.incarnation:
                     del self.strangers[node_id]
                 self.unverified.pop(node_id, None)
-                self.lost.pop(node_id, None)
+                self.presumed_dead.pop(node_id, None)
 
     def _notify_changes(self, old: View, put: list[Alive], drop: list[Departure]) -> None:
         for gone in drop:
             self._notify_departure(old.members[gone.node_id], gone)
         for alive in put:
-            self.lost.pop(alive.node_id, None)
+            self.presumed_dead.pop(alive.node_id, None)
             event_kind = self._event_kind(old.members.get(alive.node_id), alive)
             if event_kind is not None and alive.node_id != self.own.node_id:
                 self.effects.append(NotifyMember(event_kind, alive))
 
     def _notify_departure(self, member: Alive, gone: Departure) -> None:
         """Report that a member was revoked, has left or has died. A dead one is remembered, since it may return."""
-        if gone.node_id in self.excluded:
+        if gone.node_id in self.revoked:
             self.effects.append(NotifyMember(MemberEventKind.LEFT, member, self.revocation_of(member.certificate)))
             return
         if isinstance(gone, Left):
             self.effects.append(NotifyMember(MemberEventKind.LEFT, member, "it shut down gracefully", has_ended=True))
             return
-        self.lost[gone.node_id] = member
+        self.presumed_dead[gone.node_id] = member
         self.strangers.pop(gone.node_id, None)
         count = len(gone.accusations)
         reason = f"{count} nodes receive no heartbeats from it" if count > 1 else "its heartbeats have stopped"
@@ -572,11 +572,11 @@ class MembershipState:
     def contact_of(self, node_id: str) -> Contact | None:
         """Return a node's contact, if it is known.
 
-        If a lost member was met again, its newer contact is used, because its addresses may have changed.
+        If a removed member was met again, its newer contact is used, because its addresses may have changed.
         """
         alive = self.view.members.get(node_id)
         if alive is None and node_id not in self.strangers:
-            alive = self.lost.get(node_id)
+            alive = self.presumed_dead.get(node_id)
         return alive.contact if alive is not None else self.strangers.get(node_id)
 
     def send(self, node_id: str, message: MembershipMessage) -> None:
@@ -593,7 +593,7 @@ class MembershipState:
         self.strangers[contact.node_id] = contact
 
     def send_to(self, contact: Contact, message: MembershipMessage) -> None:
-        if contact.node_id not in self.excluded:
+        if contact.node_id not in self.revoked:
             self.effects.append(SendToNode(contact, message))
 
     def report(self, kind: IncidentKind, *, source: str, reason: str) -> None:
@@ -608,7 +608,7 @@ MAX_PUSHED: Final = 4
 PULL_RETRY_S: Final = 1.0
 # A new view normally reaches all nodes within this time. A node that reports the old view even later has either missed
 # the change, or has a newer view that happens to equal the old one.
-LAG_S: Final = 2.0
+VIEW_SPREAD_S: Final = 2.0
 # Such a node is sent up to this many statements. A larger difference is only announced.
 MAX_CATCH_UP: Final = 64
 
@@ -642,7 +642,7 @@ class ViewExchange:
         for_members: ViewUpdate | ViewNotice = update if is_small else ViewNotice(digest, size)
         for_newcomers = Hello(state.own, digest, size)
         self._pulled = None
-        for node_id in dict.fromkeys((*audience, *state.beside)):
+        for node_id in dict.fromkeys((*audience, *state.heartbeat_partners)):
             if node_id != source and node_id in state.view.members and node_id not in state.unconnected:
                 state.send(node_id, for_members if node_id in before.members else for_newcomers)
 
@@ -656,7 +656,7 @@ class ViewExchange:
 
     def process_notice(self, sender: str, digest: int) -> None:
         """Process an announced view. It may equal an earlier one, if the members that joined since have left."""
-        if not self.state.knows(digest) or self.state.age_of(digest) > LAG_S:
+        if not self.state.knows(digest) or self.state.age_of(digest) > VIEW_SPREAD_S:
             self._pull(sender, digest)
 
     def handle_stale_view(self, sender: str, digest: int) -> None:
@@ -675,7 +675,7 @@ class ViewExchange:
         Waiting for its request is not enough: if each node remembers the other's view, neither requests it.
         """
         state = self.state
-        if sender not in state.view.members or state.age_of(digest) <= LAG_S:
+        if sender not in state.view.members or state.age_of(digest) <= VIEW_SPREAD_S:
             return
         update = state.update_from(digest)
         is_small = len(update.alive) + len(update.gone) <= MAX_CATCH_UP

@@ -87,9 +87,9 @@ NEWCOMER_WAIT_S: Final = 0.01
 # At most this many ``Alive`` statements wait at a leader.
 MAX_WAITING_STATEMENTS: Final = 16_384
 # After a refuted accusation, the accuser's further accusations of the same node are ignored with this backoff.
-COOLING: Final = Backoff(5.0, 80.0)
+ACCUSER_BACKOFF: Final = Backoff(5.0, 80.0)
 # At most this many (accuser, accused) pairs are remembered for that backoff.
-MAX_COOLING: Final = 4096
+MAX_IGNORED_ACCUSERS: Final = 4096
 
 
 class ViewLeader:
@@ -112,12 +112,11 @@ class ViewLeader:
         self.left: dict[str, Left] = {}
         self.suspects: dict[str, Suspect] = {}
         self.conflicts: dict[str, NameConflict] = {}
-        # This maps each refuted (accuser, accused) pair to the end and the length of its ``COOLING`` backoff.
-        self._cooling: dict[tuple[str, str], tuple[float, float]] = {}
-        # ``_asked_rank`` is the best rank that a waiting proposal has given this node. ``_rank`` is the one in effect,
-        # which is ``LAST_RANK`` if this node should leave the decision to others.
-        self._asked_rank = 0
-        self._rank = 0
+        # This maps each refuted (accuser, accused) pair to the end and the length of its ``ACCUSER_BACKOFF`` backoff.
+        self._ignored_accusers: dict[tuple[str, str], tuple[float, float]] = {}
+        # The effective rank is the best proposed one, or ``LAST_RANK`` if other nodes should decide.
+        self._proposed_rank = 0
+        self._effective_rank = 0
         # The oldest waiting ``Alive`` or ``Left`` has been waiting since this time.
         self._first_at = FOREVER
         # The latest join arrived at this time, and ``decide`` must be called at the time ``due``.
@@ -136,11 +135,11 @@ class ViewLeader:
                 self._take_left(statement)
             else:
                 self._take_accusation(statement)
-        self._asked_rank = rank if was_empty else min(rank, self._asked_rank)
+        self._proposed_rank = rank if was_empty else min(rank, self._proposed_rank)
         is_member = sender in self.state.view.members
         # A sender that is not a member has another view. Act last, because a view made here would diverge from it.
         rank = rank if is_member else max(rank, LAST_RANK)
-        self._rank = rank if was_empty else min(rank, self._rank)
+        self._effective_rank = rank if was_empty else min(rank, self._effective_rank)
         self._schedule_decision()
 
     def refute(self, sender: str, refutation: Refutation) -> None:
@@ -179,7 +178,7 @@ class ViewLeader:
             for node_id, suspect in self.suspects.items()
             if is_leader and self._is_still_in_view(suspect)
         }
-        self._rank = self._asked_rank if self._is_responsible(is_leader=is_leader) else LAST_RANK
+        self._effective_rank = self._proposed_rank if self._is_responsible(is_leader=is_leader) else LAST_RANK
         self._first_at = state.now if self.alive or self.left else FOREVER
         self._schedule_decision()
 
@@ -207,9 +206,9 @@ class ViewLeader:
         self._schedule_decision()
 
     def _is_still_in_view(self, suspect: Suspect) -> bool:
-        """Whether the suspect is *in force*: the view still has it, with the accused incarnation and life."""
+        """Whether the suspect is still a member, in the accused incarnation and life."""
         alive = suspect.alive
-        return self.state.is_in_force(alive.node_id, alive.incarnation, alive.life)
+        return self.state.is_current_life(alive.node_id, alive.incarnation, alive.life)
 
     def _take_alive(self, sender: str, alive: Alive) -> None:
         """Queue a valid new statement for the next view. If it claims a member's name, query that member first."""
@@ -295,9 +294,9 @@ class ViewLeader:
     def may_accuse(self, accusation: Accusation) -> bool:
         """Whether the accuser observes the node, means its present life, and was not refuted about it recently."""
         state = self.state
-        if not state.is_in_force(accusation.node_id, accusation.incarnation, accusation.life):
+        if not state.is_current_life(accusation.node_id, accusation.incarnation, accusation.life):
             return False
-        until, _ = self._cooling.get((accusation.accuser, accusation.node_id), (0.0, 0.0))
+        until, _ = self._ignored_accusers.get((accusation.accuser, accusation.node_id), (0.0, 0.0))
         return until <= state.now and state.is_observer(accusation.accuser, accusation.node_id)
 
     def _question_observers(self, suspect: Suspect, accusation: Accusation) -> None:
@@ -318,7 +317,7 @@ class ViewLeader:
     def _schedule_decision(self) -> None:
         self.due = min(self._changes_due(), self.silent_due(), self._lossy_due())
         if self.due < FOREVER:
-            self.due += self._rank * self.state.settings.takeover_s
+            self.due += self._effective_rank * self.state.settings.takeover_s
 
     def _changes_due(self) -> float:
         """Return when to decide about the waiting joins, changed statements and leaves.
@@ -400,15 +399,18 @@ class ViewLeader:
             # no longer exists. A newcomer would try to fetch that in vain, so add the current statement.
             put.append(state.own)
 
-        # Keep only what is still undecided.
         self._back_off_refuted_accusers(decided, dropped)
+        self._keep_undecided(decided, waiting)
+        return put, list(dropped.values())
+
+    def _keep_undecided(self, decided: dict[str, Suspect], waiting: set[str]) -> None:
+        """Drop all changes except the suspects that are not ``decided``, and the claims to the ``waiting`` names."""
         self.alive = {node_id: alive for node_id, alive in self.alive.items() if node_id in waiting}
         self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in waiting}
         self.left.clear()
         self.suspects = {node_id: suspect for node_id, suspect in self.suspects.items() if node_id not in decided}
-        self._first_at = now if self.alive else FOREVER
+        self._first_at = self.state.now if self.alive else FOREVER
         self._schedule_decision()
-        return put, list(dropped.values())
 
     def _due_suspects(self) -> dict[str, Suspect]:
         """Return the suspects about which this leader must decide now."""
@@ -429,7 +431,7 @@ class ViewLeader:
         """Whether this node has changed its statement while alone. It proposes nothing then, so its view is stale."""
         state = self.state
         own = self.state.own
-        is_alone = len(state.view) == 1 and state.is_in_force(own.node_id, own.incarnation, own.life)
+        is_alone = len(state.view) == 1 and state.is_current_life(own.node_id, own.incarnation, own.life)
         return is_alone and own.node_id not in self.alive and state.is_new(own)
 
     def needed(self, suspect: Suspect, accusers: int) -> int:
@@ -465,10 +467,10 @@ class ViewLeader:
             if node_id in dropped or len(suspect.accusations) >= quorum or not was_contradicted:
                 continue
             for accuser in suspect.accusations:
-                _, last_s = self._cooling.get((accuser, node_id), (0.0, 0.0))
-                cooling_s = COOLING.longer(last_s)
-                if len(self._cooling) < MAX_COOLING:
-                    self._cooling[(accuser, node_id)] = (now + cooling_s, cooling_s)
+                _, last_s = self._ignored_accusers.get((accuser, node_id), (0.0, 0.0))
+                backoff_s = ACCUSER_BACKOFF.longer(last_s)
+                if len(self._ignored_accusers) < MAX_IGNORED_ACCUSERS:
+                    self._ignored_accusers[(accuser, node_id)] = (now + backoff_s, backoff_s)
 
 
 # -- proposing changes -------------------------------------------------------------------------------------------------
@@ -589,7 +591,7 @@ class Proposals:
 
     def _add(self, key: _Key, statement: Statement) -> None:
         if len(self._open) < MAX_OPEN:
-            entry = self._open[key] = _OpenProposal(statement, 0, FOREVER)
+            entry = self._open[key] = _OpenProposal(statement, attempt=0, retry_at=FOREVER)
             self._send(entry)
 
     def _send(self, entry: _OpenProposal) -> None:
@@ -638,7 +640,7 @@ class Proposals:
         if not state.is_observer(statement.accuser, statement.node_id):
             # The accusation is void, because the accuser does not observe that node in the current view.
             return True
-        return not state.is_in_force(statement.node_id, statement.incarnation, statement.life)
+        return not state.is_current_life(statement.node_id, statement.incarnation, statement.life)
 
     def _update_due(self) -> None:
         self.due = min((entry.retry_at for entry in self._open.values()), default=FOREVER)

@@ -14,9 +14,6 @@ Each decision is signed on this machine, and stored beside its keys. The nodes t
 - A policy's number is ``term * TERM_SIZE + position``. The *position* orders the policies within a *term*. The root CA
   begins a new term when it ends a delegation, so that the former delegate's policies become void.
 
-A machine's first node has the machine's name, such as ``desk``. Its further nodes have names such as ``desk/2``. So a
-name with a slash is never a machine's, and the part before the slash always is.
-
 The ``Authority`` signs, ``Rulings`` stores the book and the policy, and the ``Inventory`` lists the mesh's machines and
 invitations. An invitation's *label* is the id that users see.
 """
@@ -34,25 +31,18 @@ from msgspec.structs import replace
 from zmesh.base.config import nearest
 from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
-from zmesh.security.ca.authority import (
-    DELEGATION_LIFE_MS,
-    NODE_LIFE_MS,
-    PREFIX,
-    Authority,
-    check_roles,
-    parse_join_string,
-    with_mark,
-)
+from zmesh.security.ca.authority import DELEGATION_LIFE_MS, NODE_LIFE_MS, Authority, check_roles, with_ephemeral_mark
+from zmesh.security.ca.enrolment import JOIN_STRING_PREFIX, parse_join_string
 from zmesh.security.ca.former_names import EPHEMERAL_LIFE_MS
 from zmesh.security.ca.inventory import (
     Inventory,
     InvitationStatus,
     is_revoked,
+    key_names_of,
+    machines_by_invitation,
     named_machines,
     named_roles,
-    names_of,
     role_warnings,
-    users_by_label,
 )
 from zmesh.security.crypto.certificates import VerifiedCertificate, is_ephemeral, prove, show_time
 from zmesh.security.crypto.keys import parse_fingerprint, show_fingerprint
@@ -77,8 +67,7 @@ from zmesh.security.protocol.rulings import (
 )
 from zmesh.security.rulings_file import Rulings, encode_ruling, signed_part, signer_of
 
-# An error message lists at most this many names.
-MAX_NAMED: Final = 10
+MAX_NAMES_IN_ERROR: Final = 10
 ROOT_CA_ONLY: Final = (
     "this needs the root CA key: run the command on the machine that created the mesh, or on one where the key was "
     "restored with `zmesh authority restore`"
@@ -177,11 +166,11 @@ class Administration:
         return self._authority.share is not None
 
     def _is_this_machine(self, machine: str) -> bool:
-        return any(name.partition("/")[0] == machine for name in self._own_names)
+        return any(_machine_of(name) == machine for name in self._own_names)
 
     def _standing_of(self, subject: bytes) -> Standing:
         """Return whether keys are revoked, a plain member's or a CA's. Without a ruling, they are a plain member's."""
-        ruling = self._rulings.ruling_on(_key_names(subject))
+        ruling = self._rulings.ruling_on(_keys_of_subject(subject))
         return Standing.MEMBER if ruling is None else ruling.standing
 
     # -- revoking nodes ------------------------------------------------------------------------------------------------
@@ -194,7 +183,7 @@ class Administration:
         """
         members = self._verified_members(certificates)
         name, subject = self._find_machine(who, members, now_ms)
-        if self._is_this_machine(name.partition("/")[0]):
+        if self._is_this_machine(_machine_of(name)):
             raise UsageError(
                 f"{name} is this machine, and cannot revoke itself: run the command on another CA machine (see `zmesh "
                 "authority list`)"
@@ -210,7 +199,7 @@ class Administration:
             raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
 
         # If the machine was a delegate, void its policies, but keep its other decisions in force.
-        signer = _key_names(subject)
+        signer = _keys_of_subject(subject)
         policy = self._void_policies(signer, now_ms) if self._may_have_live_policies(signer) else None
         reissued = self._reissue_rulings_of(signer)
         ruling = self._issue_ruling(subject, Standing.REVOKED, name, now_ms)
@@ -228,7 +217,10 @@ class Administration:
             ruling for ruling in self.revoked() if who in (ruling.name, key_label(ruling)) or digest == ruling.subject
         ]
         if not found:
-            present = ", ".join(ruling.name or key_label(ruling) for ruling in self.revoked()[:MAX_NAMED]) or "nobody"
+            present = (
+                ", ".join(ruling.name or key_label(ruling) for ruling in self.revoked()[:MAX_NAMES_IN_ERROR])
+                or "nobody"
+            )
             raise UsageError(f"{who!r} is not revoked (revoked: {present})")
         if len(found) > 1:
             # Names can be reused, for example by the replacement of a stolen machine.
@@ -254,8 +246,8 @@ class Administration:
 
         Unlike a revocation, this leaves its invitation open, so the machine can join again.
         """
-        if "/" in who:
-            machine = who.partition("/")[0]
+        if not _is_machine_name(who):
+            machine = _machine_of(who)
             raise UsageError(
                 f"{who} is a node, and only a whole machine can be removed from the mesh: its machine is {machine}"
             )
@@ -266,7 +258,7 @@ class Administration:
             )
         if name in [delegation.name for delegation in ca_rulings(self._rulings)]:
             raise UsageError(f"{name} is a CA machine: run `zmesh authority take {name}` first, or revoke it")
-        entries = [entry for entry in self._records(now_ms).machines if entry.name == name]
+        entries = [entry for entry in self._inventory_records(now_ms).machines if entry.name == name]
         if entries and all(is_revoked(entry, self._rulings) for entry in entries):
             raise UsageError(
                 f"{name} is revoked, and stays on the revocation list: to reuse its name, run `zmesh invite --name "
@@ -283,7 +275,7 @@ class Administration:
         return Outcome((ruling,), warnings=(*self._warnings_about_name(name), *self._warnings_about_vote(name)))
 
     def _name_to_forget(self, who: str, certificates: Mapping[str, bytes], now_ms: int) -> str:
-        known = {*self._authority.names(), *(entry.name for entry in self._records(now_ms).machines)}
+        known = {*self._authority.names(), *(entry.name for entry in self._inventory_records(now_ms).machines)}
         if who in known or (NAME_PATTERN.fullmatch(who) and self._authority.was_ephemeral(who)):
             return who
         name, _ = self._find_machine(who, self._verified_members(certificates), now_ms)
@@ -318,12 +310,12 @@ class Administration:
             until_ms=until_ms,
             certificate=msgspec.msgpack.encode(release),
         )
-        return self._sign(ruling)
+        return self._sign_and_store(ruling)
 
     def _warnings_about_vote(self, name: str) -> tuple[str, ...]:
         # The ruling is already stored, so a failure to read the voters must not fail the command.
         with suppress(KeystoreError):
-            if any(voter.partition("/")[0] == name for voter in self._voters()):
+            if any(_machine_of(voter) == name for voter in self._voters()):
                 warning = (
                     f"{name} is a voter of the Raft store. It is replaced automatically if a majority of the voters is "
                     "running. If a majority is gone for good, run 'zmesh raft recover'"
@@ -340,16 +332,18 @@ class Administration:
 
     def withdraw(self, which: str, now_ms: int) -> Outcome:
         """Withdraw an invitation of any holder of the authority, by its id or its join string."""
-        # ``PREFIX`` is the text with which every join string begins.
-        label = parse_join_string(which).label if PREFIX in which else which.strip().lower()
-        listed = self._invitations(self._records(now_ms), now_ms)
+        label = parse_join_string(which).label if JOIN_STRING_PREFIX in which else which.strip().lower()
+        listed = self._invitations(self._inventory_records(now_ms), now_ms)
         found = next((invitation for invitation in listed if invitation.id == label), None)
         if found is None:
-            present = ", ".join([invitation.id for invitation in listed if invitation.is_open][-MAX_NAMED:]) or "none"
+            present = (
+                ", ".join([invitation.id for invitation in listed if invitation.is_open][-MAX_NAMES_IN_ERROR:])
+                or "none"
+            )
             # Truncate the input, because it may contain part of a secret.
             shown = label[: 2 * LABEL_DIGITS]
             raise UnknownNode(f"unknown invitation {shown!r} (open invitations: {present})")
-        return self._withdraw([found], Outcome(()), now_ms)
+        return self._withdraw([found], Outcome(rulings=()), now_ms)
 
     def _withdraw(self, invitations: Sequence[InvitationStatus], outcome: Outcome, now_ms: int) -> Outcome:
         """Withdraw the invitations, and return a copy of ``outcome`` that includes the withdrawals."""
@@ -367,8 +361,12 @@ class Administration:
 
         If it is unknown how the machine has joined, withdraw every invitation whose list of users is incomplete.
         """
-        records = self._records(now_ms)
-        entries = [entry for entry in records.machines if _is_same(names_of(entry, self._rulings), _key_names(subject))]
+        records = self._inventory_records(now_ms)
+        entries = [
+            entry
+            for entry in records.machines
+            if _are_same_keys(key_names_of(entry, self._rulings), _keys_of_subject(subject))
+        ]
         used = {label for entry in entries for label in entry.invitations}
         known = []
         for invitation in self._invitations(records, now_ms):
@@ -391,13 +389,13 @@ class Administration:
             outcome = replace(outcome, warnings=(warning,))
         return self._withdraw(known, outcome, now_ms)
 
-    def _records(self, now_ms: int) -> InventoryRecords:
+    def _inventory_records(self, now_ms: int) -> InventoryRecords:
         return self._inventory._records(now_ms) if self._inventory is not None else InventoryRecords()
 
     def _invitations(self, records: InventoryRecords, now_ms: int) -> list[InvitationStatus]:
         if self._inventory is None:
             return []
-        users = users_by_label(records)
+        users = machines_by_invitation(records)
         return [
             self._inventory._status_of(invitation, users.get(invitation.label, []), now_ms)
             for invitation in records.invitations
@@ -417,14 +415,14 @@ class Administration:
             raise UsageError(f"{name} is revoked, so it has no roles: run `zmesh reinstate {name}` first")
         if standing is Standing.AUTHORITY and self._is_delegate:
             raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
-        records = self._records(now_ms)
+        records = self._inventory_records(now_ms)
         warnings = self._warnings_about_rejoining(name, subject, roles, records, now_ms)
 
         # An ephemeral machine is recognized by a mark among its roles. A CA of an earlier version copies these roles
         # into the next certificate, so they must include that mark.
         is_marked = any(entry.holder == subject and is_ephemeral(entry.certificate) for entry in records.machines)
-        stored = with_mark(roles) if is_marked else tuple(roles)
-        ruling = self._issue_amendment(Amendment(AmendmentKind.ROLES, subject, stored), f"{name}/roles", now_ms)
+        stored = with_ephemeral_mark(roles) if is_marked else tuple(roles)
+        ruling = self._issue_amendment(Amendment.setting_roles(subject, stored), f"{name}/roles", now_ms)
         return Outcome((ruling,), warnings=(*role_warnings(roles, named_roles(self._rulings)), *warnings))
 
     def _warnings_about_rejoining(
@@ -452,7 +450,7 @@ class Administration:
         number = max(now_ms, self._rulings.next_number(amendment.subject))
         return self._issue_ruling(amendment.subject, Standing.MEMBER, name, now_ms, content, number)
 
-    # -- sharing the authority -----------------------------------------------------------------------------------------
+    # -- delegating the authority --------------------------------------------------------------------------------------
 
     def give_authority(self, name: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
         """Make a member a delegated CA, so that it can certify, invite and revoke others too."""
@@ -461,7 +459,7 @@ class Administration:
         members = self._verified_members(certificates)
         member = self._eligible_delegate(name, members)
         verified = member.verified
-        roles = self._rulings.role_changes().given.get(member.machine.holder)
+        roles = self._rulings.role_changes().new_roles.get(member.machine.holder)
         certificate = self._authority.give_share(
             name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
         )
@@ -469,9 +467,7 @@ class Administration:
         if roles is not None:
             # Sign the roles again, because only the root CA may set the roles of a CA machine.
             protected.append(
-                self._issue_amendment(
-                    Amendment(AmendmentKind.ROLES, member.machine.holder, roles), f"{name}/roles", now_ms
-                )
+                self._issue_amendment(Amendment.setting_roles(member.machine.holder, roles), f"{name}/roles", now_ms)
             )
         # An earlier version may have ended this machine's last delegation, without voiding its policies.
         is_former = not self._rulings.is_authority(member.machine) and self._may_have_live_policies(member.machine)
@@ -484,10 +480,8 @@ class Administration:
         member = members.get(name)
         if member is None:
             raise UnknownNode(f"there is no node named {name!r} ({_list_names(members)})")
-        if "/" in name:
-            raise UsageError(
-                f"{name} is a node, not a machine: delegate the CA to its machine, {name.partition('/')[0]}"
-            )
+        if not _is_machine_name(name):
+            raise UsageError(f"{name} is a node, not a machine: delegate the CA to its machine, {_machine_of(name)}")
         if name in self._own_names:
             raise UsageError(f"{name} is this machine, which has the root CA key and needs no delegation")
         if EPHEMERAL_MARK in member.verified.roles:
@@ -496,7 +490,7 @@ class Administration:
 
     def _protect_from_delegates(self, members: Mapping[str, _Member], now_ms: int) -> list[Ruling]:
         """Rule that this machine's nodes hold the authority, so that no delegated CA can revoke them."""
-        own = [members[name] for name in self._own_names if name in members and "/" not in name]
+        own = [members[name] for name in self._own_names if name in members and _is_machine_name(name)]
         return [
             self._issue_ruling(member.machine.holder, Standing.AUTHORITY, member.verified.name, now_ms)
             for member in own
@@ -514,7 +508,7 @@ class Administration:
             present = ", ".join(delegation.name for delegation in ca_rulings(self._rulings)) or "only this machine"
             raise UsageError(f"{name!r} is not a delegated CA (delegated CAs: {present})")
         members = self._verified_members(certificates)
-        signer = _key_names(found.subject)
+        signer = _keys_of_subject(found.subject)
         policy = self._void_policies(signer, now_ms)
         reissued = self._reissue_rulings_of(signer)
         ruling = self._issue_ruling(found.subject, Standing.MEMBER, name, now_ms)
@@ -527,11 +521,13 @@ class Administration:
         if self._is_delegate:
             return []
         theirs = [
-            signed for signed in self._rulings.signed() if signed.signer is not None and _is_same(signed.signer, signer)
+            signed
+            for signed in self._rulings.signed()
+            if signed.signer is not None and _are_same_keys(signed.signer, signer)
         ]
         in_force = self._rulings.in_force()
         return [
-            self._sign(signed.ruling)
+            self._sign_and_store(signed.ruling)
             for signed in theirs
             if signed.ruling in in_force and self._is_allowed_for_delegate(signed.ruling)
         ]
@@ -541,7 +537,7 @@ class Administration:
         if self._is_delegate:
             return False
         policy = self._rulings.policy
-        if policy is not None and policy.signer is not None and _is_same(policy.signer, keys):
+        if policy is not None and policy.signer is not None and _are_same_keys(policy.signer, keys):
             return True
         ruling = self._rulings.ruling_on(keys)
         if ruling is None:
@@ -592,7 +588,7 @@ class Administration:
 
         ``delegate`` is the key hash of the machine whose policies become void, or b"" if there is none.
         """
-        amendment = Amendment(AmendmentKind.TERM, delegate + term_of(start).to_bytes(4, "big"))
+        amendment = Amendment.beginning_policy_term(term_of(start), former_ca=delegate)
         content = msgspec.msgpack.encode(amendment)
         self._issue_ruling(amendment.subject, Standing.MEMBER, "policy/term", now_ms, content, number=start)
 
@@ -601,7 +597,7 @@ class Administration:
         amendment = amendment_in(ruling)
         if amendment is None:
             return True
-        if amendment.kind is AmendmentKind.TERM:
+        if amendment.kind is AmendmentKind.POLICY_TERM:
             return False
         return self._standing_of(amendment.about) is not Standing.AUTHORITY
 
@@ -612,7 +608,9 @@ class Administration:
         admitted = [
             (name, member)
             for name, member in members.items()
-            if member.chain.is_by_delegation and _is_same(member.chain.public_keys[-1], signer) and "/" not in name
+            if member.chain.is_by_delegation
+            and _are_same_keys(member.chain.public_keys[-1], signer)
+            and _is_machine_name(name)
         ]
         return tuple(
             name
@@ -657,7 +655,7 @@ class Administration:
         # Drop an embedded dry run, because earlier versions show the observed policy as part of the file.
         text, _ = split_text(text)
         if text:
-            self._check_nodes(read_policy(text), present, now_ms)
+            self._check_named_machines(read_policy(text), present, now_ms)
             text = comment_out_new_rules(text)
         return text
 
@@ -673,7 +671,7 @@ class Administration:
         number = term * TERM_SIZE + max(now_ms, position_of(number))
         if term > current_term(book) and not self._is_delegate:
             # Without a ruling that begins this term, no delegate could sign the next policy.
-            self._begin_term(number, b"", now_ms)
+            self._begin_term(number, delegate=b"", now_ms=now_ms)
         return number
 
     def _text_to_keep_enforcing(self, current: SignedPolicy, book: RulingBook) -> bytes:
@@ -710,7 +708,7 @@ class Administration:
                 return self._sign_policy(replace(order, number=number, text=comment_out_new_rules(order.text)))
         return None
 
-    def _check_nodes(self, policy: Policy, present: Collection[str], now_ms: int) -> None:
+    def _check_named_machines(self, policy: Policy, present: Collection[str], now_ms: int) -> None:
         """Raise ``PolicyError`` if the policy names a machine that never joined.
 
         Machines choose their names when they join, so another one could take that name to get its rights.
@@ -733,7 +731,9 @@ class Administration:
             raise PolicyError("policy.toml", problems)
 
     def _check_no_ephemeral(self, policy: Policy, now_ms: int) -> None:
-        ephemeral = {entry.name for entry in self._records(now_ms).machines if is_ephemeral(entry.certificate)}
+        ephemeral = {
+            entry.name for entry in self._inventory_records(now_ms).machines if is_ephemeral(entry.certificate)
+        }
         problems = [
             PolicyProblem(
                 party.line,
@@ -757,7 +757,7 @@ class Administration:
         self, subject: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"", number: int = 0
     ) -> Ruling:
         """Sign and store a ruling about these keys. A ``number`` of 0 selects the next free number."""
-        return self._sign(
+        return self._sign_and_store(
             Ruling(
                 mesh_id=self._authority.mesh_id,
                 subject=subject,
@@ -772,7 +772,7 @@ class Administration:
             )
         )
 
-    def _sign(self, ruling: Ruling) -> Ruling:
+    def _sign_and_store(self, ruling: Ruling) -> Ruling:
         self._store(encode_ruling(ruling, *self._authority.sign_ruling(signed_part(ruling))))
         return ruling
 
@@ -805,8 +805,8 @@ class Administration:
         digest = parse_fingerprint(who)
         if who not in members and who not in certified and digest is not None:
             return self._find_by_fingerprint(digest, members, now_ms)
-        if "/" in who:
-            machine = who.partition("/")[0]
+        if not _is_machine_name(who):
+            machine = _machine_of(who)
             raise UsageError(
                 f"{who} is only one node of the machine {machine}, which could start more nodes: revoke {machine} "
                 "instead"
@@ -823,7 +823,7 @@ class Administration:
         if issued is not None:
             return who, issued.holder
         # Another CA may have admitted the machine, so search the inventory too.
-        listed = self._records(now_ms).machines
+        listed = self._inventory_records(now_ms).machines
         if named := [entry for entry in listed if entry.name == who]:
             return who, max(named, key=lambda entry: entry.issued_ms).holder
         names = {*certified, *members, *(entry.name for entry in listed)}
@@ -833,15 +833,15 @@ class Administration:
         for name, member in members.items():
             node_and_machine_keys = member.chain.public_keys[: machine_index(name) + 1]
             if any(keys.fingerprint == digest for keys in node_and_machine_keys):
-                return name.partition("/")[0], member.machine.holder
+                return _machine_of(name), member.machine.holder
         for ruling in self._rulings.in_force():
             # Also accept the label by which ``reinstate`` lists a machine.
             if key_label(ruling) == show_fingerprint(digest):
                 return ruling.name, ruling.subject
         # A damaged inventory must not prevent a revocation.
         with suppress(KeystoreError):
-            for entry in self._records(now_ms).machines:
-                if names_of(entry, self._rulings).fingerprint == digest:
+            for entry in self._inventory_records(now_ms).machines:
+                if key_names_of(entry, self._rulings).fingerprint == digest:
                     return entry.name, entry.holder
         # An unknown key has no name, but can still be revoked.
         return "", digest
@@ -868,16 +868,26 @@ def _raise_violation(violation: ProtocolViolation) -> None:
     raise violation
 
 
-def _key_names(subject: bytes) -> KeyNames:
+def _machine_of(node_id: str) -> str:
+    """Return ``desk`` for the nodes ``desk`` and ``desk/2``."""
+    return node_id.partition("/")[0]
+
+
+def _is_machine_name(name: str) -> bool:
+    """Whether this is the name of a machine, such as ``desk``, and not of a further node, such as ``desk/2``."""
+    return "/" not in name
+
+
+def _keys_of_subject(subject: bytes) -> KeyNames:
     """Wrap a ruling's subject, which may be either the holder hash or the fingerprint of a node's keys."""
     return KeyNames(subject, subject)
 
 
-def _is_same(one: KeyNames, other: KeyNames) -> bool:
+def _are_same_keys(one: KeyNames, other: KeyNames) -> bool:
     return one.holder == other.holder or one.fingerprint == other.fingerprint
 
 
 def _list_names(names: Iterable[str]) -> str:
-    present = sorted(name for name in names if "/" not in name)
-    more = f" and {len(present) - MAX_NAMED} more" if len(present) > MAX_NAMED else ""
-    return f"known: {', '.join(present[:MAX_NAMED]) or 'none'}{more}"
+    present = sorted(name for name in names if _is_machine_name(name))
+    more = f" and {len(present) - MAX_NAMES_IN_ERROR} more" if len(present) > MAX_NAMES_IN_ERROR else ""
+    return f"known: {', '.join(present[:MAX_NAMES_IN_ERROR]) or 'none'}{more}"

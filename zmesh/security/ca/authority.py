@@ -1,30 +1,22 @@
-"""Admits machines to a mesh: invitations, enrolment, and the issuing of certificates (docs/spec/04-trust.md).
+"""The certificate authority (CA), which issues invitations and certificates (docs/spec/04-trust.md).
 
-The ``Authority`` creates an ``Invitation``, which a user copies to the new machine as a join string. That machine sends
-an ``EnrolRequest`` with its name and public keys, and the authority answers with a certificate. ``AuthorityStore``
-records the names and invitations on disk, in the *ledger*, so that neither can be used twice.
+The ``Authority`` creates an invitation, and certifies the machine that redeems it (``enrolment.py`` has the messages).
+``AuthorityStore`` records the names and invitations on disk, in the *ledger*, so that neither can be used twice.
 
-A machine is identified by a hash of its public keys, which the code calls ``holder``. The *gate key* is the CURVE key
-of every node's introduction port. An invitation's *label* is the short, public form of its id.
+A machine is identified by a hash of its public keys, which the code calls ``holder``. An invitation's *label* is the
+short, public form of its id.
 
 The machine that created the mesh has the root CA key. It can make another machine a CA with a *delegation*, a
 certificate with the role ``authority``. The public names ``share`` and ``give_share`` refer to a delegation. Each CA
 has its own ledger. It also writes its changes to the *inventory* (``inventory_file.py``), a list of machines and
 invitations that has no secrets, and that machines exchange.
-
-The first part of this module has the join string and the messages of enrolment. The second has the ledger, and the
-third the ``Authority``.
 """
 
 from __future__ import annotations
 
-import base64
-import binascii
-import hashlib
 import hmac
 import logging
 import os
-import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import chain, count, islice
@@ -34,22 +26,30 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
-from nacl.exceptions import CryptoError
-from nacl.public import PrivateKey, PublicKey, SealedBox
 from nacl.signing import SigningKey
 
 from zmesh.base.lazy import cached_property
 from zmesh.base.public import exported_from
 from zmesh.errors import InvitationError, KeystoreError, UsageError
 from zmesh.security.auditing.log import AuditEntry, AuditEvent, acting_user, note_at_once
+from zmesh.security.ca.enrolment import (
+    INVITATION_ID_BYTES,
+    MAX_ADDRESSES,
+    MAX_JOIN_STRING,
+    SECRET_BYTES,
+    EnrolAnswer,
+    EnrolRequest,
+    Invitation,
+    make_join_string,
+    proof_for,
+    seal_answer,
+)
 from zmesh.security.ca.former_names import EPHEMERAL_LIFE_MS, FormerNames
 from zmesh.security.crypto.certificates import (
     VerifiedCertificate,
-    check_key,
     decode_chain,
     encode_chain,
     is_ephemeral,
-    prove,
     show_time,
     sign,
 )
@@ -58,7 +58,6 @@ from zmesh.security.crypto.keys import (
     FileLock,
     HoldsSecrets,
     MeshFile,
-    NodeKeys,
     StoredRecord,
     curve_public_of,
     holder_of,
@@ -68,7 +67,6 @@ from zmesh.security.crypto.keys import (
     save,
     show_fingerprint,
     z85_decode,
-    z85_encode,
 )
 from zmesh.security.crypto.tls_certificates import WebAuthority
 from zmesh.security.inventory_file import (
@@ -81,7 +79,7 @@ from zmesh.security.inventory_file import (
     combined,
     label_of,
 )
-from zmesh.security.protocol.amendments import without_mark
+from zmesh.security.protocol.amendments import without_ephemeral_mark
 from zmesh.security.protocol.chains import (
     AUTHORITY,
     AUTHORITY_ROLE,
@@ -91,273 +89,11 @@ from zmesh.security.protocol.chains import (
     MAX_ROLES,
     NAME_PATTERN,
     Certificate,
-    CertificateRefused,
-    check_period,
     show_span,
 )
 from zmesh.security.protocol.rulings import KeyNames
 
 logger = logging.getLogger("zmesh")
-
-
-# -- invitations and enrolment -----------------------------------------------------------------------------------------
-#
-# The joining machine proves with an HMAC that it knows the invitation's secret. The HMAC covers its name and keys, so a
-# listener can neither learn the secret nor redeem the invitation with other keys. The answer is encrypted for the
-# joiner's CURVE key, and only accepted if it has a certificate of the authority that the join string names.
-
-PREFIX = "zmesh1."
-# This many characters are enough for sixteen long addresses.
-MAX_JOIN_STRING = 4096
-MAX_ADDRESSES = 16
-INVITATION_ID_BYTES = 16
-SECRET_BYTES = 32
-# The checksum detects mistyped or truncated join strings. It does not protect against attackers.
-CHECKSUM_BYTES = 4
-MAX_ANSWER_BYTES = 8192
-_PROOF_CONTEXT = "zmesh enrol 1"
-# The errors of a joining machine end with this advice.
-_GET_INVITATION = "get a new one with `zmesh invite` on the machine that created the mesh"
-
-
-@exported_from("zmesh.security")
-class Invitation(HoldsSecrets, Struct, frozen=True, kw_only=True):
-    """The content of a join string."""
-
-    addresses: tuple[str, ...]
-    """The "tcp://HOST:PORT" addresses of the nodes that can enrol a machine, best first."""
-    gate_public: bytes
-    """The public CURVE key of every node's introduction port, in Z85."""
-    authority_public: bytes
-    """The root CA's public Ed25519 key (32 bytes)."""
-    mesh: str
-    """The mesh's name."""
-    mesh_id: str
-    """The id of the mesh: a hash of the root CA's public key, as 32 hexadecimal digits."""
-    invitation_id: bytes
-    """The invitation's id (16 bytes)."""
-    secret: bytes
-    """The secret that a joining machine must know (32 bytes)."""
-    expires_ms: int
-    """When the invitation expires, in milliseconds since the epoch on the CA's clock."""
-
-    @property
-    def label(self) -> str:
-        """Its id in lists and in the audit log, which is no secret."""
-        return label_of(self.invitation_id)
-
-
-@exported_from("zmesh.security")
-class EnrolRequest(Struct, frozen=True):
-    """The request of a joining machine: its name and keys, and the proof that it has the invitation.
-
-    It has no secret.
-    """
-
-    invitation_id: bytes
-    """The invitation's id (16 bytes)."""
-    name: str
-    """The name that the machine asks for."""
-    curve_public: bytes
-    """The node's public CURVE key, encoded as 40 bytes of Z85."""
-    signing_public: bytes
-    """The node's public Ed25519 signing key (32 bytes)."""
-    proof: bytes
-    """The proof that the machine knows the invitation's secret (32 bytes)."""
-
-
-@exported_from("zmesh.security")
-class EnrolAnswer(Struct, frozen=True):
-    """The authority's answer. Only the joiner's CURVE secret key decrypts ``sealed``."""
-
-    sealed: bytes
-    """The new certificate and the secret key of the introduction port, encrypted."""
-
-
-@exported_from("zmesh.security")
-class Enrolment(HoldsSecrets, Struct, frozen=True, kw_only=True):
-    """A verified answer and the joiner's keys, for ``Keystore.save_enrolled``."""
-
-    name: str
-    """The machine's name. The CA adds a number to the requested name if another machine has that name."""
-    mesh: str
-    """The mesh's name."""
-    authority_public: bytes
-    """The root CA's public Ed25519 key (32 bytes)."""
-    gate_secret: bytes
-    """The secret CURVE key of every node's introduction port, in Z85."""
-    keys: NodeKeys
-    """The joining machine's own keys."""
-    certificate: bytes
-    """The encoded certificate chain, leaf first."""
-
-    rulings: tuple[bytes, ...] = ()
-    """All rulings of the authority so far."""
-
-
-class _JoinBody(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
-    addresses: tuple[str, ...]
-    # The key is in raw bytes, not in Z85.
-    gate_public: bytes
-    authority_public: bytes
-    mesh: str
-    invitation_id: bytes
-    secret: bytes
-    expires_ms: int
-
-
-class _AnswerBody(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
-    certificate: bytes
-    # The key is in raw bytes, not in Z85.
-    gate_secret: bytes
-
-
-def make_join_string(invitation: Invitation) -> str:
-    """Encode an invitation as one word, to be copied to the other machine."""
-    body = msgspec.msgpack.encode(
-        _JoinBody(
-            invitation.addresses,
-            z85_decode(invitation.gate_public),
-            invitation.authority_public,
-            invitation.mesh,
-            invitation.invitation_id,
-            invitation.secret,
-            invitation.expires_ms,
-        )
-    )
-    return PREFIX + base64.urlsafe_b64encode(body + _checksum(body)).rstrip(b"=").decode()
-
-
-@exported_from("zmesh.security")
-def parse_join_string(text: str) -> Invitation:
-    """Decode a join string. Raises ``InvitationError``, whose text never quotes the string.
-
-    The string may be in quotes, broken into lines as in mails, or preceded by the command that it was printed with. The
-    expiry of the invitation is not checked here: the authority checks it by its own clock.
-    """
-    _, prefix, rest = text.partition(PREFIX)
-    if not prefix:
-        raise InvitationError(f"invalid join string: it must start with {PREFIX!r}. Copy the whole line again")
-    # Word processors turn two hyphens into a dash, so undo that first.
-    text = prefix + re.sub("[^A-Za-z0-9_-]", "", re.sub("[\u2013\u2014]", "--", rest))
-    if len(text) > MAX_JOIN_STRING:
-        raise InvitationError(f"the join string is longer than {MAX_JOIN_STRING} characters: copy only that one line")
-    try:
-        body = _decode_join_body(text.removeprefix(PREFIX))
-        return _invitation(body)
-    except (ValueError, msgspec.DecodeError):
-        # Hide the cause, because its message or local variables could reveal the secret.
-        raise InvitationError("the join string is corrupt or incomplete: copy the whole line again") from None
-
-
-@exported_from("zmesh.security")
-def make_request(invitation: Invitation, name: str, keys: NodeKeys) -> EnrolRequest:
-    """The request of a machine that wants to join as ``name``."""
-    proof = proof_for(invitation.secret, invitation.invitation_id, name, keys.curve_public, keys.signing_public)
-    return EnrolRequest(invitation.invitation_id, name, keys.curve_public, keys.signing_public, proof)
-
-
-def proof_for(secret: bytes, invitation_id: bytes, name: str, curve_public: bytes, signing_public: bytes) -> bytes:
-    """The HMAC-SHA256 over the rest of the request, with the invitation's secret as the key."""
-    fields = (_PROOF_CONTEXT, invitation_id, name, z85_decode(curve_public), signing_public)
-    return hmac.digest(secret, msgspec.msgpack.encode(fields), "sha256")
-
-
-def seal_answer(certificate: bytes, gate_secret: bytes, curve_public: bytes) -> EnrolAnswer:
-    """Encrypt the authority's answer for the owner of ``curve_public``. Keys are Z85.
-
-    Raises ``InvitationError`` for the few numbers that are not X25519 public keys.
-    """
-    body = msgspec.msgpack.encode(_AnswerBody(certificate, z85_decode(gate_secret)))
-    try:
-        return EnrolAnswer(SealedBox(PublicKey(z85_decode(curve_public))).encrypt(body))
-    except CryptoError:
-        raise InvitationError("the join request has no valid CURVE key") from None
-
-
-@exported_from("zmesh.security")
-def open_answer(invitation: Invitation, keys: NodeKeys, answer: EnrolAnswer, now_ms: int | None) -> Enrolment:
-    """Decrypt an answer and verify it against the keys in the join string. Raises ``InvitationError``.
-
-    With ``now_ms`` None the certificate's dates are not checked.
-    """
-    body = _unseal(answer, keys)
-    try:
-        gate_secret = z85_encode(body.gate_secret)
-        gate_public = curve_public_of(gate_secret)
-    except ValueError:
-        raise InvitationError(f"cannot read the CA's reply to the join request: {_GET_INVITATION}") from None
-    if gate_public != invitation.gate_public:
-        raise InvitationError(
-            f"the reply came from a different mesh than the one in the join string: {_GET_INVITATION}"
-        )
-    try:
-        leaf, verified, _ = prove(body.certificate, invitation.mesh_id, invitation.authority_public)
-        if now_ms is not None:
-            check_period(leaf, now_ms)
-        check_key(verified, keys.curve_public)
-    except CertificateRefused as refusal:
-        raise InvitationError(f"the CA replied with an invalid certificate: {refusal}") from None
-    if verified.signing_public != keys.signing_public:
-        raise InvitationError(f"the CA replied with a certificate for a different signing key: {_GET_INVITATION}")
-    return Enrolment(
-        name=verified.name,
-        mesh=invitation.mesh,
-        authority_public=invitation.authority_public,
-        gate_secret=gate_secret,
-        keys=keys,
-        certificate=body.certificate,
-    )
-
-
-def _unseal(answer: EnrolAnswer, keys: NodeKeys) -> _AnswerBody:
-    if len(answer.sealed) > MAX_ANSWER_BYTES:
-        raise InvitationError(f"the CA's reply is larger than {MAX_ANSWER_BYTES} bytes: {_GET_INVITATION}")
-    try:
-        opened = SealedBox(PrivateKey(z85_decode(keys.curve_secret))).decrypt(answer.sealed)
-        return msgspec.msgpack.decode(opened, type=_AnswerBody)
-    except (CryptoError, msgspec.DecodeError, UnicodeDecodeError):
-        raise InvitationError(f"cannot read the CA's reply to the join request: {_GET_INVITATION}") from None
-
-
-def _decode_join_body(encoded: str) -> _JoinBody:
-    try:
-        data = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
-    except binascii.Error as error:
-        raise ValueError("not base64") from error
-    body = data[:-CHECKSUM_BYTES]
-    checksum = data[-CHECKSUM_BYTES:]
-    if not hmac.compare_digest(checksum, _checksum(body)):
-        raise ValueError("checksum")
-    return msgspec.msgpack.decode(body, type=_JoinBody)
-
-
-def _invitation(body: _JoinBody) -> Invitation:
-    if (
-        len(body.addresses) > MAX_ADDRESSES
-        or len(body.authority_public) != KEY_BYTES
-        or len(body.gate_public) != KEY_BYTES
-    ):
-        raise ValueError("sizes")
-    # The mesh's name may become the name of a directory.
-    if not NAME_PATTERN.fullmatch(body.mesh) or "/" in body.mesh:
-        raise ValueError("mesh name")
-    if len(body.invitation_id) != INVITATION_ID_BYTES or len(body.secret) != SECRET_BYTES:
-        raise ValueError("sizes")
-    return Invitation(
-        addresses=body.addresses,
-        gate_public=z85_encode(body.gate_public),
-        authority_public=body.authority_public,
-        mesh=body.mesh,
-        mesh_id=mesh_id_of(body.authority_public),
-        invitation_id=body.invitation_id,
-        secret=body.secret,
-        expires_ms=body.expires_ms,
-    )
-
-
-def _checksum(body: bytes) -> bytes:
-    return hashlib.blake2b(body).digest()[:CHECKSUM_BYTES]
 
 
 # -- the ledger --------------------------------------------------------------------------------------------------------
@@ -378,7 +114,7 @@ class IssuedCertificate(msgspec.Struct, array_like=True, forbid_unknown_fields=T
 
 
 # This entry marks a freed name, which goes to the next machine that asks for it.
-FREED: Final = IssuedCertificate(0, b"", 0)
+FREED: Final = IssuedCertificate(serial=0, holder=b"", not_after_ms=0)
 
 
 class IssuedInvitation(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -419,7 +155,7 @@ class AuthorityRecords(StoredRecord, dict=True):
         return {}
 
     @cached_property
-    def changes(self) -> list[InventoryRecords]:
+    def inventory_changes(self) -> list[InventoryRecords]:
         """The changes since the file was read, which are stored in the inventory.
 
         They cannot go into the ledger, because earlier versions refuse a ledger with new fields.
@@ -512,8 +248,8 @@ class AuthorityStore:
             entries = records.entries()
             yield records
             save(self._path, records)
-            if records.changes:
-                self._add_to_inventory(combined((entries, *records.changes), now_ms), now_ms)
+            if records.inventory_changes:
+                self._add_to_inventory(combined((entries, *records.inventory_changes), now_ms), now_ms)
             # Append the changes to the audit log in the mesh's directory.
             note_at_once(self._path.parent.parent, before.audit_entries(records, now_ms))
         finally:
@@ -582,7 +318,7 @@ class _LedgerSnapshot(Struct, frozen=True):
 def _describe_invitation(invitation: IssuedInvitation) -> str:
     """Describe an unused invitation for the audit log, as in "for 3 machines with the role guest, until ..."."""
     text = f"for {invitation.further + 1} machines" if invitation.further else "for one machine"
-    roles = without_mark(invitation.roles)
+    roles = without_ephemeral_mark(invitation.roles)
     if roles:
         text += f" with the role {' and '.join(roles)}"
     if EPHEMERAL_MARK in invitation.roles:
@@ -709,7 +445,7 @@ class Authority(HoldsSecrets):
         holder = holder_of(verified.curve_public, verified.signing_public)
         if roles is None:
             roles = verified.roles
-        roles = without_mark(role for role in roles if role != AUTHORITY_ROLE)
+        roles = without_ephemeral_mark(role for role in roles if role != AUTHORITY_ROLE)
         if EPHEMERAL_MARK in verified.roles:
             roles = (*roles, EPHEMERAL_MARK)
         with self._store.transaction(now_ms) as records:
@@ -796,7 +532,7 @@ class Authority(HoldsSecrets):
         _check_validity_and_addresses(valid_ms, MAX_EPHEMERAL_VALID_MS if ephemeral else MAX_VALID_MS, addresses)
         check_roles(roles)
         if ephemeral:
-            roles = with_mark(roles)
+            roles = with_ephemeral_mark(roles)
         max_machines = MAX_EPHEMERAL_MACHINES if ephemeral else MAX_MACHINES
         if not 1 <= machines <= max_machines:
             raise UsageError(f"an invitation can admit 1 to {max_machines} machines, not {machines}")
@@ -819,17 +555,21 @@ class Authority(HoldsSecrets):
                     f"there are already {MAX_INVITATIONS} invitations, which is the limit: wait until some expire"
                 )
             if free_name is not None:
-                # A delegated CA does not know all names.
-                if free_name not in records.certificates and self.share is None:
-                    known = ", ".join(sorted(records.certified())) or "none"
-                    raise UsageError(f"no machine in the mesh is named {free_name!r} (known names: {known})")
-                records.certificates[free_name] = FREED
+                self._free_name(records, free_name)
             issued = records.invitations[invitation.invitation_id] = IssuedInvitation(
                 invitation.secret, invitation.expires_ms, roles=tuple(roles), further=machines - 1
             )
             entry = replace(issued.entry(invitation.invitation_id), machines=machines, made_ms=now_ms)
-            records.changes.append(InventoryRecords(invitations=(entry,)))
+            records.inventory_changes.append(InventoryRecords(invitations=(entry,)))
         return join_string
+
+    def _free_name(self, records: AuthorityRecords, name: str) -> None:
+        """Let the next machine that asks for this name have it. Raises ``UsageError`` for an unknown name."""
+        # A delegated CA does not know all names.
+        if name not in records.certificates and self.share is None:
+            known = ", ".join(sorted(records.certified())) or "none"
+            raise UsageError(f"no machine in the mesh is named {name!r} (known names: {known})")
+        records.certificates[name] = FREED
 
     def enrol(
         self,
@@ -876,7 +616,7 @@ class Authority(HoldsSecrets):
                 is_joining=True,
             )
             machine = MachineEntry(name, holder, invitations=(label_of(request.invitation_id),))
-            records.changes.append(InventoryRecords((machine,), (invitation.entry(request.invitation_id),)))
+            records.inventory_changes.append(InventoryRecords((machine,), (invitation.entry(request.invitation_id),)))
             return seal_answer(certificate, self._mesh.gate_secret, request.curve_public)
 
     def _redeem(
@@ -966,7 +706,7 @@ class Authority(HoldsSecrets):
         )
         signed = encode_chain([sign(certificate, self._signing_seed), *issuer_chain])
         entry = MachineEntry(name, keys.holder, not_before_ms, not_after_ms, signed, admitted_ms)
-        records.changes.append(InventoryRecords((entry,)))
+        records.inventory_changes.append(InventoryRecords((entry,)))
         return signed
 
 
@@ -1007,7 +747,7 @@ def check_roles(roles: Sequence[str]) -> None:
             raise UsageError(f"invalid role name {role!r}: use only letters, digits, '.', '_' and '-', as in 'guest'")
 
 
-def with_mark(roles: Sequence[str]) -> tuple[str, ...]:
+def with_ephemeral_mark(roles: Sequence[str]) -> tuple[str, ...]:
     """The roles for the certificate of an ephemeral machine. Raises ``UsageError``."""
     if len(roles) >= MAX_ROLES:
         raise UsageError(f"an ephemeral machine can have at most {MAX_ROLES - 1} roles")

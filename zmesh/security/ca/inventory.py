@@ -35,7 +35,7 @@ from zmesh.security.policy.parser import PolicyError, read_policy
 from zmesh.security.policy.rules import Party
 from zmesh.security.policy.signed import SignedPolicy
 from zmesh.security.propagation import Reach, Unreached, some_of
-from zmesh.security.protocol.amendments import RoleChanges, without_mark
+from zmesh.security.protocol.amendments import RoleChanges, without_ephemeral_mark
 from zmesh.security.protocol.chains import AUTHORITY_ROLE, EPHEMERAL_MARK, CertificateRefused
 from zmesh.security.protocol.rulings import FINGERPRINT_BYTES, KeyNames, Standing
 from zmesh.security.rulings_file import Rulings, machine_certificate, signer_of
@@ -44,7 +44,7 @@ from zmesh.security.rulings_file import Rulings, machine_certificate, signer_of
 CONTEXT: Final = b"zmesh inventory 1\0"
 # This placeholder is shown if the root CA's name is unknown. No ruling has that name until the root CA has delegated
 # its authority to another machine.
-FOUNDER: Final = "the machine that founded the mesh"
+UNNAMED_ROOT_CA: Final = "the machine that founded the mesh"
 # A page of this size still fits into one record, together with its signature and certificate.
 PAGE_BYTES: Final = 12_000
 # This many departed ephemeral machines are remembered, so that they can be revoked by name.
@@ -182,9 +182,9 @@ class Inventory:
     def _records(self, now_ms: int) -> InventoryRecords:
         """All that this machine knows, without the machines that a ruling has forgotten."""
         records = self._all_records(now_ms)
-        return replace(records, machines=tuple(entry for entry in records.machines if not self._is_released(entry)))
+        return replace(records, machines=tuple(entry for entry in records.machines if not self._is_forgotten(entry)))
 
-    def _is_released(self, entry: MachineEntry) -> bool:
+    def _is_forgotten(self, entry: MachineEntry) -> bool:
         """Whether a ruling has forgotten this machine.
 
         A revoked machine stays listed, because its entry says which invitations it has used. Those count as withdrawn,
@@ -235,7 +235,7 @@ class Inventory:
         ]
         # A machine that was never in contact may still be starting, so it does not count as departed.
         departed = sorted((entry for entry in absent if entry.contact_ms), key=lambda entry: entry.contact_ms)
-        released = [entry for entry in entries if self._is_released(entry)]
+        released = [entry for entry in entries if self._is_forgotten(entry)]
         surplus = departed[:-MAX_DEPARTED]
         long_gone = [entry for entry in absent if max(entry.contact_ms, entry.issued_ms) < gone_before_ms]
         forgotten = released + surplus + long_gone
@@ -273,10 +273,11 @@ class Inventory:
                 machine if machine.is_revoked else replace(machine, warnings=role_warnings(machine.roles or (), named))
                 for machine in machines
             ]
-        machines += self._only_revoked(records, machines)
-        users = users_by_label(records)
+        machines += self._known_only_by_revocation(records, machines)
+        admitted = machines_by_invitation(records)
         invitations = tuple(
-            self._status_of(invitation, users.get(invitation.label, []), now_ms) for invitation in records.invitations
+            self._status_of(invitation, admitted.get(invitation.label, []), now_ms)
+            for invitation in records.invitations
         )
         return InventoryListing(tuple(sorted(machines, key=lambda machine: machine.name)), invitations)
 
@@ -292,7 +293,7 @@ class Inventory:
             if machine.has_authority and not machine.home and machine.name not in self.own
         ]
         if not (other_cas or self._has_root_key):
-            other_cas = [FOUNDER]
+            other_cas = [UNNAMED_ROOT_CA]
         return replace(listing, reach=Reach((), tuple(Unreached(name, "not_asked", why) for name in other_cas)))
 
     def untold(self, concerns: Callable[[str], bool], now_ms: int, why: str) -> Reach:
@@ -319,10 +320,10 @@ class Inventory:
         """Build the public description of a machine from its entry, its certificate and the rulings about it."""
         # A ruling names a key by its hash or its fingerprint. Without a certificate, the hash stands in for both.
         names = KeyNames(entry.holder, entry.holder)
-        roles = changes.given.get(entry.holder)
+        roles = changes.new_roles.get(entry.holder)
         fingerprint = ""
         issuer = ""
-        is_revoked = False
+        has_revoked_chain = False
         # An entry that comes only from the ledger has no certificate, and keeps the defaults above.
         with suppress(CertificateRefused):
             _, verified, keys = prove(entry.certificate, *self.rulings.mesh)
@@ -331,10 +332,9 @@ class Inventory:
             issuer = verified.issuer
             roles = tuple(role for role in changes.roles_of(entry.holder, verified.roles) if role != AUTHORITY_ROLE)
             # A ruling against any certificate of the chain, such as that of its CA, excludes the machine.
-            is_revoked = self.rulings.objection(keys) is not None
+            has_revoked_chain = self.rulings.objection(keys) is not None
         ruling = self.rulings.ruling_on(names)
         standing = ruling.standing if ruling is not None else Standing.MEMBER
-        is_revoked = is_revoked or standing is Standing.REVOKED
         return Machine(
             name=entry.name,
             fingerprint=fingerprint,
@@ -345,13 +345,13 @@ class Inventory:
             admitted_ms=entry.admitted_ms,
             certified_by=issuer,
             invitations=entry.invitations,
-            is_revoked=is_revoked,
+            is_revoked=has_revoked_chain or standing is Standing.REVOKED,
             has_authority=standing is Standing.AUTHORITY or (self._has_root_key and entry.name in self.own),
             home=entry.home,
             is_ephemeral=is_ephemeral(entry.certificate),
         )
 
-    def _only_revoked(self, records: InventoryRecords, machines: list[Machine]) -> Iterator[Machine]:
+    def _known_only_by_revocation(self, records: InventoryRecords, machines: list[Machine]) -> Iterator[Machine]:
         """Machines that this one knows only by their revocation."""
         holders = {entry.holder for entry in records.machines}
         fingerprints = {machine.fingerprint for machine in machines}
@@ -366,23 +366,25 @@ class Inventory:
             if ruling.standing is Standing.REVOKED and not is_listed:
                 yield Machine(name=ruling.name, fingerprint=fingerprint, is_revoked=True)
 
-    def _status_of(self, entry: InvitationEntry, users: list[MachineEntry], now_ms: int) -> InvitationStatus:
-        """Build the public description of an invitation. ``users`` are the machines that have joined with it."""
-        is_withdrawn = self.rulings.is_withdrawn(entry.label) or any(is_revoked(user, self.rulings) for user in users)
+    def _status_of(self, entry: InvitationEntry, admitted: list[MachineEntry], now_ms: int) -> InvitationStatus:
+        """Build the public description of an invitation. ``admitted`` are the machines that have joined with it."""
+        is_withdrawn = self.rulings.is_withdrawn(entry.label) or any(
+            is_revoked(machine, self.rulings) for machine in admitted
+        )
         is_withdrawn = is_withdrawn or entry.by in self._former_cas
         # ``entry.machines`` is how many machines the invitation was created for. An earlier version left it at 0, and
         # then any use may have gone unrecorded.
         has_unknown_users = entry.is_used
         if entry.machines:
-            has_unknown_users = len(users) < entry.machines - entry.left
+            has_unknown_users = len(admitted) < entry.machines - entry.left
         return InvitationStatus(
             id=entry.label,
             by=entry.by,
             made_ms=entry.made_ms,
             expires_ms=entry.expires_ms,
-            roles=without_mark(entry.roles),
+            roles=without_ephemeral_mark(entry.roles),
             left=entry.left,
-            used_by=tuple(user.name for user in users),
+            used_by=tuple(machine.name for machine in admitted),
             has_unknown_users=has_unknown_users,
             is_withdrawn=is_withdrawn,
             is_open=not is_withdrawn and entry.left > 0 and now_ms <= entry.expires_ms,
@@ -431,16 +433,16 @@ class Inventory:
             raise ProtocolViolation("malformed_note", str(error)) from None
 
 
-def users_by_label(records: InventoryRecords) -> dict[str, list[MachineEntry]]:
+def machines_by_invitation(records: InventoryRecords) -> dict[str, list[MachineEntry]]:
     """The machines that have joined with each invitation."""
-    users: dict[str, list[MachineEntry]] = {}
+    admitted: dict[str, list[MachineEntry]] = {}
     for machine in records.machines:
         for label in machine.invitations:
-            users.setdefault(label, []).append(machine)
-    return users
+            admitted.setdefault(label, []).append(machine)
+    return admitted
 
 
-def names_of(entry: MachineEntry, rulings: Rulings) -> KeyNames:
+def key_names_of(entry: MachineEntry, rulings: Rulings) -> KeyNames:
     """Return the hash and the fingerprint of a machine's keys. Without a certificate, the hash stands in for both."""
     with suppress(CertificateRefused):
         _, _, keys = prove(entry.certificate, *rulings.mesh)
@@ -449,7 +451,7 @@ def names_of(entry: MachineEntry, rulings: Rulings) -> KeyNames:
 
 
 def is_revoked(entry: MachineEntry, rulings: Rulings) -> bool:
-    ruling = rulings.ruling_on(names_of(entry, rulings))
+    ruling = rulings.ruling_on(key_names_of(entry, rulings))
     return ruling is not None and ruling.standing is Standing.REVOKED
 
 
@@ -459,8 +461,8 @@ def is_withdrawn(label: str, records: InventoryRecords, rulings: Rulings) -> boo
     An invitation also counts as withdrawn if a machine that joined with it was revoked. The revoking CA may not have
     known which invitation that machine used, and then has signed no withdrawal.
     """
-    users = users_by_label(records).get(label, [])
-    return rulings.is_withdrawn(label) or any(is_revoked(user, rulings) for user in users)
+    admitted = machines_by_invitation(records).get(label, [])
+    return rulings.is_withdrawn(label) or any(is_revoked(machine, rulings) for machine in admitted)
 
 
 def named_roles(rulings: Rulings) -> frozenset[str] | None:

@@ -55,7 +55,7 @@ SUSPENDED: Final = "the node cannot write its audit log, and the mesh policy den
 REFUSES = "refuses"
 ALLOWS = "allows"
 # The list of refusals uses this text for serving as a replica, which has no ``Act`` of its own.
-KEEP_STATE: Final = "store shared state for others"
+REPLICA_ACT_TEXT: Final = "store shared state for others"
 
 # A rule asks one question of a policy, and returns a true value if the policy allows the act. The same rule is applied
 # to the enforced and the observed policy.
@@ -151,7 +151,7 @@ class AccessControl:
 
         method                       judges            if forbidden        counts
         may, may_send, may_publish   a sender          returns False       yes
-        may_here                     this node         returns False       yes
+        may_this_node                this node         returns False       yes
         check                        this node         raises ``Refused``  yes
         allows                       this node         returns False       no
         check_roles                  a set of roles    raises ``Refused``  yes
@@ -179,8 +179,8 @@ class AccessControl:
 
         self.enforced: Policy | None = None  # the policy in force
         self.observed: Policy | None = None
-        # This is the enforced policy, or else the observed one. While it is None, nothing needs to be checked.
-        self.policy: Policy | None = None
+        # While this is None, nothing needs to be checked or counted.
+        self.enforced_or_observed: Policy | None = None
 
         # These callbacks run after a policy or a role has changed.
         self.on_policy: list[Callable[[], None]] = []
@@ -195,11 +195,11 @@ class AccessControl:
         # These callbacks get a node and its agent when that agent is allowed to send.
         self.on_sender: list[Callable[[str, int], None]] = []
 
-        self._own = own
+        self._own_node_id = own
         self._directory = directory
         self._roles_of = roles_of
         # These combinations of node, group and agent are known to be allowed to publish.
-        self._publishers: dict[tuple[str, str | None, int], None] = {}
+        self._allowed_publishers: dict[tuple[str, str | None, int], None] = {}
         self._actors: dict[tuple[Policy, str, int | None], Actor] = {}
 
         # The keys are the fields ``node``, ``what`` and ``observed`` of a ``Refusal``.
@@ -219,13 +219,13 @@ class AccessControl:
 
     # -- changes of the policy, the mesh and the audit log -------------------------------------------------------------
 
-    def install(self, policy: Policy | None, *, beside: Policy | None = None) -> None:
-        """Enforce ``policy``, or allow everything if it is None. ``beside`` is a second policy to observe, if any."""
+    def install(self, policy: Policy | None, *, observed: Policy | None = None) -> None:
+        """Enforce ``policy``, or allow everything if it is None. ``observed`` is only evaluated, as a dry run."""
         for call in self.before_policy:
             call()
         self.enforced = policy
-        self.observed = beside
-        self.policy = self.enforced or self.observed
+        self.observed = observed
+        self.enforced_or_observed = self.enforced or self.observed
         self._known_while_parsing = None
         self._refusals.clear()
         self.logged_elsewhere.clear()
@@ -237,7 +237,7 @@ class AccessControl:
         """Whether a policy is observed while none is in force."""
         return self.enforced is None and self.observed is not None
 
-    def await_policy(self, known: Container[str]) -> None:
+    def begin_policy_change(self, known: Container[str]) -> None:
         """Admit no nodes but the ``known`` ones until ``install``: a new policy has arrived, and is being read.
 
         A node that was offline may have an outdated policy, and must not use it to check the members that it now meets.
@@ -246,30 +246,32 @@ class AccessControl:
             self._known_while_parsing = known
             self.mesh_changed()
 
-    def end_waiting(self) -> None:
+    def cancel_policy_change(self) -> None:
         """Continue with the present policy, since the new one cannot be read."""
         if self._known_while_parsing is not None:
             self._known_while_parsing = None
             self.rights_changed()
 
     def must_wait(self, node_id: str) -> bool:
-        """Whether decisions about a node are postponed until a new policy has been parsed (see ``await_policy``)."""
+        """Whether decisions about a node must wait until a new policy is parsed (see ``begin_policy_change``)."""
         return (
-            self._known_while_parsing is not None and node_id != self._own and node_id not in self._known_while_parsing
+            self._known_while_parsing is not None
+            and node_id != self._own_node_id
+            and node_id not in self._known_while_parsing
         )
 
     def rights_changed(self) -> None:
         """Clear the cached decisions and run the ``on_policy`` callbacks, because a policy or a role has changed."""
         self.mesh_changed()
         self._notify_suspension()
-        self._observe_suspension()
+        self._count_observed_suspension()
         for call in list(self.on_policy):
             call()
 
     def mesh_changed(self) -> None:
         """Clear the cached decisions, because a node or an agent has joined, changed or left."""
         self.admitted.clear()
-        self._publishers.clear()
+        self._allowed_publishers.clear()
         self._actors.clear()
         for node_id, agent_id, what in list(self._deferred_observations):
             if self._has_records_of(node_id, agent_id):
@@ -283,7 +285,7 @@ class AccessControl:
         if self._was_suspended and is_written:
             self.rights_changed()  # subscriptions were refused meanwhile
         self._notify_suspension()
-        self._observe_suspension()
+        self._count_observed_suspension()
 
     @property
     def is_suspended(self) -> bool:
@@ -297,11 +299,13 @@ class AccessControl:
             for call in self.on_suspension:
                 call()
 
-    def _observe_suspension(self) -> None:
+    def _count_observed_suspension(self) -> None:
         """Count a refusal if the observed policy would suspend this node, but the enforced one does not."""
         observed_needs_audit = self.observed is not None and self.observed.needs_audit
         if observed_needs_audit and not self._is_audit_writable and not self.is_suspended:
-            self._count(self._own, "work without an audit log", 1, is_allowed=True, observed_allows=False)
+            self._count_verdicts(
+                self._own_node_id, "work without an audit log", count=1, is_allowed=True, observed_allows=False
+            )
 
     def count_impostor(self, node_id: str, agent_id: int) -> None:
         """Count a message that a node has sent in the name of an agent that is not its own, or that is unknown."""
@@ -320,10 +324,10 @@ class AccessControl:
         if self.is_suspended or self.must_wait(node_id):
             return None
         # Agents of this node may always send to each other, unless the sender is a guest.
-        if node_id != self._own or from_agent in self.guests:
+        if node_id != self._own_node_id or from_agent in self.guests:
             if self._belongs_to_other_node(node_id, from_agent):
                 return None
-            if self.policy is not None:
+            if self.enforced_or_observed is not None:
                 rule = partial(self._policy_allows_message, node_id=node_id, from_agent=from_agent, to_agent=to_agent)
                 verdict = self._evaluate_or_postpone(
                     node_id, from_agent, _describe_act(*self._act_to_reach(to_agent)), rule, count
@@ -337,7 +341,9 @@ class AccessControl:
             call(node_id, from_agent)
         return True
 
-    def may_deliver(self, node_id: str, from_agent: int, to_agent: int, group: str, certificate: bytes) -> bool | None:
+    def may_send_stored(
+        self, node_id: str, from_agent: int, to_agent: int, group: str, certificate: bytes
+    ) -> bool | None:
         """Decide about a stored message, like ``may_send``, or like ``may_publish`` if it has a ``group``.
 
         If the registry no longer lists the sender with the rights of its ``certificate``, the certificate decides.
@@ -353,7 +359,7 @@ class AccessControl:
             sender = self.certified_actor(policy, node_id, certificate, is_former=True)
             if group:
                 return policy.find(sender, Act.PUBLISH, group)
-            return policy.find_for_message(sender, self._actor(policy, self._own, to_agent))
+            return policy.find_for_message(sender, self._actor(policy, self._own_node_id, to_agent))
 
         if group:
             return self._evaluate(node_id, _describe_act(Act.PUBLISH, group), rule)
@@ -382,13 +388,13 @@ class AccessControl:
 
     def _policy_allows_message(self, policy: Policy, node_id: str, from_agent: int, to_agent: int) -> bool:
         sender = self._actor(policy, node_id, from_agent)
-        receiver = self._actor(policy, self._own, to_agent)
+        receiver = self._actor(policy, self._own_node_id, to_agent)
         return policy.find_for_message(sender, receiver) is not None
 
     def _act_to_reach(self, agent_id: int) -> tuple[Act, str]:
         """The act and the target of a message to an agent of this node, in the words of a policy."""
-        agent = self._directory.agents_of(self._own).get(agent_id)
-        claimed = _claims_of(agent) if agent is not None else ()
+        agent = self._directory.agents_of(self._own_node_id).get(agent_id)
+        claimed = _capabilities_of(agent) if agent is not None else ()
         return (Act.ASK, claimed[0]) if claimed else (Act.SEND, f"agent {agent_id}")
 
     def _belongs_to_other_node(self, node_id: str, agent_id: int) -> bool:
@@ -410,21 +416,21 @@ class AccessControl:
         Returns None while that cannot be decided yet, like ``may_send``.
         """
         key = node_id, group, agent_id
-        if key in self._publishers:
+        if key in self._allowed_publishers:
             return True
         act, target = (Act.SEND, EVERYONE) if group is None else (Act.PUBLISH, group)
         verdict = self.may(node_id, act, target, agent_id)
         if verdict:
-            if len(self._publishers) >= MAX_ADMITTED:
-                self._publishers.clear()
-            self._publishers[key] = None
+            if len(self._allowed_publishers) >= MAX_ADMITTED:
+                self._allowed_publishers.clear()
+            self._allowed_publishers[key] = None
             for call in self.on_sender:
                 call(node_id, agent_id)
         return verdict
 
     def may_publish_unsealed(self, node_id: str, group: str | None) -> bool:
         """Whether agents of this node may get what that node publishes to a group, or broadcasts, without a seal."""
-        if self.policy is None or group is None or node_id == self._own:
+        if self.enforced_or_observed is None or group is None or node_id == self._own_node_id:
             return True
         return self._evaluate_unsealed(node_id, group)
 
@@ -437,7 +443,11 @@ class AccessControl:
 
     def check_publish_unsealed(self, group: str | None) -> None:
         """Raises ``Refused`` if the policy requires messages to a group to be sealed."""
-        if self.policy is not None and group is not None and not self._evaluate_unsealed(self._own, group):
+        if (
+            self.enforced_or_observed is not None
+            and group is not None
+            and not self._evaluate_unsealed(self._own_node_id, group)
+        ):
             raise Refused(explain_unsealed_message(group))
 
     # -- any act, of another node or of this one -----------------------------------------------------------------------
@@ -449,7 +459,7 @@ class AccessControl:
         """
         if self.is_suspended or self.must_wait(node_id):
             return None
-        if node_id == self._own:
+        if node_id == self._own_node_id:
             # Local agents are trusted, except in queue groups: a forbidden member would take this node's messages away
             # from the allowed members.
             if act is Act.SUBSCRIBE:
@@ -457,40 +467,42 @@ class AccessControl:
             return True
         if agent_id is not None and self._belongs_to_other_node(node_id, agent_id):
             return None
-        if self.policy is None:
+        if self.enforced_or_observed is None:
             return True
         return self._evaluate_or_postpone(
             node_id, agent_id, _describe_act(act, target), self._rule(node_id, agent_id, act, target)
         )
 
-    def may_here(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> bool:
+    def may_this_node(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> bool:
         """Whether other nodes allow this to an agent of this node.
 
         A refusal is counted here, also if it is only observed, because no other node may get the request.
         """
-        if self.policy is None:
+        if self.enforced_or_observed is None:
             return True
-        return self._evaluate(self._own, _describe_act(act, target), self._rule(self._own, agent_id, act, target))
+        return self._evaluate(
+            self._own_node_id, _describe_act(act, target), self._rule(self._own_node_id, agent_id, act, target)
+        )
 
     def check(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> None:
-        """Raises ``Refused`` unless ``may_here`` is true, so that the user knows at once."""
-        if self.policy is not None and not self.may_here(act, target, agent_id):
-            raise Refused(self.explain(self._own, act, target))
+        """Raises ``Refused`` unless ``may_this_node`` is true, so that the user knows at once."""
+        if self.enforced_or_observed is not None and not self.may_this_node(act, target, agent_id):
+            raise Refused(self.explain(self._own_node_id, act, target))
 
     def check_below(self, act: Act, prefix: str) -> None:
         """Raises ``Refused`` unless this node may perform ``act`` on at least one name that begins with ``prefix``."""
 
         def rule(policy: Policy) -> bool:
-            return policy.allows_below(self._actor(policy, self._own, None), act, prefix)
+            return policy.allows_below(self._actor(policy, self._own_node_id, agent_id=None), act, prefix)
 
         pattern = pattern_below(prefix)
-        if not self._evaluate(self._own, _describe_act(act, pattern), rule):
-            raise Refused(explain_refusal(self._own, act, pattern, self.enforced, shown=f"{prefix}..."))
+        if not self._evaluate(self._own_node_id, _describe_act(act, pattern), rule):
+            raise Refused(explain_refusal(self._own_node_id, act, pattern, self.enforced, shown=f"{prefix}..."))
 
     def allows(self, act: Act, target: str = ANYTHING, agent_id: int | None = None) -> bool:
-        """Like ``may_here``, but nothing is counted."""
+        """Like ``may_this_node``, but nothing is counted."""
         policy = self.enforced
-        return policy is None or policy.find(self._actor(policy, self._own, agent_id), act, target) is not None
+        return policy is None or policy.find(self._actor(policy, self._own_node_id, agent_id), act, target) is not None
 
     def check_ask(self, capability: str, agent_id: int) -> None:
         """Raise ``Refused`` if a local agent certainly may not send to the agents with a capability.
@@ -499,21 +511,23 @@ class AccessControl:
         """
 
         def rule(policy: Policy) -> object:
-            actor = self._actor(policy, self._own, agent_id)
+            actor = self._actor(policy, self._own_node_id, agent_id)
             return policy.allows_some(actor, Act.SEND) or policy.find(actor, Act.ASK, capability)
 
-        if self.policy is not None and not self._evaluate(self._own, f"{Act.ASK} {capability}", rule):
-            raise Refused(self.explain(self._own, Act.ASK, capability))
+        if self.enforced_or_observed is not None and not self._evaluate(
+            self._own_node_id, f"{Act.ASK} {capability}", rule
+        ):
+            raise Refused(self.explain(self._own_node_id, Act.ASK, capability))
 
     def is_granted(self, node_id: str, act: Act, target: str = ANYTHING) -> bool:
         """Whether a line of the policy lets some agent of the node do this. False without a policy."""
-        policy = self.policy
-        return policy is not None and policy.find(self._actor(policy, node_id, None), act, target) is not None
+        policy = self.enforced_or_observed
+        return policy is not None and policy.find(self._actor(policy, node_id, agent_id=None), act, target) is not None
 
-    def may_some(self, node_id: str, act: Act) -> bool:
+    def may_on_some_target(self, node_id: str, act: Act) -> bool:
         """Whether a node may perform ``act`` on at least one target."""
         policy = self.enforced
-        is_allowed = policy is None or policy.allows_some(self._actor(policy, node_id, None), act)
+        is_allowed = policy is None or policy.allows_some(self._actor(policy, node_id, agent_id=None), act)
         return is_allowed and not self.must_wait(node_id)
 
     def may_offer(self, node_id: str, capability: str) -> bool:
@@ -521,26 +535,28 @@ class AccessControl:
 
         Skipping an agent during routing is not a refusal, so only a disagreement of the observed policy is counted.
         """
-        if self.policy is None:
+        if self.enforced_or_observed is None:
             return True
         actor = Actor(*self._name_and_roles(node_id))
         is_allowed = self.enforced is None or self.enforced.find(actor, Act.OFFER, capability) is not None
         if self.observed is not None and is_allowed != bool(self.observed.find(actor, Act.OFFER, capability)):
-            self._count(node_id, f"{Act.OFFER} {capability}", 1, is_allowed=is_allowed, observed_allows=not is_allowed)
+            self._count_verdicts(
+                node_id, f"{Act.OFFER} {capability}", count=1, is_allowed=is_allowed, observed_allows=not is_allowed
+            )
         return is_allowed
 
     # -- shared state --------------------------------------------------------------------------------------------------
 
-    def shows(self, key: str) -> bool:
+    def may_show_key(self, key: str) -> bool:
         """Whether a listing or a watch may show a key to this node. Counts a refusal by the observed policy."""
-        return self.allows(Act.READ, key) and (self.observed is None or self.may_here(Act.READ, key))
+        return self.allows(Act.READ, key) and (self.observed is None or self.may_this_node(Act.READ, key))
 
     def check_sealed(self, key: str, value: bytes | None) -> None:
         """Raises ``Refused`` if the policy requires the value of a key to be sealed, and this one is not.
 
         None stands for a value that cannot be sealed.
         """
-        if self.policy is not None and not self.may_write_value(self._own, key, value):
+        if self.enforced_or_observed is not None and not self.may_write_value(self._own_node_id, key, value):
             raise Refused(explain_unsealed(key))
 
     def may_write_value(self, node_id: str, key: str, value: bytes | None) -> bool:
@@ -549,20 +565,22 @@ class AccessControl:
             return True
         return self._evaluate(node_id, f"{Act.WRITE} {key} unsealed", lambda policy: not policy.needs_seal(key))
 
-    def may_hold(self, key: str, value: bytes | None) -> bool:
+    def may_store_value(self, key: str, value: bytes | None) -> bool:
         """Whether a key of shared state may have this value. The policy may require it to be sealed."""
         policy = self.enforced
         return policy is None or not policy.needs_seal(key) or (value is not None and is_sealed(value))
 
     def may_replicate_state(self, node_id: str) -> bool:
         """Whether a node may hold copies of all keys, and pass on others' writes: it may read and write everything."""
-        return self.enforced is None or self.enforced.keeps_state(self._actor(self.enforced, node_id, None))
+        return self.enforced is None or self.enforced.keeps_state(self._actor(self.enforced, node_id, agent_id=None))
 
     def count_replica_refusal(self) -> None:
         """Count a refusal if this node may store shared state for others, but the observed policy would forbid it."""
-        if self.may_replicate_state(self._own):
+        if self.may_replicate_state(self._own_node_id):
             self._evaluate(
-                self._own, KEEP_STATE, lambda policy: policy.keeps_state(self._actor(policy, self._own, None))
+                self._own_node_id,
+                REPLICA_ACT_TEXT,
+                lambda policy: policy.keeps_state(self._actor(policy, self._own_node_id, agent_id=None)),
             )
 
     # -- callers that have only roles, such as the tokens of a gateway -------------------------------------------------
@@ -579,7 +597,7 @@ class AccessControl:
     ) -> None:
         """Raises ``Refused`` if the roles do not allow this. It is counted here, for ``who`` or else for this node."""
         rule = partial(self._policy_allows_roles, roles=roles, act=act, target=target, reached=reached)
-        if not self._evaluate(who or self._own, _describe_act(act, target), rule):
+        if not self._evaluate(who or self._own_node_id, _describe_act(act, target), rule):
             raise Refused(self.explain(f"the role {' or '.join(roles)}", act, target))
 
     def _policy_allows_roles(
@@ -609,18 +627,18 @@ class AccessControl:
             return SUSPENDED
         if not group or policy is None:
             return explain_refused_message(node_id, to_agent)
-        if node_id != self._own and not self._rule(node_id, from_agent, Act.PUBLISH, group)(policy):
+        if node_id != self._own_node_id and not self._rule(node_id, from_agent, Act.PUBLISH, group)(policy):
             return self.explain(node_id, Act.PUBLISH, group)
         act = self.receiving_act(to_agent, group)
         if not self.allows(act, group, to_agent):
-            return self.explain(self._own, act, group)
+            return self.explain(self._own_node_id, act, group)
         if policy.needs_sealed_messages(group):
             return explain_unsealed_message(group)
         return explain_refused_message(node_id, to_agent)
 
     def receiving_act(self, agent_id: int, group: str) -> Act:
         """The permission that an agent of this node needs to receive a group's messages, given its queue groups."""
-        agent = self._directory.agents_of(self._own).get(agent_id)
+        agent = self._directory.agents_of(self._own_node_id).get(agent_id)
         is_queued = agent is not None and any(matches(pattern, group) for pattern, _ in agent.queues)
         return Act.SUBSCRIBE if is_queued else Act.WATCH
 
@@ -631,14 +649,18 @@ class AccessControl:
         """
         act, target = self._act_to_reach(to_agent)
         if act is Act.ASK and not self.allows(Act.OFFER, target):
-            return self.explain(self._own, Act.OFFER, target)
+            return self.explain(self._own_node_id, Act.OFFER, target)
         return self.explain(node_id, act, target)
 
     # -- actors: the subjects of decisions -----------------------------------------------------------------------------
 
     def actor_of(self, node_id: str) -> Actor:
         """The node with all of its agents, as the subject of a decision."""
-        return Actor(node_id) if self.policy is None else self._actor(self.policy, node_id, None)
+        return (
+            Actor(node_id)
+            if self.enforced_or_observed is None
+            else self._actor(self.enforced_or_observed, node_id, agent_id=None)
+        )
 
     def certified_actor(self, policy: Policy, node_id: str, certificate: bytes, *, is_former: bool = False) -> Actor:
         """Build an actor from a certificate alone, for a node that need not be running.
@@ -661,7 +683,7 @@ class AccessControl:
             agents = self._directory.agents_of(node_id)
             # An agent whose record has not arrived is left out, and so has no capabilities.
             chosen = agents.values() if agent_id is None else filter(None, [agents.get(agent_id)])
-            claimed = dict.fromkeys(name for agent in chosen for name in _claims_of(agent))
+            claimed = dict.fromkeys(name for agent in chosen for name in _capabilities_of(agent))
             if len(self._actors) >= MAX_ACTORS:
                 self._actors.clear()
             actor = self._actors[policy, node_id, agent_id] = policy.actor(*self._name_and_roles(node_id), claimed)
@@ -695,10 +717,10 @@ class AccessControl:
         is_allowed = self.enforced is None or bool(rule(self.enforced))
         observed_allows = is_allowed if self.observed is None else bool(rule(self.observed))
         if not (is_allowed and observed_allows):
-            self._count(who, what, count, is_allowed=is_allowed, observed_allows=observed_allows)
+            self._count_verdicts(who, what, count, is_allowed=is_allowed, observed_allows=observed_allows)
         return is_allowed
 
-    def _count(self, who: str, what: str, count: int, *, is_allowed: bool, observed_allows: bool) -> None:
+    def _count_verdicts(self, who: str, what: str, count: int, *, is_allowed: bool, observed_allows: bool) -> None:
         """Count an act that the enforced policy (``is_allowed``), the observed policy, or both have refused."""
         # Mark the refusal only if two policies disagree. Without an enforced policy, all refusals are observed ones.
         observed = ""
@@ -735,7 +757,7 @@ def _describe_act(act: Act, target: str) -> str:
     return f"{act} {target}"
 
 
-def _claims_of(agent: AgentRecord) -> tuple[str, ...]:
+def _capabilities_of(agent: AgentRecord) -> tuple[str, ...]:
     """An agent's capabilities. For a policy, the name of keyed agents is a capability of the agent that hosts them."""
     return (*agent.capabilities, agent.metadata[KEYED]) if KEYED in agent.metadata else agent.capabilities
 

@@ -46,10 +46,9 @@ def term_starts(book: RulingBook, delegate: KeyNames | None = None) -> list[int]
     starts = []
     for signed in book:
         is_by_root = signed.signer is None
-        # The ruling that begins a term carries an *amendment* of the kind TERM. Its ``about`` begins with a hash of the
-        # former delegate's keys, in either of the two forms in ``KeyNames``.
+        # The amendment's ``about`` begins with a hash of the former delegate's keys, in either form of ``KeyNames``.
         amendment = amendment_in(signed.ruling) if is_by_root else None
-        if amendment is None or amendment.kind is not AmendmentKind.TERM:
+        if amendment is None or amendment.kind is not AmendmentKind.POLICY_TERM:
             continue
         if delegate is None or amendment.about.startswith((delegate.holder, delegate.fingerprint)):
             starts.append(signed.ruling.number)

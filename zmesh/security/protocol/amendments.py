@@ -1,12 +1,15 @@
-"""Amendments: rulings that change a machine's roles, withdraw an invitation, release a name, or begin a term.
+"""Amendments: newer kinds of CA decisions, stored in the format of the older ones (docs/spec/04-trust.md, section 8).
 
-A *ruling* is a CA's signed decision. Normally its ``subject`` is the hash of a machine's keys, which it revokes,
-reinstates or makes a CA. An amendment reuses that format for other decisions: its subject is a hash of what it is
-about, and its content is in the field ``certificate``. A *term* is a range of policy numbers (``policy/terms.py``).
+A ``Ruling`` is a signed decision of a certificate authority (CA). A plain ruling revokes a machine, reinstates it, or
+gives it a *delegation*: the right to act as a CA too. An *amendment* decides something else, such as a machine's roles.
 
-Nodes of earlier versions do not know amendments, but must store them and pass them on, so that all nodes have the same
-rulings. An amendment therefore has ``Standing.MEMBER``, like a ruling that undoes a revocation. Its subject matches no
-machine's keys, so it has no effect on such a node (docs/spec/04-trust.md, section 8).
+Nodes of earlier versions do not know amendments, but must store them and pass them on. So an amendment is made to look
+like the reinstatement of a machine that does not exist:
+
+    field of Ruling   in a reinstatement             in an amendment
+    standing          MEMBER                         MEMBER
+    subject           identifies a machine's keys    a hash of what is amended, which matches no keys
+    certificate       empty                          the encoded ``Amendment`` or ``NameRelease``
 """
 
 from __future__ import annotations
@@ -28,21 +31,34 @@ class AmendmentKind(enum.StrEnum):
 
     ROLES = "roles"
     WITHDRAWAL = "withdrawal"
-    TERM = "term"
+    POLICY_TERM = "term"
 
 
 class Amendment(Struct, frozen=True, array_like=True):
     """The content of an amendment, which is encoded in its ruling's field ``certificate``."""
 
     kind: AmendmentKind
-    # For ROLES, ``about`` is the hash of a machine's keys. For WITHDRAWAL, it is the label of an invitation. For TERM,
-    # it identifies the former delegated CA's keys and the term.
+    # This identifies what is amended. The three constructors below show its form for each kind.
     about: bytes
     roles: Annotated[tuple[Annotated[str, Meta(max_length=MAX_ROLE_LENGTH)], ...], Meta(max_length=MAX_ROLES)] = ()
 
     @classmethod
+    def setting_roles(cls, key_hash: bytes, roles: tuple[str, ...]) -> Amendment:
+        """New roles for the machine whose public keys have this hash."""
+        return cls(AmendmentKind.ROLES, key_hash, roles)
+
+    @classmethod
+    def beginning_policy_term(cls, term: int, former_ca: bytes) -> Amendment:
+        """The start of a *term*: a new range of numbers for access policies, above all earlier ones.
+
+        When a machine loses its delegation, the root CA begins a term, so that the machine's policies stop counting
+        (``policy/terms.py``). ``former_ca`` identifies that machine's keys, or is empty if there is no such machine.
+        """
+        return cls(AmendmentKind.POLICY_TERM, former_ca + term.to_bytes(4, "big"))
+
+    @classmethod
     def withdrawing(cls, label: str) -> Amendment:
-        """The withdrawal of an invitation."""
+        """The withdrawal of the invitation whose public id is ``label``."""
         return cls(AmendmentKind.WITHDRAWAL, label.encode())
 
     @property
@@ -107,8 +123,8 @@ def release_in(ruling: Ruling) -> NameRelease | None:
     return release if release.subject == ruling.subject else None
 
 
-def without_mark(roles: Iterable[str]) -> tuple[str, ...]:
-    """The roles that users have given: the mark of an ephemeral machine is stored among them, but is no role."""
+def without_ephemeral_mark(roles: Iterable[str]) -> tuple[str, ...]:
+    """Drop the pseudo-role by which a certificate marks a short-lived machine, such as an autoscaled worker."""
     return tuple(role for role in roles if role != EPHEMERAL_MARK)
 
 
@@ -116,12 +132,14 @@ class RoleChanges(Struct, frozen=True):
     """The roles that have changed since machines were certified. A machine is identified by the hash of its keys."""
 
     # These roles replace those in each machine's certificate.
-    given: Mapping[bytes, tuple[str, ...]] = {}
+    new_roles: Mapping[bytes, tuple[str, ...]] = {}
     # These machines have no delegation, although their certificates may still have the role ``authority``.
     without_delegation: frozenset[bytes] = frozenset()
 
     def roles_of(self, holder: bytes, certified: tuple[str, ...]) -> tuple[str, ...]:
         """The roles of the machine with the key hash ``holder``. ``certified`` are those in its certificate."""
         has_delegation = AUTHORITY_ROLE in certified and holder not in self.without_delegation
-        others = (role for role in without_mark(self.given.get(holder, certified)) if role != AUTHORITY_ROLE)
+        others = (
+            role for role in without_ephemeral_mark(self.new_roles.get(holder, certified)) if role != AUTHORITY_ROLE
+        )
         return (AUTHORITY_ROLE, *others) if has_delegation else tuple(others)

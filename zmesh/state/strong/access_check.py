@@ -89,7 +89,7 @@ class StrongAccessCheck:
 
     def check(self, txn: Txn) -> None:
         """Raise ``Refused`` unless the policy allows this node to run the transaction."""
-        if self._access.policy is not None:
+        if self._access.enforced_or_observed is not None:
             for act, target in self._needs_to_check(self._own, needs_of(txn)):
                 self._access.check(act, target)
             for put in puts_of(txn):
@@ -97,7 +97,7 @@ class StrongAccessCheck:
 
     def is_allowed(self, node_id: str, message: StrongMessage) -> bool | None:
         """Whether the policy allows a node's request. None means "not known yet": the node should retry."""
-        if self._access.policy is None:
+        if self._access.enforced_or_observed is None:
             return True
         if not all(
             self._access.may_write_value(node_id, put.key, put.value)
@@ -139,7 +139,7 @@ class StrongAccessCheck:
         After a policy change, a node may hold a lock or job that is now forbidden to it. That lease is left to expire,
         which gives the node time to stop. Revoking the lease would free a lock that is still in use.
         """
-        if self._access.policy is None:
+        if self._access.enforced_or_observed is None:
             return message
         return RenewLeases(message.ticket, [lease for lease in message.leases if self._may_renew(node_id, lease)])
 
@@ -151,8 +151,8 @@ class StrongAccessCheck:
             for need in _needs_of_key(Act.WRITE, key)
         )
         if node_id == self._own:
-            # ``may`` trusts this node, whereas ``may_here`` judges it as other nodes would.
-            return all(self._access.may_here(*need) for need in held)
+            # ``may`` trusts this node, whereas ``may_this_node`` judges it as other nodes would.
+            return all(self._access.may_this_node(*need) for need in held)
         # A node whose rights are not known yet (None) keeps its lease.
         return all(self._access.may(node_id, *need) is not False for need in held)
 
@@ -178,7 +178,7 @@ class StrongAccessCheck:
     def explain(self, node_id: str, message: StrongMessage) -> str:
         """Explain why a request was refused, usually by naming the first missing permission."""
         for put in self._puts_to_check_for_encryption(message):
-            if not self._access.may_hold(put.key, put.value):
+            if not self._access.may_store_value(put.key, put.value):
                 return explain_unsealed(put.key)
         if self._forges_caller(node_id, message):
             return f"the node {node_id} may only spawn jobs with itself as the caller"

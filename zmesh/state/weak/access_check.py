@@ -72,7 +72,7 @@ class WeakAccessCheck:
         self._unwritable: dict[int, list[Dot]] = {}
 
     @property
-    def is_open(self) -> bool:
+    def allows_everything(self) -> bool:
         """Whether every node may do everything: there is no policy, or it is only observed."""
         return self._access.enforced is None
 
@@ -135,7 +135,7 @@ class WeakAccessCheck:
 
     def shows(self, key: str) -> bool:
         """Whether listings and watches on this node may show a key. They never show zmesh's own keys."""
-        return not key.startswith(RESERVED_KEYS) and self._access.shows(key)
+        return not key.startswith(RESERVED_KEYS) and self._access.may_show_key(key)
 
     @property
     def is_restricted(self) -> bool:
@@ -148,7 +148,7 @@ class WeakAccessCheck:
 
     def may_have(self, node_id: str) -> bool:
         """Whether a node may have copies of shards at all."""
-        return self._access.may_some(node_id, Act.READ) or self._access.may_some(node_id, Act.WRITE)
+        return self._access.may_on_some_target(node_id, Act.READ) or self._access.may_on_some_target(node_id, Act.WRITE)
 
     def may_get(self, node_id: str, message: Message) -> bool:
         """Whether a node may get a message. Messages without data are always allowed, so that hand-overs work."""
@@ -158,7 +158,7 @@ class WeakAccessCheck:
         """The part of a message that the policy allows, or None if it allows nothing."""
         if self._access.must_wait(node_id):
             return None
-        if self.is_open or self.may_replicate(node_id):
+        if self.allows_everything or self.may_replicate(node_id):
             return message
         if self._clock() < self._hand_over_deadlines.get(node_id, 0.0):
             return message

@@ -213,7 +213,7 @@ class ControlProcess(MachineProcess):
 
     def awaited(self) -> set[str]:
         """Return the nodes that should appear in the registry soon: new members, and those asked to admit this node."""
-        return self._notices.awaited().union(self.machine.hosts())
+        return self._notices.awaited().union(self.machine.seed_names())
 
     # -- inputs --------------------------------------------------------------------------------------------------------
 
@@ -453,7 +453,7 @@ class SimulatedControl:
     def statistics(self) -> ControlStatistics:
         process = self._process
         # Handshakes are not counted here, so the number of known peers stands in for them.
-        known_peers = len(process.addresses.address_of) or len(process.machine.hosts())
+        known_peers = len(process.addresses.address_of) or len(process.machine.seed_names())
         view = process.machine.view
         return ControlStatistics(
             frames_sent=process.sent,

@@ -82,7 +82,7 @@ class ForgivesWithEachMessage(Membership):
     """The ablation: it does not remember that it has forgiven the delay."""
 
     def begin(self, now: float) -> None:
-        self.excused_at = -FOREVER
+        self.own_pause_detected_at = -FOREVER
         super().begin(now)
 
 

@@ -136,7 +136,7 @@ def test_frozen_process_is_suspected_by_all(machines: int, each: int, limit_s: f
 
 def test_client_suspects_a_frozen_server_that_it_does_not_monitor() -> None:
     mesh = Machines(nodes(1, 6) | nodes(1, 1, NodeKind.CLIENT))
-    frozen = next(name for name in mesh.names if name not in mesh.node("m0/client0").machine.state.beside)
+    frozen = next(name for name in mesh.names if name not in mesh.node("m0/client0").machine.state.heartbeat_partners)
     mesh.world.hosts[frozen].pause_for(4.0)
     assert mesh.time_until_all_report(MemberEventKind.SUSPECTED, [frozen]) < 2.6
 
@@ -173,7 +173,7 @@ def test_node_that_returns_from_a_partition_removes_nobody_else() -> None:
 def test_observers_without_heartbeats_refute_an_accusation() -> None:
     mesh = Machines(nodes(12, 1))
     victim = mesh.names[5]
-    beside = mesh.node(victim).machine.state.beside
+    beside = mesh.node(victim).machine.state.heartbeat_partners
     mesh.world.network.apply(Rule((victim,), beside, cut=True))
     mesh.world.run_for(20.0)
     assert mesh.reported(MemberEventKind.SUSPECTED) == {victim}
@@ -183,7 +183,7 @@ def test_observers_without_heartbeats_refute_an_accusation() -> None:
 def test_node_suspects_one_that_it_uses_and_can_no_longer_hear() -> None:
     mesh = Machines(nodes(12, 1))
     caller = mesh.node(mesh.names[0])
-    worker = next(name for name in mesh.names[1:] if name not in caller.machine.state.beside)
+    worker = next(name for name in mesh.names[1:] if name not in caller.machine.state.heartbeat_partners)
     for pause_s in (5.0, 0.25, 0.0):
         mesh.sent.clear()
         caller.host.call(lambda now: caller.perform_all(caller.machine.heard(now, [worker])))

@@ -97,10 +97,10 @@ class Listening(Membership):
     """Takes in what a revoked node says."""
 
     def receive(self, now: float, sender: str, message: MembershipMessage) -> Sequence[MembershipEffect]:
-        certificate = self.state.excluded.pop(sender, None)
+        certificate = self.state.revoked.pop(sender, None)
         effects = super().receive(now, sender, message)
         if certificate is not None:
-            self.state.excluded[sender] = certificate
+            self.state.revoked[sender] = certificate
         return effects
 
 

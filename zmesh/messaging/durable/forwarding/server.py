@@ -198,7 +198,7 @@ class ForwardingServer:
         if span.target:
             decode_target(span.target)
         acts = (Act.PUBLISH,) if span.group else (Act.SEND, Act.ASK)
-        may_send = any(self._runtime.access.may_some(span.from_node, act) for act in acts)
+        may_send = any(self._runtime.access.may_on_some_target(span.from_node, act) for act in acts)
         # A node may forward only its own messages: ``origin`` is the claimed sender, and ``from_node`` the link's peer.
         return may_send and span.origin == span.from_node and check_origin(span, self._signer)
 

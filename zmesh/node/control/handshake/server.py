@@ -48,7 +48,8 @@ from zmesh.security import (
     VerifiedCertificate,
     Verifier,
 )
-from zmesh.security.ca.authority import NameTaken, seal_answer
+from zmesh.security.ca.authority import NameTaken
+from zmesh.security.ca.enrolment import seal_answer
 from zmesh.security.ca.inventory import is_withdrawn
 from zmesh.security.ca.name_reuse import NameReuse
 from zmesh.security.crypto.certificates import is_ephemeral, prove
@@ -363,7 +364,9 @@ class HandshakeServer:
                 self._now_ms(),
                 # ``KeyNames`` takes a hash and a fingerprint, but only the hash is known here.
                 is_revoked=lambda holder: self._is_revoked(KeyNames(holder, holder)),
-                roles=self._rulings.role_changes().given.get(holder_of(verified.curve_public, verified.signing_public)),
+                roles=self._rulings.role_changes().new_roles.get(
+                    holder_of(verified.curve_public, verified.signing_public)
+                ),
             )
             sealed = seal_answer(certificate, self._identity.gate_secret, verified.curve_public).sealed
         except CertificateRefused as refusal:
