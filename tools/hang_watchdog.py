@@ -218,7 +218,7 @@ class HangWatchdog:
         if job is not None:
             failure = WorkerHung(reason)
             add_stacks(failure, [frame_stack(frame)])
-            job.abort(failure)
+            job.stop_and_fail(failure)
         raise WorkerHung(reason)
 
 

@@ -8,7 +8,7 @@ from collections import namedtuple
 
 import pytest
 
-from zmesh.functions.plain_values import MAX_TEXT_CHARS, WILDCARD, agree, plain_checksum
+from zmesh.functions.plain_values import MAX_TEXT_CHARS, WILDCARD, agree, stable_checksum
 
 TIMES = (
     datetime.datetime(2026, 12, 30, 7, 0, 1, 0, datetime.UTC),
@@ -42,7 +42,7 @@ def of_framework(module, **fields):
 
 
 def is_alike(*values):
-    return len({plain_checksum(0, value) for value in values}) == 1
+    return len({stable_checksum(0, value) for value in values}) == 1
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_other_values_count(values):
 
 def test_a_value_that_is_compared_as_prose_may_have_random_ids_and_floats():
     first, same, other = (
-        plain_checksum(0, [order, uuid.uuid4(), seconds / 3], as_prose=True)
+        stable_checksum(0, [order, uuid.uuid4(), seconds / 3], as_prose=True)
         for order, seconds in [(1.5, 1), (1.5, 2), (2.5, 2)]
     )
     assert first == same != other
@@ -146,11 +146,11 @@ def test_a_new_field_with_a_default_does_not_count():
 
 
 def test_a_value_that_cannot_be_serialized_agrees_with_any_other():
-    assert plain_checksum(0, object()) == WILDCARD
+    assert stable_checksum(0, object()) == WILDCARD
     assert agree([5, WILDCARD], [5, 6])
     assert not agree([5, WILDCARD], [6, 6])
     assert not agree([5], [5, 6])
 
 
 def test_the_stored_checksums_never_change():
-    assert plain_checksum("order", [17, {"note": f"at {TIMES[0]}"}, Message("a"), {2.5}]) == 17544266702984520130
+    assert stable_checksum("order", [17, {"note": f"at {TIMES[0]}"}, Message("a"), {2.5}]) == 17544266702984520130

@@ -323,11 +323,11 @@ def test_only_calls_that_are_overdue_and_still_run_are_a_problem():
     async def test(pool):
         finished = pool.run(int)
         await finished.future
-        pool.expect_end(finished)
+        pool.track_abandoned(finished)
         (first,), first_may_end = await occupy(pool, 1)
         (second,), second_may_end = await occupy(pool, 1)
         for call, count in ((first, 1), (second, 2)):
-            pool.expect_end(call)
+            pool.track_abandoned(call)
             await until(lambda count=count: f"({count}/3 concurrency" in repr(incidents.problems()), "it is reported")
         first_may_end.set()
         await first.future

@@ -142,13 +142,13 @@ class Invocation:
         )
 
     async def perform(self, step: Step) -> Any:
-        """Run a step once, without retries. A step that ``is_plain`` is not async, and runs in a thread."""
+        """Run a step once, without retries. A sync step runs in a thread."""
         call = step.call
         try:
             if self._middleware is not None:
-                in_thread = partial(self.call_in_thread, self._step_threads) if step.is_plain else None
+                in_thread = partial(self.call_in_thread, self._step_threads) if step.is_sync else None
                 return await self._middleware.run(self.describe(step.name), call, in_thread)
-            return await (self.call_in_thread(self._step_threads, call) if step.is_plain else call())
+            return await (self.call_in_thread(self._step_threads, call) if step.is_sync else call())
         except BaseException as error:
             # This turns ``SystemExit`` and the like into a ``RuntimeError``. For ordinary exceptions, it returns.
             raise_as_failure(error)
@@ -163,7 +163,7 @@ class JobInvocation(Invocation):
         """Whether the job still runs, and on the current event loop."""
         raise NotImplementedError
 
-    def abort(self, error: Exception) -> None:
+    def stop_and_fail(self, error: Exception) -> None:
         """Fail the attempt, whatever its function does from now on."""
         raise NotImplementedError
 

@@ -126,16 +126,15 @@ class MiddlewareChain:
         return self._run_on_loop(info, lambda: result) if inspect.isawaitable(result) else result
 
     async def stream(
-        self, info: CallInfo, call: Call, items_of: Callable[[Call], AsyncGenerator[Any]], *, is_plain: bool
+        self, info: CallInfo, call: Call, items_of: Callable[[Call], AsyncGenerator[Any]], *, is_sync: bool
     ) -> AsyncGenerator[Any]:
         """Yield the items of a streaming function, with the middleware around the whole iteration.
 
         ``items_of(call)`` makes the call and iterates over its result, running all sync code in one thread.
-        ``is_plain`` is true for a sync function.
         """
         async with AsyncExitStack() as stack:
             await self._enter_async(stack, info)
-            if is_plain:
+            if is_sync:
                 source = None
                 async with aclosing(items_of(partial(self._stream_in_thread, info, call))) as items:
                     async for item in items:

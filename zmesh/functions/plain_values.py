@@ -132,7 +132,7 @@ class _Place(Enum):
     MESSAGE = auto()
 
 
-def plain_checksum(
+def stable_checksum(
     key: int | str, value: object, name: str = "", *, as_prose: bool = False, ignores_temporary: bool = False
 ) -> int:
     """Return the checksum of an argument. ``key`` is its position, or its ``name`` if it has no position.

@@ -513,7 +513,7 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
             self.is_cancelled = True
             self.get_loop().call_soon(self.on_done, self.work, self)
             self.work = None
-            self.server.threads.expect_end(self)
+            self.server.threads.track_abandoned(self)
 
     def cancelled(self) -> bool:
         return self.is_cancelled

@@ -116,7 +116,9 @@ class Signature:
         """Work out the parameters that callers see: without the context, and with ``key`` for an actor's method."""
         parameters = list(declared.parameters.values())
         hints = {
-            parameter.name: _hint(parameter.annotation, innermost, self.name, f"parameter {parameter.name}")
+            parameter.name: _evaluate_annotation(
+                parameter.annotation, innermost, self.name, f"parameter {parameter.name}"
+            )
             for parameter in parameters
         }
 
@@ -131,12 +133,12 @@ class Signature:
             parameters.append(inspect.Parameter("key", inspect.Parameter.KEYWORD_ONLY))
             hints["key"] = Annotated[str, "The key that selects the actor. Each key has its own state."]
         for index, parameter in enumerate(parameters):
-            parameters[index], hints[parameter.name] = _without_field(parameter, hints[parameter.name])
+            parameters[index], hints[parameter.name] = _unwrap_pydantic_field(parameter, hints[parameter.name])
 
         self.parameters = tuple(parameters)
         self.hints = hints
         self.names = tuple(parameter.name for parameter in parameters)
-        self._by_position = tuple(
+        self._positional_names = tuple(
             parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD
         )
         self._defaults = {
@@ -146,22 +148,26 @@ class Signature:
     def _init_arguments_codec(self) -> None:
         """Generate a ``Struct`` with one field for each parameter, and create its reader and writer."""
         fields = [
-            (parameter.name, self._checked_field_type(parameter, self.hints[parameter.name]), _default(parameter))
+            (
+                parameter.name,
+                self._checked_field_type(parameter, self.hints[parameter.name]),
+                _struct_default(parameter),
+            )
             for parameter in self.parameters
         ]
-        self._struct = msgspec.defstruct(
+        self._arguments_struct = msgspec.defstruct(
             "Arguments", fields, module=ARGUMENTS_MODULE, kw_only=True, forbid_unknown_fields=True
         )
         arguments = self._resolved_arguments({name: hint for name, hint, _ in fields})
         self._arguments_type = arguments
         # The server reads the arguments into the struct. A caller writes them from a dict, which may omit some.
-        self._arguments = Reader(arguments)
+        self._arguments_reader = Reader(arguments)
         self._arguments_writer = Writer(arguments.as_typed_dict())
         self._write_arguments_quickly = self._arguments_writer.quickly
 
     def _init_result(self, declared: inspect.Signature, layers: Sequence[Any]) -> None:
         """Decide whether the function is a stream, and create the reader and writer of its result or of its items."""
-        result = _hint(declared.return_annotation, layers[-1], self.name, "the result")
+        result = _evaluate_annotation(declared.return_annotation, layers[-1], self.name, "the result")
         self._return_hint = result
         bare_hint = _without_metadata(result)
         origin = typing.get_origin(bare_hint) or bare_hint
@@ -171,7 +177,7 @@ class Signature:
             item_types = typing.get_args(bare_hint)
             result = item_types[0] if item_types else Any
 
-        result_type = _resolved(result, self._namespace, self.name, "the result")
+        result_type = _resolve_hint(result, self._namespace, self.name, "the result")
         self.result = Reader(result_type)
         self._result_writer = Writer(result_type)
         self._checks_result = bool(result_type.traits & {graph.CONSTRAINTS, graph.PYDANTIC_CONSTRAINTS})
@@ -192,11 +198,11 @@ class Signature:
 
     def _resolved_arguments(self, hints: dict[str, Any]) -> graph.Record:
         try:
-            return typing.cast("graph.Record", resolve(self._struct, self._namespace))
+            return typing.cast("graph.Record", resolve(self._arguments_struct, self._namespace))
         except Mismatch as error:
             # Resolve the parameters one by one, so that the error names the one at fault.
             for name, hint in hints.items():
-                _resolved(hint, self._namespace, self.name, f"parameter {name}")
+                _resolve_hint(hint, self._namespace, self.name, f"parameter {name}")
             raise UsageError(f"{self.name}: its parameters cannot be serialized: {error}") from None
 
     def fields_at(self, path: Sequence[str]) -> list[str]:
@@ -221,7 +227,7 @@ class Signature:
     def pack_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Encode only what the caller passes, so that the server's defaults apply. Raises ``InvalidArguments``."""
         named: Mapping[str, Any]
-        names = self._by_position
+        names = self._positional_names
         count = len(args)
         # A single positional argument is the usual case, and this takes a third of the time of ``zip``.
         if count == 1 and names:
@@ -231,10 +237,10 @@ class Signature:
 
         # If an argument has got lost, it was given twice, or there were too many.
         if len(named) != count + len(kwargs):
-            for name in self._by_position[: len(args)]:
+            for name in self._positional_names[: len(args)]:
                 if name in kwargs:
                     raise InvalidArguments.at(self.name, name, "given twice, by position and by keyword")
-            taken = ", ".join(self._by_position) or "nothing"
+            taken = ", ".join(self._positional_names) or "nothing"
             raise InvalidArguments.at(
                 self.name, "", f"got too many positional arguments ({len(args)}): it takes {taken} by position"
             )
@@ -268,16 +274,20 @@ class Signature:
         try:
             if not declared_only:
                 # This fast path cannot misread JSON, which is never a valid MessagePack map.
-                return asdict(self._arguments.quickly(payload))
+                return asdict(self._arguments_reader.quickly(payload))
         except UNREADABLE:
             pass
         try:
-            return asdict(self._arguments.read(payload or b"{}", as_json=is_json(payload), declared_only=declared_only))
+            return asdict(
+                self._arguments_reader.read(payload or b"{}", as_json=is_json(payload), declared_only=declared_only)
+            )
         except Mismatch as error:
             path = error.path
             problem = error.problem
+        raise InvalidArguments.at(self.name, path, self._with_advice(path, problem))
 
-        # The arguments are invalid. Add advice for the common mistakes.
+    def _with_advice(self, path: str, problem: str) -> str:
+        """Return the description of invalid arguments, with advice for the common mistakes."""
         is_unknown = problem == UNKNOWN
         if not path:
             problem = f"the arguments must be one JSON object or MessagePack map: {problem}"
@@ -287,16 +297,16 @@ class Signature:
             problem += f". To set a timeout in Python, use remote({self.name}, timeout_s=...)"
         elif path in JobOptions._fields and is_unknown:
             problem += f". To set this option of a job in Python, use remote({self.name}, {path}=...).spawn(...)"
-        raise InvalidArguments.at(self.name, path, problem)
+        return problem
 
     def arguments_as_json(self, arguments: Mapping[str, Any]) -> bytes:
         """Checked arguments, with only their declared fields. Raises ``Mismatch``."""
-        return write(reduce_to_declared(self._recorded_arguments.type, arguments), as_json=True)
+        return write(reduce_to_declared(self._job_arguments_reader.type, arguments), as_json=True)
 
     def record_arguments(self, arguments: Mapping[str, Any]) -> bytes:
         """Encode checked arguments for a job's history, with the values of default factories. Raises ``Mismatch``."""
         given = {name: value for name, value in arguments.items() if value is not self._defaults.get(name, _EMPTY)}
-        return self._recorded_arguments.record_checked(given)
+        return self._job_arguments_reader.record_checked(given)
 
     def restore_arguments(self, data: Payload) -> dict[str, Any]:
         """The arguments from ``record_arguments``, or from the payload of a call. Raises ``InvalidArguments``."""
@@ -304,21 +314,21 @@ class Signature:
         if not wire.is_snapshot(data):
             return self.read_arguments(data)
         try:
-            given = self._recorded_arguments.restore(data)
+            given = self._job_arguments_reader.restore(data)
         except Mismatch as error:
             raise InvalidArguments.at(self.name, error.path, error.problem) from None
-        for field in self._recorded_arguments.type.fields:  # type: ignore[attr-defined]  # arguments are a record
+        for field in self._job_arguments_reader.type.fields:  # type: ignore[attr-defined]  # arguments are a record
             if field.name not in given and field.name not in self._defaults:
                 raise InvalidArguments.at(self.name, field.name, MISSING)
         for name in given:
             if name not in self.names:
                 raise InvalidArguments.at(self.name, name, UNKNOWN)
-        return asdict(self._struct(**given))
+        return asdict(self._arguments_struct(**given))
 
     @cached_property
-    def _recorded_arguments(self) -> Reader:
+    def _job_arguments_reader(self) -> Reader:
         """Records and restores a job's arguments, as a dict instead of the ``Struct``."""
-        return Reader(typing.cast("graph.Record", self._arguments.type).as_typed_dict())
+        return Reader(typing.cast("graph.Record", self._arguments_reader.type).as_typed_dict())
 
     def write_reply(self, value: object, call: Payload) -> bytes:
         """A result or an item, in the form that the payload of its call asks for. Raises ``TypeError``."""
@@ -352,7 +362,7 @@ class Signature:
         # The import is deferred, because programs that only call functions do not need it.
         from zmesh.functions import schemas
 
-        arguments = schemas.arguments_schema(self._arguments, self._defaults, self.text)
+        arguments = schemas.arguments_schema(self._arguments_reader, self._defaults, self.text)
         result = schemas.schema_of(self.result.type, is_result=True)
         info = FunctionInfo(
             name=self.name, description=self.text, stream=self.is_stream, arguments=arguments, result=result
@@ -373,7 +383,7 @@ def result_reader(function: Callable[..., Any], name: str) -> Reader:
     except (TypeError, ValueError):
         # Some built-in functions have no signature.
         annotation = _EMPTY
-    hint = _hint(annotation, inner, name, "the result")
+    hint = _evaluate_annotation(annotation, inner, name, "the result")
     awaited = _without_metadata(hint)
     if typing.get_origin(awaited) in (collections.abc.Awaitable, collections.abc.Coroutine):
         hint = typing.get_args(awaited)[-1]
@@ -382,7 +392,7 @@ def result_reader(function: Callable[..., Any], name: str) -> Reader:
         reader = reader_of(hint)
         return reader.keeping_classes if isinstance(hint, typing.TypeVar) else reader
     names = _namespace_of(inner)
-    return Reader(_resolved(_serializable_members(hint, names), names, name, "the result"))
+    return Reader(_resolve_hint(_serializable_members(hint, names), names, name, "the result"))
 
 
 def _serializable_members(hint: Any, names: Mapping[str, Any]) -> Any:
@@ -402,7 +412,7 @@ def context_parameter(function: Callable[..., Any]) -> tuple[str, type] | tuple[
     with suppress(UsageError, TypeError, ValueError):
         first, *_ = declared_signature(function).parameters.values()
         *_, inner = layers_of(function)
-        hint = _hint(first.annotation, inner, "", first.name)
+        hint = _evaluate_annotation(first.annotation, inner, "", first.name)
         if _is_context(hint):
             return first.name, _context_class(hint)
     return None, None
@@ -420,7 +430,7 @@ def declared_signature(function: Callable[..., Any]) -> inspect.Signature:
     return inspect.signature(function)
 
 
-def _resolved(hint: Any, names: Mapping[str, Any], function: str, what: str) -> graph.Type:
+def _resolve_hint(hint: Any, names: Mapping[str, Any], function: str, what: str) -> graph.Type:
     try:
         return resolve(Any if hint in (typing.NoReturn, typing.Never) else hint, names)
     except Mismatch as error:
@@ -434,12 +444,12 @@ def _without_metadata(hint: Any) -> Any:
     return without_aliases(hint.__origin__) if typing.get_origin(hint) is Annotated else hint
 
 
-def _hint(annotation: Any, function: Any, name: str, what: str) -> Any:
+def _evaluate_annotation(annotation: Any, function: Any, name: str, what: str) -> Any:
     """Evaluate an annotation in the function's namespace. ``name`` and ``what`` are for the ``UsageError``."""
     if annotation is _EMPTY:
         return Any
     try:
-        hint = evaluated(annotation, getattr(function, "__globals__", {}), _enclosed(function))
+        hint = evaluated(annotation, getattr(function, "__globals__", {}), _closure_names(function))
         # Aliases are evaluated lazily. Force that here, so that an error gets the message below.
         without_aliases(hint)
     except (NameError, TypeError, AttributeError, SyntaxError) as error:
@@ -451,7 +461,7 @@ def _hint(annotation: Any, function: Any, name: str, what: str) -> Any:
 
 
 def _namespace_of(function: Any) -> Mapping[str, Any]:
-    return collections.ChainMap(_enclosed(function), getattr(function, "__globals__", {}))
+    return collections.ChainMap(_closure_names(function), getattr(function, "__globals__", {}))
 
 
 def pack_named(function: str, arguments: Mapping[str, Any], encode: Callable[[Any], bytes] = write) -> bytes:
@@ -476,7 +486,7 @@ def _fields_of(resolved: graph.Type) -> list[graph.RecordField]:
     return core.fields if isinstance(core, graph.Record) else []
 
 
-def _enclosed(function: Any) -> dict[str, Any]:
+def _closure_names(function: Any) -> dict[str, Any]:
     """The names that a nested function takes from the one around it, and its type parameters."""
     names = {parameter.__name__: parameter for parameter in getattr(function, "__type_params__", ())}
     if inspect.isfunction(function):
@@ -496,7 +506,7 @@ def _context_class(hint: type) -> type:
     return next((base for base in hint.__mro__ if ContextParameter in base.__bases__), hint)
 
 
-def _without_field(parameter: inspect.Parameter, hint: Any) -> tuple[inspect.Parameter, Any]:
+def _unwrap_pydantic_field(parameter: inspect.Parameter, hint: Any) -> tuple[inspect.Parameter, Any]:
     """Rewrite ``n: int = pydantic.Field(3, ge=1)`` as ``n: Annotated[int, Ge(1)] = 3``. A default factory is kept."""
     field = parameter.default
     if not is_field_info(field):
@@ -507,7 +517,7 @@ def _without_field(parameter: inspect.Parameter, hint: Any) -> tuple[inspect.Par
     return parameter.replace(default=_EMPTY if field.is_required() else field.default), hint
 
 
-def _default(parameter: inspect.Parameter) -> Any:
+def _struct_default(parameter: inspect.Parameter) -> Any:
     if parameter.default is _EMPTY:
         return msgspec.NODEFAULT
     if is_field_info(parameter.default):

@@ -6,12 +6,8 @@ in the job.
 A job resumes by *replay*: its function runs again from the top, and each step that has a recorded result returns that
 result. Calls are compared by the *canonical form* of their arguments, an encoding that is the same in every process.
 
-A step offers the replay several keys, which ``jobs/replay/matching.py`` uses:
-
-- ``identity`` is the main key: the function with its arguments, or else the id.
-- ``spelling`` is the fallback if a deploy has changed a default or the name of a parameter.
-- ``fingerprint`` and ``checksums`` tell apart calls that have the same id, exactly and approximately.
-- ``legacy_identity`` finds the results that an older zmesh has stored.
+A replay looks a step up by its ``identity``, and that is usually enough. If several calls share an id, or the code has
+changed, ``jobs/replay/matching.py`` also uses what the two sections after "identity" provide.
 """
 
 from __future__ import annotations
@@ -33,7 +29,7 @@ from zmesh.functions.introspection.proxies import FunctionProxy
 from zmesh.functions.jobs.diagnostics.differences import MAX_PATHS, checksums_of
 from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
 from zmesh.functions.jobs.replay.mutations.baselines import TrackedArgument
-from zmesh.functions.plain_values import TEMPORARY_NAME, WILDCARD, abridged, plain_checksum
+from zmesh.functions.plain_values import TEMPORARY_NAME, WILDCARD, abridged, stable_checksum
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 from zmesh.serialization.encoding import Mismatch, Reader, reader_of, write_in_order
@@ -75,21 +71,21 @@ class Parameters(NamedTuple):
         return cls(tuple(names), defaults)
 
 
-class _Function(NamedTuple):
+class _FunctionInfo(NamedTuple):
     """What a step needs of a local function. Reading a signature is slow, so this is cached."""
 
     label: str  # The function's qualified name.
     reader: Reader  # It encodes and decodes the function's result.
-    is_plain: bool  # The function is not async.
+    is_sync: bool
     parameters: Parameters
 
 
 # Bound methods have a cache of their own, because they have one parameter less than their function.
-_KNOWN_FUNCTIONS: Final = WeakKeyDictionary[object, _Function]()
-_KNOWN_METHODS: Final = WeakKeyDictionary[object, _Function]()
+_KNOWN_FUNCTIONS: Final = WeakKeyDictionary[object, _FunctionInfo]()
+_KNOWN_METHODS: Final = WeakKeyDictionary[object, _FunctionInfo]()
 
 
-def _inspect(work: Any, name: str) -> _Function:
+def _inspect(work: Any, name: str) -> _FunctionInfo:
     function = getattr(work, "__func__", work)
     cache = None
     if isinstance(function, FunctionType):
@@ -100,7 +96,7 @@ def _inspect(work: Any, name: str) -> _Function:
             reader = result_reader(work, f"the step {name}")
         except UsageError as error:
             raise UsageError(f"{error}. {RESULT_ADVICE}") from None
-        known = _Function(
+        known = _FunctionInfo(
             qualified_name(work), reader, not is_coroutine_function(work), Parameters.of(_parameters_of(work))
         )
         if cache is not None:
@@ -148,9 +144,8 @@ class Step:
         # If the user has chosen the id, the arguments do not identify the step, so large ones are only partly examined.
         self.has_chosen_id = step_id is not None and not is_wrapped
         self._is_wrapped = is_wrapped
-        # A checksum is *binding* if a replay may use the recorded result only when that checksum agrees. This counts
-        # the binding ones, from the start of ``checksums``: all for a wrapped step (``MAX_PATHS`` at most), else none.
-        self.binding = MAX_PATHS if is_wrapped else 0
+        # A replay uses a recorded result only if this many of the ``checksums`` agree. ``MAX_PATHS`` means all.
+        self.strict_checksum_count = MAX_PATHS if is_wrapped else 0
         self.retry_policy = retry_policy
         self._is_remote = isinstance(work, RemoteFunction)
         # The section "arguments" below explains these two checkpoints.
@@ -158,18 +153,17 @@ class Step:
         self._checkpoint_to_merge: ContentsCheckpoint | None = None
 
         # ``name`` is shown in the job's list of steps. ``label`` is the qualified name that identifies the function.
-        # ``is_plain`` says that the function is not async, and so runs in a thread.
         if isinstance(work, RemoteFunction):
             self.name = work.name
             self.label = f"remote({work.name})" if work._key is None else f"remote({work.name}, key={work._key!a})"
-            self.is_plain = False
+            self.is_sync = False
             self._reader = reader_of(Any) if work._signature is None else work._signature.result
             self._parameters = _parameters_of_remote(work._signature)
         elif issubclass(type(work), FunctionProxy):
             # Stored histories identify a blocking remote by its class, and its arguments as they were passed.
             self.name = type(work).__name__
             self.label = qualified_name(type(work))
-            _, self._reader, self.is_plain, self._parameters = _inspect(work.__call__, self.name)
+            _, self._reader, self.is_sync, self._parameters = _inspect(work.__call__, self.name)
         else:
             self.name = getattr(work, "__name__", type(work).__name__)
             if self.name == "<lambda>" and step_id is None:
@@ -177,7 +171,7 @@ class Step:
                     "a step cannot be a lambda, because on replay it is identified by its function's name and its "
                     "arguments: write step(search, topic) instead of step(lambda: search(topic))"
                 )
-            label, self._reader, self.is_plain, self._parameters = _inspect(work, self.name)
+            label, self._reader, self.is_sync, self._parameters = _inspect(work, self.name)
             # A method's label depends on the class of its instance, so the cached one does not apply.
             self.label = qualified_name(work) if isinstance(work, MethodType) else label
 
@@ -190,7 +184,7 @@ class Step:
             self.label = repr(step_id)
 
     def _name_arguments(self) -> None:
-        """Set ``_named`` to the arguments by parameter name, and ``_as_passed`` to the arguments as written.
+        """Keep the arguments in two forms: by parameter name, and as they were passed.
 
         Both leave out any ``Context``, because it does not identify the call.
         """
@@ -200,12 +194,14 @@ class Step:
         if len(args) > len(self._parameters.positional):
             # The values of ``*args`` are named "*0", "*1" and so on.
             names = chain(names, map("*{}".format, count()))
-        self._named: list[tuple[str, Any]] = [*zip(names, args, strict=False), *keywords.items()]
+        self._named_arguments: list[tuple[str, Any]] = [*zip(names, args, strict=False), *keywords.items()]
         if not self._has_only_scalars:
-            self._named = [(name, value) for name, value in self._named if not isinstance(value, ContextParameter)]
+            self._named_arguments = [
+                (name, value) for name, value in self._named_arguments if not isinstance(value, ContextParameter)
+            ]
             args = tuple(None if isinstance(value, ContextParameter) else value for value in args)
             keywords = {name: value for name, value in keywords.items() if not isinstance(value, ContextParameter)}
-        self._as_passed = args, keywords
+        self._arguments_as_passed = args, keywords
 
     # -- identity ------------------------------------------------------------------------------------------------------
 
@@ -216,7 +212,7 @@ class Step:
             return b"step id " + self.id.encode()
         forms = []
         try:
-            for name, argument in self._named:
+            for name, argument in self._named_arguments:
                 form = canonical(argument)
                 if form != self._parameters.defaults.get(name):
                     forms.append((name, form))
@@ -228,6 +224,8 @@ class Step:
                 "context.step_with(id=...)"
             ) from None
 
+    # -- comparing the arguments of two calls --------------------------------------------------------------------------
+
     def checksums(self, is_in_use: Callable[[object], bool], *, ignores_temporary: bool = False) -> dict[str, int]:
         """The checksums of the arguments and their fields, by a name such as ``order.total``.
 
@@ -236,18 +234,18 @@ class Step:
         object, whose value then depends on timing.
         """
         if self.id is None:
-            return checksums_of(self._named)
+            return checksums_of(self._named_arguments)
 
         # An argument is identified by its position if it has one, so that a parameter can be renamed.
         positions = {name: position for position, name in enumerate(self._parameters.positional)}
         work: object = self.call.func
         actor_key = work._key if isinstance(work, RemoteFunction) else None
-        checksums = {"the actor": plain_checksum("actor", actor_key)}
+        checksums = {"the actor": stable_checksum("actor", actor_key)}
 
         # A checksum ignores the dates and random ids within prose, such as a prompt, because they differ between
         # attempts. Users choose an id when the arguments vary like that, so ``as_prose`` then treats every value as
         # prose.
-        checksum = partial(plain_checksum, as_prose=self.has_chosen_id, ignores_temporary=ignores_temporary)
+        checksum = partial(stable_checksum, as_prose=self.has_chosen_id, ignores_temporary=ignores_temporary)
 
         # For a call without arguments, the loop below would use the function's closure instead. A wrapped step must not
         # depend on that, because the closure may hold something that changes, such as a counter.
@@ -271,31 +269,9 @@ class Step:
                 checksums[name] = checksum(positions.get(name, name), value, name)
         return checksums
 
-    def spelling(self, is_in_use: Callable[[object], bool]) -> bytes | None:
-        """Return a second key for the call, based on how it is written, or None if there is no such key.
-
-        Unlike ``identity``, this key does not change when the function's defaults or parameter names do.
-
-        A wrapped call has such a key only if an argument names a temporary file, whose name is new in each attempt.
-        The key ignores that name. The ordinary checksums cannot, because they must match those of version 0.7.
-        """
-        # Only a wrapped step has binding checksums.
-        if self.binding and self._has_temporary_path:
-            return canonical((self.id, *self.checksums(is_in_use, ignores_temporary=True).values()))
-        if self.id is not None:
-            return None
-        try:
-            return canonical((self.label, *self._as_passed), keeps_defaults=True)
-        except Mismatch:
-            return None
-
-    @cached_property
-    def _has_temporary_path(self) -> bool:
-        return TEMPORARY_NAME.search(self.fingerprint) is not None
-
     @property
-    def fingerprint(self) -> bytes:
-        """What tells apart concurrent steps with one id."""
+    def encoded_arguments(self) -> bytes:
+        """The exact arguments of a step with an id, which tell apart concurrent calls. Empty for other steps."""
         return b"" if self.id is None else b"".join(form for _, _, form in self._serializable_arguments)
 
     @cached_property
@@ -306,7 +282,7 @@ class Step:
         instead.
         """
         function: Any = self.call.func
-        named = self._named
+        named = self._named_arguments
         if inspect.isfunction(function) and not (self.call.args or self.call.keywords):
             values = [*(function.__defaults__ or ())]
             # Reading a cell fails if its variable has no value yet.
@@ -320,13 +296,34 @@ class Step:
                 data.append((name, value, canonical(value)))
         return data
 
+    # -- recognizing a call whose identity or checksums have changed ---------------------------------------------------
+
+    def fallback_identity(self, is_in_use: Callable[[object], bool]) -> bytes | None:
+        """Encode the call without the details that may differ in a later attempt, or return None."""
+        if self.strict_checksum_count > 0 and self._has_temporary_path:
+            # Leave out the names of temporary files, which are new in each attempt. The ordinary checksums include
+            # them, because they must match those of version 0.7.
+            checksums = self.checksums(is_in_use, ignores_temporary=True)
+            return canonical((self.id, *checksums.values()))
+        if self.id is not None:
+            return None
+        try:
+            # Leave out the function's defaults and the names of positional arguments, which a deploy may change.
+            return canonical((self.label, *self._arguments_as_passed), keeps_defaults=True)
+        except Mismatch:
+            return None
+
+    @cached_property
+    def _has_temporary_path(self) -> bool:
+        return TEMPORARY_NAME.search(self.encoded_arguments) is not None
+
     @property
     def legacy_identity(self) -> bytes | None:
         """The step's identity in the history formats 3 and 4, which ignore modules and defaults, or None."""
         if self.id is not None:
             return None
         try:
-            return write_in_order((self.name, *self._as_passed))
+            return write_in_order((self.name, *self._arguments_as_passed))
         except Mismatch:
             return None
 
@@ -394,7 +391,7 @@ class Step:
         if self._has_only_scalars:
             return
         if self._is_remote:
-            # A remote function cannot change the caller's objects, so a plain copy is enough.
+            # A remote function cannot change the caller's objects, so a copy is enough.
             with suppress(TypeError, RecursionError):
                 self.call = partial(call.func, *deepcopy(call.args), **deepcopy(call.keywords))
         elif self.mutable_arguments():

@@ -81,13 +81,13 @@ class SubscriberServer:
         self._reader = reader_of(_value_type_of(kind) if self._takes_event else kind)
 
         self._function = function
-        self._is_plain = not is_coroutine_function(function)
+        self._is_sync = not is_coroutine_function(function)
         self._network = network
         # This factory creates the ``zmesh.Context`` of a call, if the function takes one.
         self._context = partial(signature.context_class, network) if signature.takes_context else None
         self._middleware = MiddlewareChain.of(middleware)
         # On the fast path, ``_handle`` awaits the function directly, without ``_call``.
-        self._is_direct = not self._is_plain and self._middleware is None and _takes_by_position(function, signature)
+        self._is_direct = not self._is_sync and self._middleware is None and _takes_by_position(function, signature)
         self._node = node
         self._handover = handover
         self._gaps: deque[int] = deque()  # For each gap, this is how many messages had arrived before it.
@@ -122,7 +122,7 @@ class SubscriberServer:
 
         # A plain function that handles one event at a time can get several in one trip to its thread.
         needs_setup_per_event = self._context is not None or self._middleware is not None
-        if self._is_plain and concurrency == 1 and not needs_setup_per_event:
+        if self._is_sync and concurrency == 1 and not needs_setup_per_event:
             self._mailbox.batch_handler = self._handle
         report_stalls(self._node, self._mailbox, f"the subscriber {self.name}() of {subscription.topic!r}")
         self._agent.on_missed(self._report_gap)
@@ -199,12 +199,12 @@ class SubscriberServer:
     ) -> Awaitable[object]:
         if self._middleware is not None:
             info = CallInfo(kind="event", function=self.name, caller=message.sender_node or "")
-            return self._middleware.run(info, call, self._threads.call if self._is_plain else None)
+            return self._middleware.run(info, call, self._threads.call if self._is_sync else None)
         # A batch would bypass ``_handle``, which reports gaps, and sets events aside during a handover.
         is_setting_aside = self._handover is not None and self._handover.set_aside_events is not None
         if following and not self._gaps and not is_setting_aside:
             call = partial(self._call_each, call, following)
-        return self._threads.call(call) if self._is_plain else call()
+        return self._threads.call(call) if self._is_sync else call()
 
     def _call_each(self, first: Callable[[], object], following: deque[ReceivedMessage]) -> object:
         """In a thread, call a plain function for one event after the other, until it raises or returns an awaitable."""

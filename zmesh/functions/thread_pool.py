@@ -1,4 +1,4 @@
-"""The threads in which a plain function runs, away from the event loop.
+"""The threads in which a sync function runs, away from the event loop.
 
 ``ThreadPoolExecutor`` does not fit. Python waits for its threads at exit, however long a cancelled call takes. And it
 wakes a thread, and then the loop, for every call, which costs many times what a short call does.
@@ -154,7 +154,7 @@ class ThreadPool:
         self._incidents = incidents
         self._overdue_s = overdue_s
         # The number of calls that were abandoned more than ``overdue_s`` ago.
-        self._overdue = 0
+        self._overdue_count = 0
         self.abandoned: dict[WorkItem, Abandoned] = {}
         self.loop = loop
         self._name = name
@@ -162,10 +162,10 @@ class ThreadPool:
         # The pool only passes this on to ``WorkItem.run``.
         self.network = network
         self.is_simulated: bool = getattr(loop, "is_simulated", False)
-        self._calls: deque[WorkItem] = deque()
+        self._queued_calls: deque[WorkItem] = deque()
         self._posted: deque[Callable[[], None]] = deque()
         # Whether the loop is scheduled to run the posted callbacks.
-        self._is_take_scheduled = False
+        self._are_callbacks_scheduled = False
         # Whether the loop is scheduled to wake a thread.
         self._is_wake_scheduled = False
         # The lock guards the remaining fields.
@@ -174,25 +174,25 @@ class ThreadPool:
         self._idle: list[threading.Lock] = []
         self._thread_count = 0
         # Whether a thread has been woken, and has not read the queue yet.
-        self._is_waking = False
+        self._is_thread_on_its_way = False
         self._is_closed = False
 
     async def call(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> Any:
         """Run ``work`` in a thread, and return its result or raise its error.
 
-        An awaitable result is awaited, because a decorator can make an async function look like a plain one.
+        An awaitable result is awaited, because a decorator can make an async function look like a sync one.
         """
         call = self.run(work, ended)
         try:
             result, error = await call.future
         except asyncio.CancelledError:
-            self.expect_end(call)
+            self.track_abandoned(call)
             raise
         if error is not None:
             return outcome_of(result, error)  # This raises.
         return await result if issubclass(type(result), Awaitable) else result
 
-    def expect_end(self, call: WorkItem) -> None:
+    def track_abandoned(self, call: WorkItem) -> None:
         """Track a call that nobody waits for any more, and report an incident if it hangs.
 
         Without that report, a hung thread would only look like a busy worker.
@@ -233,14 +233,14 @@ class ThreadPool:
         """The calls that cannot start until a thread ends its call."""
         if self._idle or self._thread_count < self._limit:
             return set()
-        return set(self._calls.copy())
+        return set(self._queued_calls.copy())
 
     def _count_overdue(self, change: int) -> None:
-        self._overdue += change
-        if self._incidents is not None and self._overdue and not self._is_closed:
+        self._overdue_count += change
+        if self._incidents is not None and self._overdue_count and not self._is_closed:
             reason = (
                 f"{self._name} is still running {self._overdue_s:g} s after its call was cancelled or timed out "
-                f"({self._overdue}/{self._limit} concurrency slots are held by such calls). Python cannot stop a "
+                f"({self._overdue_count}/{self._limit} concurrency slots are held by such calls). Python cannot stop a "
                 "thread: add timeouts to its slow calls, check context.is_cancelled in it, or restart this node. With "
                 "--workers, that happens automatically once other work has to wait"
             )
@@ -260,7 +260,7 @@ class ThreadPool:
             call.run(self.network)
             self.loop.call_soon(call)
             return
-        self._calls.append(call)
+        self._queued_calls.append(call)
         if not self._is_wake_scheduled:
             self._is_wake_scheduled = True
             self.loop.call_soon(self._run_scheduled_wake)
@@ -273,7 +273,7 @@ class ThreadPool:
         pool.
         """
         self._limit += 1
-        self._wake()
+        self._wake_thread()
         try:
             yield
         finally:
@@ -282,10 +282,10 @@ class ThreadPool:
     def post(self, callback: Callable[[], None]) -> None:
         """Have the loop call this, from any thread. Callbacks keep their order."""
         self._posted.append(callback)
-        if not self._is_take_scheduled:
-            self._is_take_scheduled = True
+        if not self._are_callbacks_scheduled:
+            self._are_callbacks_scheduled = True
             try:
-                self.loop.call_soon_threadsafe(self._take_posted)
+                self.loop.call_soon_threadsafe(self._run_posted_callbacks)
             except RuntimeError:
                 # The event loop is closed.
                 self._posted.clear()
@@ -297,29 +297,29 @@ class ThreadPool:
             while self._idle:
                 self._idle.pop().release()
 
-    def _take_posted(self) -> None:
-        self._is_take_scheduled = False
+    def _run_posted_callbacks(self) -> None:
+        self._are_callbacks_scheduled = False
         for _ in range(len(self._posted)):
             self._posted.popleft()()
 
     def _run_scheduled_wake(self) -> None:
         self._is_wake_scheduled = False
-        self._wake()
+        self._wake_thread()
 
-    def _wake(self) -> None:
+    def _wake_thread(self) -> None:
         """Wake an idle thread or start a new one, unless a thread is already on its way to the queue."""
         with self._lock:
-            needs_thread = not self._is_waking and bool(self._calls)
+            needs_thread = not self._is_thread_on_its_way and bool(self._queued_calls)
             has_capacity = bool(self._idle) or self._thread_count < self._limit
             if not (needs_thread and has_capacity):
                 return
-            self._is_waking = True
+            self._is_thread_on_its_way = True
             if self._idle:
                 self._idle.pop().release()
                 return
             self._thread_count += 1
         try:
-            threading.Thread(target=self._work, name=f"zmesh {self._name}", daemon=True).start()
+            threading.Thread(target=self._thread_main, name=f"zmesh {self._name}", daemon=True).start()
         except RuntimeError as error:
             # The system cannot start another thread.
             self._handle_start_failure(error)
@@ -328,31 +328,31 @@ class ThreadPool:
         """Leave the calls to the existing threads. If there is none, the calls fail."""
         with self._lock:
             self._thread_count -= 1
-            self._is_waking = False
-            while self._calls and not self._thread_count:
-                call = self._calls.popleft()
+            self._is_thread_on_its_way = False
+            while self._queued_calls and not self._thread_count:
+                call = self._queued_calls.popleft()
                 call.outcome = None, error
                 self.post(call)
 
-    def _work(self) -> None:
+    def _thread_main(self) -> None:
         wakeup = threading.Lock()
         wakeup.acquire()
         while True:
-            self._is_waking = False
+            self._is_thread_on_its_way = False
             self._run_calls()
             if not self._wait_for_call(wakeup):
                 return
 
     def _run_calls(self) -> None:
-        calls = self._calls
+        calls = self._queued_calls
         while calls:
             try:
                 call = calls.popleft()
             except IndexError:
                 # Another thread has taken the last call.
                 return
-            if calls and not self._is_waking:
-                self._wake()
+            if calls and not self._is_thread_on_its_way:
+                self._wake_thread()
             call.run(self.network)
             self.post(call)
             # An error's traceback refers to this frame, and must not keep the call alive through it.
@@ -361,7 +361,7 @@ class ThreadPool:
     def _wait_for_call(self, wakeup: threading.Lock) -> bool:
         """Wait for a call. Returns False if this thread is to end."""
         with self._lock:
-            if self._calls:
+            if self._queued_calls:
                 return True
             if self._is_closed:
                 self._thread_count -= 1
@@ -388,7 +388,7 @@ class PinnedThread:
         self._context = contextvars.copy_context()
         self._steps: SimpleQueue[ThreadCall | None] = SimpleQueue()
         # One long call occupies a thread of the pool, and runs the steps until ``close`` queues None.
-        self._pool_call = None if threads.is_simulated else threads.run(self._work, ended)
+        self._pool_call = None if threads.is_simulated else threads.run(self._thread_main, ended)
 
     def run(self, work: Callable[[], object]) -> asyncio.Future[tuple[Any, BaseException | None]]:
         """Call ``work`` after all earlier steps."""
@@ -404,11 +404,11 @@ class PinnedThread:
         """Free the thread after the steps that it has."""
         self._steps.put(None)
         if self._pool_call is not None:
-            self._threads.expect_end(self._pool_call)
+            self._threads.track_abandoned(self._pool_call)
         elif self._ended is not None:
             self._threads.loop.call_soon(self._ended)
 
-    def _work(self) -> None:
+    def _thread_main(self) -> None:
         while (call := self._steps.get()) is not None:
             call.run(self._threads.network)
             self._threads.post(call)

@@ -13,10 +13,10 @@ all JSON, and to MessagePack that passes through the gateway (see ``declared.py`
 
 Nothing is pickled. A receiver builds only the classes that its annotations name, and their loaded subclasses.
 
-``reader_of`` turns an annotation into a ``Type``, a node of the graph of types. A parameter ``kind`` is one or the
-other, as its type hint shows. A type's ``core`` is the type without aliases and metadata. A ``Record`` is a class with
-fields or a ``TypedDict``, and ``Alternatives`` is a union. Two members of a union are *twins* if they are encoded
-alike. The bare function ``write`` is that of ``wire.py``, which encodes without a type.
+``reader_of`` turns an annotation into a ``Type``, a node of the graph of types. A type's ``core`` is the type without
+aliases and metadata. A ``Record`` is a class with fields or a ``TypedDict``, and ``Alternatives`` is a union. Two
+members of a union are *twins* if they are encoded alike. The bare function ``write`` is that of ``wire.py``, which
+encodes without a type.
 """
 
 from __future__ import annotations
@@ -150,10 +150,10 @@ def decode_payload(payload: Payload, encoding: int, reader: Reader) -> Any:
         return reader.read(payload, as_json=encoding == _JSON)
 
     # Bytes and text are wrapped in MessagePack with ``write``, so that the reader can check their constraints.
-    kind = reader.type.core.annotation
-    if kind in (Any, object, bytes):
+    annotation = reader.type.core.annotation
+    if annotation in (Any, object, bytes):
         return reader.read(write(payload))
-    has_json = kind is not str and len(payload) > 1 and is_json(payload)
+    has_json = annotation is not str and len(payload) > 1 and is_json(payload)
     has_declared_only_header = len(payload) > 0 and payload[0] in (wire.DECLARED_ONLY, wire.DECLARED_ONLY_ARRAY)
     try:
         return reader.read(payload, as_json=has_json, declared_only=has_declared_only_header)
@@ -180,10 +180,10 @@ def message_writer(reader: Reader, *, as_json: bool) -> Callable[[Any], bytes]:
     return reader.writer.write if graph.RECORDS in reader.type.traits else sending.write_with_likely_names
 
 
-def reduce_to_declared(kind: Type, value: object, *, as_json: bool = True, warns: bool = True) -> Any:
+def reduce_to_declared(node: Type, value: object, *, as_json: bool = True, warns: bool = True) -> Any:
     """The value with only its declared fields. One warning for each class names the fields that are dropped."""
     dropped: declared.Dropped = {}
-    reduced = declared.reduce_to_declared(kind, value, dropped, as_json)
+    reduced = declared.drop_undeclared(node, value, dropped, as_json)
     for (cls, declared_cls), fields in dropped.items():
         if fields and warns:
             name = "dict" if cls is dict else classes.full_name(cls)
@@ -215,9 +215,9 @@ class Writer:
     once which of these cases the type allows, so that simple types pay for none of them.
     """
 
-    def __init__(self, kind: Type) -> None:
-        self._type = kind
-        types = graph.all_types(kind)
+    def __init__(self, node: Type) -> None:
+        self._type = node
+        types = graph.all_types(node)
         records = [part for part in types if isinstance(part, Record) and part.flavor is not Flavor.TYPED_DICT]
         self._classes = [graph.generic_origin(part.cls) for part in records]
         # A subclass can be defined at any time, so each value needs this check. For one class, it is a single C call.
@@ -228,19 +228,19 @@ class Writer:
         self._has_typed_dicts = any(
             isinstance(part, Record) and part.flavor is Flavor.TYPED_DICT and part.cls is not dict for part in types
         )
-        self._has_serializers = any(map(declared.has_own_serializer, _outside_models(kind)))
-        has_times = bool(kind.traits & {graph.TIMES, graph.UNTYPED})
+        self._has_serializers = any(map(declared.has_own_serializer, _outside_models(node)))
+        has_times = bool(node.traits & {graph.TIMES, graph.UNTYPED})
         self._encode = wire.write_msgpack if has_times else wire.write_in_utc
         # This is true if the type has a union in which two members can be encoded alike.
-        self._has_overlaps = graph.OVERLAPS in kind.traits
+        self._has_overlaps = graph.OVERLAPS in node.traits
         # A time of day is written as a string, which would round a UTC offset with seconds. ``write`` refuses those.
-        self._has_clock_times = any(isinstance(part, graph.Scalar) and part.cls is datetime.time for part in types)
+        self._has_times_of_day = any(isinstance(part, graph.Scalar) and part.cls is datetime.time for part in types)
 
-        may_name = graph.RECORDS in kind.traits or self._has_overlaps
+        may_need_class_names = graph.RECORDS in node.traits or self._has_overlaps
         # The hot path calls this function to write MessagePack. It raises ``Mismatch`` or ``UNWRITABLE``. After a
         # failure, call ``write`` to get a helpful error.
-        self.quickly: Callable[[Any], bytes] = self._with_names if may_name else self._encode
-        if self._has_clock_times:
+        self.quickly: Callable[[Any], bytes] = self._write_with_class_names if may_need_class_names else self._encode
+        if self._has_times_of_day:
             self.quickly = self.write
 
     def write(self, value: object, as_json: bool = False, *, declared_only: bool = False, warns: bool = True) -> bytes:
@@ -250,7 +250,7 @@ class Writer:
                 data = self._write_msgpack(value)
                 if declared_only and graph.RECORDS in self._type.traits:
                     data = self._without_undeclared(value, data)
-                if self._has_clock_times:
+                if self._has_times_of_day:
                     wire.check_offsets(value)
                 return data
             data = self.write_declared(value, warns=warns)
@@ -269,7 +269,7 @@ class Writer:
         """Whether an instance might arrive as another class unless its class is named."""
         return bool(self._classes) and (self._has_overlaps or bool(self._find_subclass()))
 
-    def _with_names(self, value: object) -> bytes:
+    def _write_with_class_names(self, value: object) -> bytes:
         """Encode a value as MessagePack, with class names only where the receiver needs them."""
         if not (self._has_overlaps or self._find_subclass()):
             data = self._encode(value)
@@ -281,7 +281,7 @@ class Writer:
 
     def _write_msgpack(self, value: object) -> bytes:
         try:
-            return self._with_names(value)
+            return self._write_with_class_names(value)
         except UNWRITABLE as error:
             # For most values, the untyped writer raises a more helpful error.
             write(value)
@@ -312,9 +312,9 @@ class Writer:
             raise Mismatch("", str(error)) from None
 
 
-def _outside_models(kind: Type) -> list[Type]:
-    """Return the types within ``kind``, without descending into those that pydantic handles."""
-    return graph.all_types(kind, enters=lambda part: not (isinstance(part, graph.Delegated) and part.adapter))
+def _outside_models(node: Type) -> list[Type]:
+    """Return the types within ``node``, without descending into those that pydantic handles."""
+    return graph.all_types(node, enters=lambda part: not (isinstance(part, graph.Delegated) and part.adapter))
 
 
 class _HasExtension(Exception):
@@ -328,30 +328,30 @@ class Reader:
     class and has no UTC offset. Anything else, and any error, is decoded as plain data and given to a ``Loader``.
     """
 
-    def __init__(self, kind: Type, members: classes.Members = (), *, keeps_classes: bool = False) -> None:
-        """Prepare the decoders for the type ``kind``.
+    def __init__(self, node: Type, members: classes.Members = (), *, keeps_classes: bool = False) -> None:
+        """Prepare the decoders for the type ``node``.
 
         ``members`` describes the sender's type, if it is known (see ``classes.is_other_member``). With
         ``keeps_classes``, ``record`` also keeps the classes of instances that the type does not name.
         """
-        self.type = kind
-        self._members = members
+        self.type = node
+        self._sender_members = members
         self._keeps_classes = keeps_classes
-        traits = kind.traits
+        traits = node.traits
         self._has_floats = graph.FLOATS in traits
         # A payload that contains one of these marks needs the loader.
         self._marks: list[bytes] = []
-        if _has_maps(kind):
+        if _has_maps(node):
             self._marks.append(wire.CLASS_MARK)
         if traits & {graph.TIMES, graph.UNTYPED}:
             self._marks.append(wire.OFFSET_MARK)
 
         # This is msgspec's decoder for JSON, or None if JSON always needs the loader.
-        self._json: Callable[[Payload], Any] | None = None
+        self._decode_json: Callable[[Payload], Any] | None = None
         # The hot path calls this function to read MessagePack. If it raises ``UNREADABLE``, the caller falls back on
         # ``read``.
-        self.quickly: Callable[[Payload], Any] = self._load
-        if kind.is_for_msgspec:
+        self.quickly: Callable[[Payload], Any] = self._read_with_loader
+        if node.is_for_msgspec:
             self._use_msgspec()
 
     def _use_msgspec(self) -> None:
@@ -362,17 +362,17 @@ class Reader:
         # The bytes of a numpy array are a MessagePack extension. msgspec can build the array only where it sees the
         # annotation, and not within ``Any`` or a pydantic model. There, any extension hands over to the loader.
         has_hidden_arrays = graph.UNTYPED in traits or traits >= {graph.PYDANTIC, graph.ARRAYS}
-        ext_hook = _stop_at_extension if has_hidden_arrays else _extension
+        ext_hook = _stop_at_extension if has_hidden_arrays else _decode_extension
         decoder = msgspec.msgpack.Decoder(annotation, dec_hook=loading.load_from_msgpack, ext_hook=ext_hook)
-        self._msgpack: Callable[[Payload], Any] = decoder.decode
+        self._decode_msgpack: Callable[[Payload], Any] = decoder.decode
 
         may_be_inexact = bool(self._marks) or self._has_floats
-        self.quickly = self._read_msgpack_checked if may_be_inexact else self._msgpack
+        self.quickly = self._read_msgpack_checked if may_be_inexact else self._decode_msgpack
 
         # In JSON, decimals within a model need the loader, because msgspec's hook would get them as floats.
         may_lose_digits = traits >= {graph.PYDANTIC, graph.DECIMALS}
         if not may_lose_digits:
-            self._json = msgspec.json.Decoder(annotation, dec_hook=loading.load_from_json).decode
+            self._decode_json = msgspec.json.Decoder(annotation, dec_hook=loading.load_from_json).decode
 
     # -- reading a payload ---------------------------------------------------------------------------------------------
 
@@ -395,9 +395,9 @@ class Reader:
                 # JSON Schema counts 5.0 as an integer. msgspec refuses it, but the loader accepts it.
                 may_be_whole = as_json and "got `float`" in str(error)
                 if len(payload) > EXPLAINED_BYTES and not may_be_whole:
-                    raise _briefly_explained(str(error)) from None
+                    raise _mismatch_from_msgspec(str(error)) from None
             # msgspec has refused the value. The loader either accepts it, or raises a more helpful error.
-            return self._load(payload, as_json=as_json)
+            return self._read_with_loader(payload, as_json=as_json)
         except RecursionError:
             raise Mismatch("", "nested too deeply") from None
         except (msgspec.DecodeError, ValueError, TypeError, OverflowError) as error:
@@ -405,9 +405,9 @@ class Reader:
 
             raise Mismatch("", describe_json_error(error, bytes(payload)) if as_json else str(error)) from None
 
-    def _load(self, payload: Payload, *, as_json: bool = False) -> Any:
+    def _read_with_loader(self, payload: Payload, *, as_json: bool = False) -> Any:
         decoded = wire.Decoded(payload, is_json=as_json, keeps_digits=graph.DECIMALS in self.type.traits)
-        return Loader(decoded, self._members).load_whole(self.type, decoded.value)
+        return Loader(decoded, self._sender_members).load_whole(self.type, decoded.value)
 
     def _read_msgpack_checked(self, payload: Payload) -> Any:
         """Decode with msgspec, but switch to the loader wherever msgspec's result may be inexact."""
@@ -416,30 +416,30 @@ class Reader:
             # Search for the mark's first byte before the whole mark, because that is ten times as fast.
             has_mark = (mark[0] in payload and mark in payload) if is_small else wire.may_contain(payload, mark)
             if has_mark:
-                return self._load_marked(payload)
+                return self._read_marked(payload)
         try:
-            value = self._msgpack(payload)
+            value = self._decode_msgpack(payload)
         except _HasExtension:
-            return self._load(payload)
+            return self._read_with_loader(payload)
         # Only 64-bit integers can lose digits as floats. In MessagePack, they begin with 0xCF or 0xD3.
         may_round = self._has_floats and (not is_small or 0xCF in payload or 0xD3 in payload)
         if may_round and checks.may_have_rounded(self.type, value):
-            return self._load(payload)
+            return self._read_with_loader(payload)
         return value
 
-    def _load_marked(self, payload: Payload) -> Any:
+    def _read_marked(self, payload: Payload) -> Any:
         """Read a payload that may have class names or UTC offsets, which only the loader keeps.
 
         The loader cannot read a map as the key of a dict, nor several hundred levels. msgspec is the fallback for
         those.
         """
         with suppress(TypeError, msgspec.DecodeError, RecursionError):
-            return self._load(payload)
+            return self._read_with_loader(payload)
         try:
-            value = self._msgpack(payload)
+            value = self._decode_msgpack(payload)
         except _HasExtension:
             # Neither can read the payload. This call raises the loader's error again.
-            return self._load(payload)
+            return self._read_with_loader(payload)
         warn_once(
             "instances arrive as their declared classes, and datetimes in UTC, because their value is nested too "
             "deeply or has instances as the keys of a dict"
@@ -447,11 +447,11 @@ class Reader:
         return value
 
     def _read_json_checked(self, payload: Payload) -> Any:
-        if self._json is None or (wire.CLASS_MARK in self._marks and wire.CLASS_MARK in bytes(payload)):
-            return self._load(payload, as_json=True)
-        value = self._json(payload)
+        if self._decode_json is None or (wire.CLASS_MARK in self._marks and wire.CLASS_MARK in bytes(payload)):
+            return self._read_with_loader(payload, as_json=True)
+        value = self._decode_json(payload)
         if self._has_floats and checks.may_have_rounded(self.type, value):
-            return self._load(payload, as_json=True)
+            return self._read_with_loader(payload, as_json=True)
         if graph.CLASS_DEFAULTS in self.type.traits:
             checks.set_class_defaults(self.type, value)
         return value
@@ -555,11 +555,11 @@ class Reader:
         return Reader(self.type, keeps_classes=True)
 
 
-def _has_maps(kind: Type) -> bool:
+def _has_maps(node: Type) -> bool:
     """Whether a part of the type can be a map that names a class. The map of a call's arguments never does."""
-    types = graph.all_types(kind)
-    if isinstance(kind, Record) and kind.cls.__module__ == ARGUMENTS_MODULE:
-        types.remove(kind)
+    types = graph.all_types(node)
+    if isinstance(node, Record) and node.cls.__module__ == ARGUMENTS_MODULE:
+        types.remove(node)
     return any("object" in part.shapes and not isinstance(part.core, graph.Array) for part in types)
 
 
@@ -567,32 +567,32 @@ def _stop_at_extension(_code: int, _view: memoryview) -> NoReturn:
     raise _HasExtension
 
 
-def _extension(code: int, view: memoryview) -> Any:
+def _decode_extension(code: int, view: memoryview) -> Any:
     return ArrayBytes(view) if code == ARRAY_BYTES else msgspec.msgpack.Ext(code, bytes(view))
 
 
-def _briefly_explained(text: str) -> Mismatch:
+def _mismatch_from_msgspec(text: str) -> Mismatch:
     """Convert the text of a msgspec error to a ``Mismatch``, which has the path but does not show the wrong value."""
     problem, path = _ERROR_WITH_PATH.fullmatch(text).groups(default="")  # type: ignore[union-attr]  # it matches all
     if field := _FIELD_ERROR.fullmatch(problem):
-        kind, name = field.groups()
-        return Mismatch(f"{path}.{name:.60}".lstrip("."), MISSING if "missing" in kind else UNKNOWN)
+        complaint, name = field.groups()
+        return Mismatch(f"{path}.{name:.60}".lstrip("."), MISSING if "missing" in complaint else UNKNOWN)
     return Mismatch(path.lstrip("."), f"{problem[:1].lower()}{problem[1:]:.500}")
 
 
-def reader_of(kind: Any) -> Reader:
+def reader_of(annotation: Any) -> Reader:
     """The reader of an annotation. Raises ``Mismatch`` for a type that cannot be received."""
     try:
-        return _cached_reader(kind, "" if isinstance(kind, type) else repr(kind))
+        return _cached_reader(annotation, "" if isinstance(annotation, type) else repr(annotation))
     except TypeError:
         # The annotation is not hashable, so its reader cannot be cached.
-        return Reader(resolve(kind))
+        return Reader(resolve(annotation))
 
 
 @lru_cache(CACHED_TYPES)
-def _cached_reader(kind: Any, _spelling: str) -> Reader:
+def _cached_reader(annotation: Any, _spelling: str) -> Reader:
     """Create a reader. ``_spelling`` keeps ``A | B`` apart from ``B | A``, which is equal but decodes differently."""
-    return Reader(resolve(kind))
+    return Reader(resolve(annotation))
 
 
 _UNTYPED: Final = Reader(graph.Untyped(Any, graph.UNTYPED))
@@ -611,7 +611,9 @@ def as_json(payload: bytes, *, is_json: bool) -> bytes:
     try:
         # Numbers are not converted to floats, so that they keep all their digits.
         if is_json:
-            return _write_digits(wire.Decoded(wire.as_utf_8(payload), is_json=True, keeps_digits=True).value)
+            return _encode_json_with_all_digits(
+                wire.Decoded(wire.as_utf_8(payload), is_json=True, keeps_digits=True).value
+            )
         decoded = wire.Decoded(payload, is_json=False)
     except RecursionError:
         raise Mismatch("", "nested too deeply") from None
@@ -623,7 +625,7 @@ def as_json(payload: bytes, *, is_json: bool) -> bytes:
     return write(value, as_json=True)
 
 
-_write_digits: Final = msgspec.json.Encoder(decimal_format="number").encode
+_encode_json_with_all_digits: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
 def write_in_order(value: object) -> bytes:

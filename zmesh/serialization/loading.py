@@ -53,7 +53,7 @@ from zmesh.serialization.graph import (
 )
 from zmesh.serialization.mismatch import MISSING, UNKNOWN, Mismatch, Step, name_of, not_among, shown, warn_once
 from zmesh.serialization.resolver import CACHED_TYPES, resolve
-from zmesh.serialization.unions import candidates_for, is_whole, member_name, wrong_shape
+from zmesh.serialization.unions import is_whole_number, member_name, members_to_try, wrong_shape
 from zmesh.serialization.wire import CLASS_KEY
 
 # For a type with one of these traits, even plain data must pass through ``Loader._prepare`` before pydantic sees it.
@@ -290,7 +290,7 @@ class Loader:
             return msgspec.Raw(wire.write(self._untyped(value), self._is_json))
 
         expects_json_integer = self._is_json and "int" in kind.shapes and cls is not float
-        if expects_json_integer and is_whole(value):
+        if expects_json_integer and is_whole_number(value):
             # JSON Schema counts 5.0 as an integer.
             value = int(value)
         elif type(value) is decimal.Decimal:
@@ -490,7 +490,7 @@ class Loader:
                 if member_name(member) == name:
                     return member, self._load(member, value)
 
-        candidates = candidates_for(union, value, is_json=self._is_json)
+        candidates = members_to_try(union, value, is_json=self._is_json)
         if len(candidates) == 1:
             (member,) = candidates
             return member, self._with_all_keys(union, member, value, self._load(member, value))
@@ -655,7 +655,7 @@ class Loader:
             _, loaded = self.choose(union, value)
             return loaded
         try:
-            candidates = candidates_for(union, value, is_json=self._is_json)
+            candidates = members_to_try(union, value, is_json=self._is_json)
         except Mismatch:
             # No member fits, which pydantic will report.
             return self._untyped(value)

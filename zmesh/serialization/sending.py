@@ -45,7 +45,7 @@ from zmesh.serialization.loading import Loader
 from zmesh.serialization.mismatch import Mismatch, name_of, warn_once
 from zmesh.serialization.references import Schema, subschemas
 from zmesh.serialization.resolver import CACHED_TYPES
-from zmesh.serialization.unions import member_name, member_of
+from zmesh.serialization.unions import member_name, member_to_encode
 from zmesh.serialization.wire import CLASS_KEY, UNDECLARED, VALUE_KEY, fields_of
 
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque, KeysView, ValuesView, ItemsView)
@@ -233,7 +233,7 @@ def _prepare_union_value(union: Alternatives, value: Any) -> Any:
         str | Path              "a"         as it is, because the receiver prefers not to convert
         list[int] | set[int]    {1}         tagged, because it would arrive as a list
     """
-    member = member_of(union, value)
+    member = member_to_encode(union, value)
     if member is None:
         return _prepare_mismatched(union, value)
     converted = with_class_names(member, value)

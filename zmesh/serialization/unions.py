@@ -42,32 +42,70 @@ from zmesh.serialization.wire import CLASS_KEY
 
 # This matches the modules and enclosing scopes in a type's name, such as "pathlib." in ``set[pathlib.Path]``.
 _QUALIFIER: Final = re.compile(r"(?:\w+|<locals>)\.(?=[\w<])")
-# The result of ``_rank`` for a type that cannot fit.
+# The result of ``_rank_for_map`` for a type that cannot fit.
 _CANNOT_FIT: Final = (-1, False, False)
+# The results of ``_conversion_cost``. Paths and bytes are the last resort, because nearly any string would fit them.
+_UNCHANGED: Final = 0
+_CONVERTED: Final = 1
+_LAST_RESORT: Final = 2
 
 
-def candidates_for(union: Alternatives, value: Any, *, is_json: bool) -> list[Type]:
-    """The members that may fit, the most likely first. Raises ``Mismatch`` if there is none."""
+# -- decoding ----------------------------------------------------------------------------------------------------------
+
+
+def members_to_try(union: Alternatives, value: Any, *, is_json: bool) -> list[Type]:
+    """Return the members that received data may fit, the most likely first. Raises ``Mismatch`` if there is none."""
     shapes = {SHAPES.get(type(value))}
     # In JSON, 5.0 can stand for an integer, and a string for bytes in base64.
-    if is_json and is_whole(value):
+    if is_json and is_whole_number(value):
         shapes.add("int")
     elif is_json and type(value) is str:
         shapes.add("bytes")
     members = [member for member in union.leaves if shapes & member.shapes]
     if len(members) > 1 and type(value) is dict:
-        members = _members_for_map(members, value, prefers_dicts=not is_json)
+        members = _members_for_map(members, value, breaks_ties=not is_json)
     elif len(members) > 1:
-        members.sort(key=lambda member: _distance(member.core, value))
+        members.sort(key=lambda member: _conversion_cost(member.core, value))
     # Only pydantic knows what a validator or a coercion makes of other shapes.
-    members += [member for member in union.leaves if _is_lenient(member) and not shapes & member.shapes]
+    members += [member for member in union.leaves if _may_accept_other_shapes(member) and not shapes & member.shapes]
     if not members:
         expected_shapes = dict.fromkeys(_shape_name(member.core) for member in union.leaves)
         raise wrong_shape(" | ".join(expected_shapes), value)
     return members
 
 
-def member_of(union: Alternatives, value: Any) -> Type | None:
+def is_whole_number(value: object) -> bool:
+    """Whether it is a number such as 5.0, which JSON Schema counts as an integer."""
+    is_small = isinstance(value, float | decimal.Decimal) and -EXACT_FLOAT_LIMIT < value < EXACT_FLOAT_LIMIT
+    return is_small and value == int(value)  # type: ignore[call-overload]  # it is a number
+
+
+def _may_accept_other_shapes(node: Type) -> bool:
+    """Whether pydantic may accept data of another shape for this type, by coercion or through a validator."""
+    while isinstance(node, Wrapper):
+        if isinstance(node, Delegated):
+            return not node.is_model or bool(node.inner.cls.__pydantic_decorators__.model_validators)  # type: ignore[attr-defined]  # a record
+        node = node.inner
+    return False
+
+
+def _conversion_cost(node: Type, value: object) -> int:
+    """Return how much a member would change a value that is not a map."""
+    # The JSON decoder may return a ``Decimal`` for a float, to keep all its digits.
+    cls = {decimal.Decimal: float, tuple: list}.get(type(value), type(value))
+    if getattr(node, "cls", None) is cls:
+        return _UNCHANGED
+    if not isinstance(node, Scalar):
+        return _CONVERTED
+    if node.choices and node.is_class_of(value):
+        return _UNCHANGED
+    return _LAST_RESORT if issubclass(node.cls, PurePath | bytes | bytearray) else _CONVERTED
+
+
+# -- encoding ----------------------------------------------------------------------------------------------------------
+
+
+def member_to_encode(union: Alternatives, value: Any) -> Type | None:
     """Return the member of which a value to be encoded is an instance, or None.
 
     For a dict, that is the member that uses most of its keys.
@@ -83,12 +121,12 @@ def member_of(union: Alternatives, value: Any) -> Type | None:
         ]
         if possible:
             with suppress(Mismatch):
-                members = _members_for_map(possible, value, prefers_dicts=True)
+                members = _members_for_map(possible, value, breaks_ties=True)
     return members[0] if members and members[0].is_class_of(value) else None
 
 
-def _has_required_keys(kind: Type, value: dict[Any, Any]) -> bool:
-    return not isinstance(kind, Record) or all(field.key in value for field in kind.fields if field.is_required)
+def _has_required_keys(node: Type, value: dict[Any, Any]) -> bool:
+    return not isinstance(node, Record) or all(field.key in value for field in node.fields if field.is_required)
 
 
 def member_name(member: Type) -> str:
@@ -99,49 +137,10 @@ def member_name(member: Type) -> str:
     return _QUALIFIER.sub("", name_of(member.core.annotation))
 
 
-def is_whole(value: object) -> bool:
-    """Whether it is a number such as 5.0, which JSON Schema counts as an integer."""
-    is_small = isinstance(value, float | decimal.Decimal) and -EXACT_FLOAT_LIMIT < value < EXACT_FLOAT_LIMIT
-    return is_small and value == int(value)  # type: ignore[call-overload]  # it is a number
+# -- choosing among the members that accept a map ----------------------------------------------------------------------
 
 
-def wrong_shape(expected: str, value: object) -> Mismatch:
-    if is_packed_array(value):
-        return Mismatch("", f"expected `{expected}`, got a numpy array: pass its tolist()")
-    # "ext" stands for an extension type of MessagePack.
-    shape = SHAPES.get(type(value), "ext")
-    value = float(value) if isinstance(value, decimal.Decimal) else value
-    if value is None:
-        return Mismatch("", f"expected `{expected}`, got `{shape}`")
-    return Mismatch("", f"expected `{expected}`, got `{shape}`: {shown(value)}")
-
-
-def _is_lenient(kind: Type) -> bool:
-    """Whether pydantic may accept data of another shape for this type, by coercion or through a validator."""
-    while isinstance(kind, Wrapper):
-        if isinstance(kind, Delegated):
-            return not kind.is_model or bool(kind.inner.cls.__pydantic_decorators__.model_validators)  # type: ignore[attr-defined]  # a record
-        kind = kind.inner
-    return False
-
-
-def _distance(kind: Type, value: object) -> int:
-    """Rank a member for a value: 0 if it takes the value as it is, and 1 if it converts it.
-
-    Paths and bytes come last with 2, because nearly any string would fit them.
-    """
-    # The JSON decoder may return a ``Decimal`` for a float, to keep all its digits.
-    cls = {decimal.Decimal: float, tuple: list}.get(type(value), type(value))
-    if getattr(kind, "cls", None) is cls:
-        return 0
-    if not isinstance(kind, Scalar):
-        return 1
-    if kind.choices and kind.is_class_of(value):
-        return 0
-    return 2 if issubclass(kind.cls, PurePath | bytes | bytearray) else 1
-
-
-def _members_for_map(members: list[Type], value: dict[Any, Any], *, prefers_dicts: bool) -> list[Type]:
+def _members_for_map(members: list[Type], value: dict[Any, Any], *, breaks_ties: bool) -> list[Type]:
     """Return the members that a map names, or else those whose constants it has, by how many keys they use."""
     records = {member: member.core for member in members if isinstance(member.core, Record)}
     if CLASS_KEY in value:
@@ -156,10 +155,10 @@ def _members_for_map(members: list[Type], value: dict[Any, Any], *, prefers_dict
     if is_packed_array(value):
         return [member for member in members if isinstance(member.core, Array)] or members
 
-    ranks = {member: _rank(member.core, value, prefers_dicts) for member in members}
+    ranks = {member: _rank_for_map(member.core, value, breaks_ties) for member in members}
     possible = [member for member in members if ranks[member] != _CANNOT_FIT]
     if not possible and len(records) == len(members):
-        _refuse_constant(list(records.values()), value)
+        _raise_for_wrong_constant(list(records.values()), value)
     return sorted(possible or members, key=ranks.__getitem__, reverse=True)
 
 
@@ -175,40 +174,59 @@ def _named_members(members: list[Type], value: dict[Any, Any]) -> list[Type]:
         if named:
             # Full names lack type arguments. So prefer the class whose short name, such as ``Page[int]``, is the first
             # entry under ``CLASS_KEY``.
-            named.sort(key=lambda pair: pair[1].__name__ != value[CLASS_KEY][0])
+            short_name = value[CLASS_KEY][0]
+            named.sort(key=lambda member_and_class: member_and_class[1].__name__ != short_name)
             return list(dict.fromkeys(member for member, _ in named))
     return []
 
 
-def _classes_of(kind: Type) -> list[type]:
-    if isinstance(kind, Alternatives):
-        return [cls for member in kind.leaves for cls in _classes_of(member.core)]
-    return [kind.cls] if isinstance(kind, Record) else []
+def _classes_of(node: Type) -> list[type]:
+    if isinstance(node, Alternatives):
+        return [cls for member in node.leaves for cls in _classes_of(member.core)]
+    return [node.cls] if isinstance(node, Record) else []
 
 
-def _rank(kind: Type, value: dict[Any, Any], prefers_dicts: bool) -> tuple[int, bool, bool]:
+def _rank_for_map(node: Type, value: dict[Any, Any], breaks_ties: bool) -> tuple[int, bool, bool]:
     """Rank a type for a map. The result is (number of keys used, is a dict, has exactly these keys).
 
     A higher rank is a better fit.
 
-    The last two items break ties, but only for MessagePack (``prefers_dicts``). A MessagePack sender names any instance
-    that could be mistaken for a dict, so an unnamed map is more likely a dict. It also writes all fields of an unnamed
-    instance, so a class with exactly these keys is the next best match.
+    The last two items are set only with ``breaks_ties``, which suits MessagePack. A MessagePack sender names any
+    instance that could be mistaken for a dict, so an unnamed map is more likely a dict. It also writes all fields of an
+    unnamed instance, so a class with exactly these keys is the next best match.
     """
     # A type without fixed keys, such as a dict or pydantic's ``RootModel``, uses all keys of the map.
-    if not isinstance(kind, Record) or kind.is_root:
-        return len(value), prefers_dicts and isinstance(kind, Dictionary), prefers_dicts
-    if kind.tag_field and kind.tag_field not in value:
+    if not isinstance(node, Record) or node.is_root:
+        if not breaks_ties:
+            return len(value), False, False
+        return len(value), isinstance(node, Dictionary), True
+    if node.tag_field and node.tag_field not in value:
         return _CANNOT_FIT
-    if any(key in value and value[key] not in choices for key, choices in kind.constants.items()):
+    if any(key in value and value[key] not in choices for key, choices in node.constants.items()):
         return _CANNOT_FIT
-    is_dict = kind.flavor is Flavor.TYPED_DICT
-    is_complete = is_dict or kind.written_keys == value.keys()
-    used_keys = sum(key in value for key in kind.keys)
-    return used_keys, prefers_dicts and is_dict, prefers_dicts and is_complete
+    is_dict = node.flavor is Flavor.TYPED_DICT
+    is_complete = is_dict or node.written_keys == value.keys()
+    used_keys = sum(key in value for key in node.keys)
+    if not breaks_ties:
+        return used_keys, False, False
+    return used_keys, is_dict, is_complete
 
 
-def _refuse_constant(records: list[Record], value: dict[Any, Any]) -> None:
+# -- errors ------------------------------------------------------------------------------------------------------------
+
+
+def wrong_shape(expected: str, value: object) -> Mismatch:
+    if is_packed_array(value):
+        return Mismatch("", f"expected `{expected}`, got a numpy array: pass its tolist()")
+    # "ext" stands for an extension type of MessagePack.
+    shape = SHAPES.get(type(value), "ext")
+    value = float(value) if isinstance(value, decimal.Decimal) else value
+    if value is None:
+        return Mismatch("", f"expected `{expected}`, got `{shape}`")
+    return Mismatch("", f"expected `{expected}`, got `{shape}`: {shown(value)}")
+
+
+def _raise_for_wrong_constant(records: list[Record], value: dict[Any, Any]) -> None:
     """Raise ``Mismatch`` for the key that tells the classes apart, if there is one."""
     for key in records[0].constants:
         if all(key in record.constants for record in records):
@@ -219,9 +237,9 @@ def _refuse_constant(records: list[Record], value: dict[Any, Any]) -> None:
                 raise not_among(list(dict.fromkeys(map(repr, choices))), value[key]).inside(key)
 
 
-def _shape_name(kind: Type) -> str:
+def _shape_name(node: Type) -> str:
     """Name a type for an error message. If it accepts several shapes, "str" or "float" is preferred."""
-    if isinstance(kind, Scalar) and kind.cls in TIME_EXAMPLES:
-        name, _ = TIME_EXAMPLES[kind.cls]
+    if isinstance(node, Scalar) and node.cls in TIME_EXAMPLES:
+        name, _ = TIME_EXAMPLES[node.cls]
         return name
-    return next(shape for shape in ("str", "float", *SHAPES.values()) if shape in kind.shapes)
+    return next(shape for shape in ("str", "float", *SHAPES.values()) if shape in node.shapes)

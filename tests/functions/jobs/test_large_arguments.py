@@ -79,7 +79,7 @@ def cost_of_a_step(argument):
 
     async def run():
         step = Step(look_up, (argument,), {}, "look up")
-        assert step.fingerprint is not None
+        assert step.encoded_arguments is not None
         step.checksums(lambda _: False)
         step.remember_arguments()
         step.copy_changed_arguments()
@@ -291,7 +291,7 @@ def test_a_stored_change_is_not_made_to_an_object_that_a_concurrent_step_has_mov
 
 @pytest.mark.parametrize("make", [lambda end: "x" * MANY_BYTES + end, lambda end: [end, *range(MANY)]])
 def test_concurrent_steps_with_one_id_are_still_told_apart_by_large_arguments(make):
-    assert len({Step(look_up, (make(end),), {}, "look up").fingerprint for end in "aba"}) == 2
+    assert len({Step(look_up, (make(end),), {}, "look up").encoded_arguments for end in "aba"}) == 2
 
 
 # -- in jobs -----------------------------------------------------------------------------------------------------------

@@ -13,13 +13,13 @@ from zmesh.functions.jobs.records import (
     JobRecord,
     declined,
     describe_declined,
+    encode_registration,
     is_same_claim,
     read_record,
     size_class_of,
     stall_reason_of,
     without_worker_fields,
     write_record,
-    write_worker,
 )
 from zmesh.functions.jobs.status import checked_id
 from zmesh.state.protocol.kv_store import Delete, KeyValue, Put
@@ -116,7 +116,7 @@ def test_an_ended_job_is_listed_with_its_size_its_kind_and_its_parent(state):
 
 
 def test_the_key_of_a_worker_has_its_format_and_its_stall():
-    assert write_worker("why") == b"\x06why"
+    assert encode_registration("why") == b"\x06why"
     assert [stall_reason_of(value) for value in (b"", b"\x05", b"\x06why")] == ["", "", "why"]
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 import zmesh
 from tests.support.meshes import simulated
 from zmesh import JobState
-from zmesh.functions.jobs.records import JobKeys, JobRecord, read_record, write_worker
+from zmesh.functions.jobs.records import JobKeys, JobRecord, encode_registration, read_record
 from zmesh.functions.jobs.store import NEEDS_LATER_WORKER
 from zmesh.node.network import node_of
 from zmesh.state.protocol.kv_store import Delete, Put, Txn
@@ -102,10 +102,10 @@ async def test_an_obstacle_of_the_workers_applies_only_to_the_jobs_that_it_holds
         return counts.obstacle, counts.stuck, by_job
 
     healthy = ("job 'blocked' is blocked: it differs", 1, {})
-    assert await seen_with(write_worker("")) == healthy
-    assert await seen_with(write_worker("stalled"), write_worker("")) == healthy
-    assert await seen_with(write_worker("stalled"), b"") == healthy
-    assert await seen_with(write_worker("stalled")) == ("stalled", 2, {"queued": "stalled"})
+    assert await seen_with(encode_registration("")) == healthy
+    assert await seen_with(encode_registration("stalled"), encode_registration("")) == healthy
+    assert await seen_with(encode_registration("stalled"), b"") == healthy
+    assert await seen_with(encode_registration("stalled")) == ("stalled", 2, {"queued": "stalled"})
     assert await seen_with(b"") == (NEEDS_LATER_WORKER, 2, {"asking": NEEDS_LATER_WORKER[:13]})
     by_state = {state.value: await stored.ids(state=state) for state in JobState}
     assert by_state == {name: [name] for name in by_state} | {"queued": ["backoff", "queued"]}
@@ -114,11 +114,11 @@ async def test_an_obstacle_of_the_workers_applies_only_to_the_jobs_that_it_holds
 @simulated
 async def test_a_watch_shows_a_stall_that_begins_and_ends_while_the_job_is_unchanged(mesh):
     stored = Stored(await mesh.node("desk"))
-    await stored.set_workers(write_worker(""))
+    await stored.set_workers(encode_registration(""))
     statuses = (await stored.add("one")).watch()
     assert (await anext(statuses)).obstacle == ""
     for reason in "stalled", "":
-        await stored.set_workers(write_worker(reason))
+        await stored.set_workers(encode_registration(reason))
         assert (await asyncio.wait_for(anext(statuses), 2.5)).obstacle == reason
     await statuses.aclose()
 
@@ -129,7 +129,7 @@ async def test_a_stall_or_a_missing_worker_is_no_obstacle_when_nothing_waits(mes
     await stored.add("done", JobState.DONE)
     assert await stored.counts() == zmesh.JobCounts(function="f", done=1)
     await stored.add("running", JobState.RUNNING)
-    for worker in write_worker("stalled"), b"":
+    for worker in encode_registration("stalled"), b"":
         await stored.set_workers(worker)
         assert await stored.counts() == zmesh.JobCounts(function="f", done=1, running=1, workers=1)
 
@@ -137,7 +137,7 @@ async def test_a_stall_or_a_missing_worker_is_no_obstacle_when_nothing_waits(mes
 @simulated
 async def test_lists_are_filtered_and_paged_newest_first_and_follow_changes(mesh):
     stored = Stored(await mesh.node("desk"))
-    await stored.set_workers(write_worker(""))
+    await stored.set_workers(encode_registration(""))
     for number in range(20):
         state = JobState.FAILED if number in (2, 9, 15) else JobState.DONE
         await stored.add(str(number), state, owner="ann" if number in (3, 9) else "")
@@ -246,7 +246,7 @@ async def test_of_several_changes_at_once_only_one_applies(mesh):
 @simulated
 async def test_a_timeout_says_what_the_job_is_doing(mesh):
     stored = Stored(await mesh.node("desk"))
-    await stored.set_workers(write_worker(""))
+    await stored.set_workers(encode_registration(""))
     jobs = {
         "it is running": await stored.add("running", JobState.RUNNING),
         "it is waiting for input: 'Why'": await stored.add("asking", JobState.ASKING, question="Why"),
@@ -282,5 +282,5 @@ async def test_a_job_of_format_6_says_that_it_waits_while_all_workers_are_of_for
     assert not (await stored.counts()).obstacle
     await stored.add("later", JobState.QUEUED, format=6)
     assert "earlier version of zmesh" in (await stored.counts()).obstacle
-    await stored.set_workers(b"\x05", write_worker(""))
+    await stored.set_workers(b"\x05", encode_registration(""))
     assert not (await stored.counts()).obstacle

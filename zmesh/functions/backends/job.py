@@ -194,14 +194,16 @@ class LocalJob:
                     if record.has_ended:
                         return record
                     blocked_reason = store.obstacle_of(record)
-                    if scope is not None:
+                    if scope is not None and blocked_reason:
                         reason = f"the job is waiting for job {self.id!r} of {self.function}: {blocked_reason}"
-                        scope.execution.set_obstacle(wait, reason if blocked_reason else "")
+                        scope.execution.set_obstacle(wait, reason)
+                    elif scope is not None:
+                        scope.execution.clear_obstacle(wait)
         except TimeoutError:
             pass
         finally:
             if scope is not None:
-                scope.execution.set_obstacle(wait, "")
+                scope.execution.clear_obstacle(wait)
 
         # ``absence`` says why the Raft store is unavailable, or is "".
         why = store.strong.absence or _why_unfinished(record, blocked_reason)

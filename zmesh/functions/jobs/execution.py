@@ -3,12 +3,12 @@
 ``Execution.run`` is the main path: ``_load``, then the job's function, then ``_store_outcome``. An attempt ends in one
 of these ways:
 
-- The function returns, and the job is done (``_store_result``).
-- The function raises or runs out of time, and the job is retried later or fails (``_store_failure``).
-- This worker's code cannot decode or replay the job, and leaves it to other workers (``_decline``).
+- The function returns, and the job is done (``store_result``).
+- The function raises or runs out of time, and the job is retried later or fails (``store_failure``).
+- This worker's code cannot decode or replay the job, and leaves it to other workers (``decline``).
 - The job is cancelled, and the function gets a grace period to clean up (``_on_cancel``).
 - The node is drained, and the job is requeued (``hand_over``).
-- Another worker has taken the job, so nothing is stored (``abandon``).
+- Another worker has taken the job, so nothing is stored (``stop_and_drop_claim``).
 
 The attempt's *claim* is its right to write to the job, and is *settled* by the transaction that ends the attempt. Its
 *journal* writes the history, and its *slot* is its share of the function's concurrency limit.
@@ -26,9 +26,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
-import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
@@ -36,26 +35,19 @@ from zmesh.base.interpreter.stacks import (
     Frames,
     add_stacks,
     call_stacks,
-    format_traceback,
     source_lines,
     task_stack,
 )
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.base.process.tracebacks import causes_of, release_locals
-from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError
 from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJob
-from zmesh.functions.exceptions import expected_error
-from zmesh.functions.jobs.diagnostics.attempts import JOB_ATTEMPT, latest_attempt, put_attempt
+from zmesh.functions.jobs.diagnostics.attempts import JOB_ATTEMPT
 from zmesh.functions.jobs.diagnostics.labels import labelled, run_awaitable, run_call, set_label
-from zmesh.functions.jobs.diagnostics.timeline import TIMELINE_STEPS
-from zmesh.functions.jobs.diagnostics.visibility import with_headings
 from zmesh.functions.jobs.options import attempt_time_limit
-from zmesh.functions.jobs.output.batches import JOB_OUTPUT
-from zmesh.functions.jobs.records import JOB_CHILD, JobRecord, declined, page_at, without_error, without_worker_fields
+from zmesh.functions.jobs.records import JOB_CHILD, JobRecord
 from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, decode_job_arguments
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext, WorkerContext
-from zmesh.functions.jobs.replay.errors import UnrecordedValue
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
 from zmesh.functions.jobs.replay.log import CURRENT_LOG, AttemptLog
 from zmesh.functions.jobs.replay.names import Call, child_identity
@@ -69,31 +61,24 @@ from zmesh.functions.jobs.replay.operations import (
     SleepOperation,
     SpawnOperation,
     StepOperation,
-    is_store_outage,
     thread_waiting,
 )
 from zmesh.functions.jobs.replay.running.lifecycle import AttemptState
 from zmesh.functions.jobs.replay.scope import SCOPE, Scope, Work
 from zmesh.functions.jobs.replay.timing.tasks import LoopHooks
-from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, encode_result
-from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, delete_all
+from zmesh.functions.jobs.results import StoredResult, encode_result
 from zmesh.functions.jobs.settings import KeyLimit
 from zmesh.functions.jobs.status import JobState
+from zmesh.functions.jobs.workers.outcomes import attempt_end_writes, decline, store_failure, store_result
 from zmesh.functions.jobs.workers.subprocesses import Subprocess, awaited_subprocesses, kill_with_descendants
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import ThreadCall, ThreadPool, as_failure
 from zmesh.messaging.job_work import JobWork
-from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
-from zmesh.state.large_values import collect_chunks
-from zmesh.state.protocol.kv_store import VALUE_BYTES, Delete, KeyValue, Operation, Put, Range, TxnDone
-from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, caller_of
+from zmesh.state.protocol.kv_store import KeyValue, Operation
+from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
 logger = logging.getLogger("zmesh.jobs")
-# The transaction that ends a job deletes at most this many keys, which leaves room for its other writes.
-MAX_DELETES: Final = MAX_TXN_OPERATIONS - 10
-# After a job succeeds, the store remembers at most this many of its child jobs. The limit saves space.
-MAX_LISTED_CHILDREN: Final = 1000
 T = TypeVar("T")
 
 
@@ -143,9 +128,8 @@ class Execution(JobInvocation):
         self.function = context.store.function
         self.answer_wakeup = attempt.answer_wakeup
         self.set_obstacle = attempt.set_obstacle
+        self.clear_obstacle = attempt.clear_obstacle
         self.claim = attempt.claim
-        # ``hold`` and ``release`` count the parts of the job that can run, and the slot is freed at zero. ``acquire``
-        # waits until the job has a slot again. ``drain`` forbids new work, and waits until the slot is freed.
         self.slot = attempt.slot
         self._attempt = attempt
         self._context = context
@@ -160,13 +144,13 @@ class Execution(JobInvocation):
         # The scope of the function's own operations. It exists once the job has been loaded.
         self._root: Scope | None = None
         # The job keeps its concurrency slot while any part of it can run. Count the function as the first such part.
-        # The root scope releases that count when the function only waits, or ends.
-        self.slot.hold()
+        # The root scope removes that part when the function only waits, or ends.
+        self.slot.add_runnable()
         # When the job is interrupted, this collects the subprocesses that it was waiting for. ``close`` kills any that
         # the job's own cleanup code leaves running.
         self._subprocesses: list[Subprocess] = []
-        # After ``abort``, this task stores the failure, and the function's own outcome is ignored.
-        self._abort_task: asyncio.Task[None] | None = None
+        # After ``stop_and_fail``, this task stores the failure, and the function's own outcome is ignored.
+        self._store_failure_task: asyncio.Task[None] | None = None
         # ``hand_over`` keeps the record and the writes of its transaction here.
         self._handover: tuple[JobRecord, list[Operation]] | None = None
         if record.state is JobState.CANCELLED:
@@ -223,7 +207,7 @@ class Execution(JobInvocation):
         began = self._runtime.clock()
         outcome: StoredResult | BaseException | None = None
         try:
-            self._lifecycle.start()
+            self._lifecycle.note_function_start()
             # ``labelled`` returns a copy of a wrapper function that is named after this job. The job then appears in
             # stack dumps, so that a supervisor can identify it if the process hangs.
             deadline = began + (limit_s or inf)
@@ -239,12 +223,12 @@ class Execution(JobInvocation):
             except SystemExit as error:  # A validator or a serializer may call ``sys.exit``.
                 outcome = as_failure(error)
 
-            self._lifecycle.end()
+            self._lifecycle.note_function_exit()
             self._count_attempt(outcome, began)
-            if self._abort_task is None:
+            if self._store_failure_task is None:
                 await self._store_outcome(outcome)
             else:
-                await self._abort_task
+                await self._store_failure_task
             if self.claim.is_settled:
                 await self.claim.discard_uploads()
         finally:
@@ -261,7 +245,7 @@ class Execution(JobInvocation):
     def _count_attempt(self, outcome: StoredResult | BaseException, began: float) -> None:
         """Record the attempt in its function's statistics, unless the job was cancelled or moved to another worker."""
         statistics = self._runtime.history.series(self.function, "jobs")
-        if self._abort_task or isinstance(outcome, Exception):
+        if self._store_failure_task or isinstance(outcome, Exception):
             statistics.record_error(began)
         elif not isinstance(outcome, BaseException):
             statistics.record(began)
@@ -298,8 +282,7 @@ class Execution(JobInvocation):
                 # Withdraw what unfinished steps have emitted, because they will never have a result.
                 self._output.supersede_running_steps()
                 await self._journal.flush_shielded()
-            # Only tests with ``restart_after_every_step`` set ``restart``. There, an unreplayed step fails the job.
-            if self._attempt.restart is not None:
+            if self._attempt.is_replay_test:
                 self._report_unreplayed_steps()
             return encode_result(server.signature, returned)
 
@@ -340,7 +323,7 @@ class Execution(JobInvocation):
 
         # Store the defaults that decoding has filled in, so that later attempts get the same arguments.
         if arguments.defaults_to_store is not None:
-            self._journal.add(self._journal.put_value(JOB_DEFAULTS, arguments.defaults_to_store))
+            self._journal.add(self._journal.prepare_value_write(JOB_DEFAULTS, arguments.defaults_to_store))
         if arguments.is_volatile:
             # A default such as a random id must be stored before the function can use it. Workers with an older
             # storage format would not restore it, so they must not resume this job.
@@ -353,13 +336,14 @@ class Execution(JobInvocation):
         # Clear the field, so that a restarted worker replays the job at once. Its new code may no longer call that
         # function.
         self.claim.update(missing_function="")
-        self.set_obstacle(self, f"the job is waiting to be retried once the function {function!r} has a worker")
+        reason = f"the job is waiting to be retried once the function {function!r} has a worker"
+        self.set_obstacle(owner=self, reason=reason)
         async with self.slot.waiting():
             while not (self.claim.is_cancelled or self._store.catalog.can_call(function)):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(OUTAGE_BACKOFF.longest_s):
                         await self._lifecycle.cancel_requested.wait()
-            self.set_obstacle(self, "")
+            self.clear_obstacle(owner=self)
 
     async def _requeue_with_key(self, limit: KeyLimit, arguments: dict[str, Any]) -> NoReturn:
         """Compute the job's concurrency key, store it, and requeue the job. This does not count as an attempt.
@@ -382,11 +366,12 @@ class Execution(JobInvocation):
         Steps are still running if, for example, only one branch of a ``gather`` has failed.
         """
         if self._lifecycle.state is AttemptState.RUNNING:
-            # Closing the scope may release the slot. The extra hold delays that until the scope is fully closed.
-            self.slot.hold()
+            # Closing the scope may release the slot. An extra runnable part delays that until the scope is fully
+            # closed.
+            self.slot.add_runnable()
             root.close()
-            self.slot.release()
-            await self.slot.drain(STEP_GRACE_S)
+            self.slot.remove_runnable()
+            await self.slot.finish_running_work(STEP_GRACE_S)
             self._output.queue_batches()
             if not self._journal.is_flushed:
                 await self._journal.flush_shielded()
@@ -399,95 +384,19 @@ class Execution(JobInvocation):
         if lifecycle.state is AttemptState.STOPPED:
             return
         if self.claim.is_cancelled:
-            await self._end_cleanup(outcome)
-        elif lifecycle.state is AttemptState.BLOCKED and self._attempt.restart is not None:
-            # In a test with ``restart_after_every_step``, fail instead of waiting for other code.
+            await self._settle_cancelled_job(outcome)
+        elif lifecycle.state is AttemptState.BLOCKED and self._attempt.is_replay_test:
+            # A test must fail, instead of waiting for a deploy.
             await self._store_failure(NotReplayable(lifecycle.blocked_reason))
         elif lifecycle.state is AttemptState.BLOCKED:
-            await self._decline(lifecycle.blocked_reason, is_blocked=True)
+            await decline(self._attempt, self._log, lifecycle.blocked_reason, is_blocked=True)
         elif isinstance(outcome, _Undecodable):
-            await self._decline(str(outcome), is_blocked=False)
+            await decline(self._attempt, self._log, str(outcome), is_blocked=False)
         elif isinstance(outcome, BaseException):
             await self._store_failure(outcome)
         else:
-            await self._store_result(outcome)
-
-    def _end_attempt(self, record: JobRecord, outcome: str, **error: str) -> tuple[JobRecord, list[Put]]:
-        """Return the updated job record and the writes that save this attempt. The caller must commit both together."""
-        # A worker may claim a job just to mark it as failed. The function has not run then, so no attempt is stored.
-        if not record.began_ms:
-            return record, []
-        attempt = replace(latest_attempt(self.record), outcome=outcome, ended_ms=self._runtime.wall_ms(), **error)
-        writes = [put_attempt(self._journal.prefix, attempt), *self._log.close()]
-        data_bytes = (self._journal.data_bytes or record.data_bytes) + sum(len(write.value) for write in writes)
-        return replace(record, began_ms=0, data_bytes=data_bytes), writes
-
-    async def _decline(self, reason: str, *, is_blocked: bool) -> None:
-        """Requeue a job that this worker's code cannot run, so that a worker with other code can try it."""
-        record = declined(self.record, reason, is_blocked=is_blocked)
-        record, writes = self._end_attempt(record, "blocked", error_text=record.obstacle)
-        await self.claim.requeue(record, *writes)
-
-    async def _store_result(self, result: StoredResult) -> None:
-        """Store the job's result, and mark the job as done.
-
-        The job's arguments and history are deleted. The lists of its steps, attempts and child jobs are kept.
-        """
-        keys = self._store.keys
-        prefix = self._journal.prefix
-        self._report_unreplayed_steps()
-
-        # Collect what is kept of the job. ``size`` counts toward the storage limit for finished jobs.
-        writes: list[Operation] = [Put(keys.result + self.job_id, result.packed)]
-        size = len(result.packed)
-        if result.json is not None:
-            writes.append(Put(prefix + RESULT_JSON, result.json))
-            size += len(result.json)
-        steps = [step for step in self._journal.keys.values() if step is not None]
-        if steps:
-            timeline = msgspec.msgpack.encode(steps[-TIMELINE_STEPS:])
-            writes.append(Put(keys.timeline + self.record.uid, timeline))
-            size += len(timeline)
-        log = self._log.close()
-        writes += log
-
-        # Delete as much of the other data as fits into the same transaction.
-        data_keys, kept_bytes = self._unneeded_keys()
-        size += kept_bytes + sum(len(write.value) for write in log)
-        writes += map(Delete, data_keys[:MAX_DELETES])
-        # Look up any values from ``Job.answer`` that the job never used, so that they can be deleted below.
-        writes.append(Range(prefix + JOB_ANSWER))
-
-        # ``has_data`` tells ``JobRetention`` whether it must look for data keys when the job expires.
-        record = replace(without_error(without_worker_fields(self.record)), state=JobState.DONE, data_bytes=0)
-        may_leave_keys = len(data_keys) > MAX_DELETES or record.question_number > 0
-        keeps_data = result.json is not None or kept_bytes > 0
-        has_earlier_attempts = record.starts > 1
-        has_data = may_leave_keys or keeps_data or has_earlier_attempts
-        done = await self._end_job(record, size, *writes, has_data=has_data, has_log=bool(log))
-        if done is None:
-            return
-
-        # Delete the remaining data, and the chunks of any large values.
-        # The transaction's last result belongs to the ``Range`` above.
-        answers = [answer.key for answer in page_at(done, -1).items]
-        await delete_all(self._store.strong, data_keys[MAX_DELETES:] + answers)
-        if self._journal.data_bytes > VALUE_BYTES:
-            await retry_until_available(collect_chunks, self._store.strong, prefix)
-
-    def _unneeded_keys(self) -> tuple[list[str], int]:
-        """Return the data keys to delete when the job is done, and the size of the data that is kept."""
-        start = len(self._journal.prefix)
-        unneeded = []
-        kept_bytes = self._earlier_attempts_bytes + self._output.size_bytes
-        children = 0
-        for key in self._journal.keys:
-            if key.startswith(JOB_CHILD, start) and children < MAX_LISTED_CHILDREN:
-                children += 1
-                kept_bytes += len(key)
-            elif not key.startswith((JOB_ATTEMPT, JOB_OUTPUT), start):
-                unneeded.append(key)
-        return unneeded, kept_bytes
+            self._report_unreplayed_steps()
+            await store_result(self._attempt, self._log, outcome, self._earlier_attempts_bytes)
 
     def _report_unreplayed_steps(self) -> None:
         unused = [] if self._root is None else self._root.unreplayed()
@@ -497,132 +406,26 @@ class Execution(JobInvocation):
                 f"job {self.job_id!r} finished without replaying {len(unused)} recorded step(s) ({names:.200}). If its "
                 "code has not changed, it is not deterministic: compute times and random values in a step"
             )
-            if self._attempt.restart is not None:
-                # The job runs in a test with ``restart_after_every_step``.
+            if self._attempt.is_replay_test:
                 raise NotReplayable(reason)
             self._runtime.incidents.report(IncidentKind.JOB_STEPS_UNUSED, source=self.function, reason=reason)
 
-    async def _store_failure(self, raised: BaseException) -> None:
-        """End the job as failed, or requeue it with a backoff if it has retries left."""
-        server = self._context.server
-        error = raised
-        while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
-            # Report the first exception of the group, because the group's own message does not say what failed.
-            error = error.exceptions[0]
-
-        # Mark the point in the history from which a retry runs the failed operations again. No retry is allowed if it
-        # would repeat a step that has succeeded, but whose result could not be stored.
-        may_retry = self._root is None or self._root.rewind(raised)
-        self._output.supersede_running_steps()
-        writes = self._journal.take_batch()
-
-        # Record the attempt with its error, but without any credentials that the error may quote.
-        record = replace(without_worker_fields(self.record), crashes=0, data_bytes=self._journal.data_bytes)
-        error_type, text = describe_error(error)
-        text = self._attempt.credentials.mask(text)[:MAX_TEXT_CHARS]
-        traceback = with_headings(self._attempt.credentials.mask(format_traceback(raised)), self.function)
-        record, attempt_writes = self._end_attempt(
-            record, "failed", error_type=error_type, error_text=text, traceback=traceback
-        )
-        writes += attempt_writes
-
-        waiting = self._record_for_free_retry(record, error, may_retry=may_retry)
-        if waiting is not None:
-            await self.claim.requeue(waiting, *writes)
-        else:
-            record = replace(record, error_type=error_type, error_text=text, details=None)
-            await self._retry_or_fail(record, writes, error, raised, may_retry=may_retry)
-
-    def _record_for_free_retry(self, record: JobRecord, error: BaseException, *, may_retry: bool) -> JobRecord | None:
-        """Return the record that requeues the job without using up a retry, or None if the error is the job's fault.
-
-        Three kinds of errors are not its fault:
-
-        - A call has timed out during an outage, for example while the called function had no worker.
-        - The Raft store was unavailable.
-        - After ``Job.unblock``, the job has used a part of an exception that its history lacks (``UnrecordedValue``).
-        """
-        is_expected = isinstance(error, self._context.server.raises)
-        if isinstance(error, NetworkError) and error.is_outage_timeout and not is_expected:
-            # The call may be what crashes the called workers, so their losses add up from one attempt to the next.
-            record = replace(record, crashes=self._journal.crashes_since_result + error.lost_workers)
-            if not may_retry or record.crashes >= self._context.max_crashes:
-                return None
-            missing = error.missing_function
-            if missing and not self._store.catalog.can_call(missing):
-                record = replace(record, missing_function=missing)
-            return self._waiting_record(record, error)
-
-        if isinstance(error, UnrecordedValue) or is_store_outage(error):
-            return self._waiting_record(record, error)
-        return None
-
-    async def _retry_or_fail(
-        self,
-        record: JobRecord,
-        writes: Sequence[Operation],
-        error: BaseException,
-        raised: BaseException,
-        *,
-        may_retry: bool,
-    ) -> None:
-        """Count a failure against the job. ``raised`` is ``error`` itself, or the exception group that contains it."""
-        server = self._context.server
-        # Some errors are final, because a retry would not help, or because the function declares them in ``raises``.
-        # ``is_of_call`` means that the invalid arguments are not the job's own, but those of a call that it has made.
-        has_invalid_arguments = isinstance(error, InvalidArguments) and not error.is_of_call
-        is_final = has_invalid_arguments or isinstance(error, NodesLost | NotReplayable)
-        if isinstance(error, server.raises) and not is_final:
-            expected = expected_error(error, server.raises)
-            details = self._attempt.credentials.mask(expected.details)
-            record = replace(record, error_type=expected.error_type, details=details)
-            is_final = True
-        else:
-            logger.error("job %r of %s raised an exception", self.job_id, self.function, exc_info=raised)
-
-        record = replace(record, failures=record.failures + 1)
-        has_retries_left = may_retry and record.failures <= server.retry_policy.retries
-        if is_final or not has_retries_left:
-            await self._end_job(replace(record, state=JobState.FAILED), record.data_bytes, *writes, has_data=True)
-        else:
-            wakes_ms = self._runtime.wall_ms() + server.retry_policy.delay_ms(record.failures, record.uid)
-            await self.claim.requeue(replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms), *writes)
-
-    def _waiting_record(self, record: JobRecord, error: BaseException) -> JobRecord:
-        """Return the record that requeues a job after an error that is not its fault."""
-        # A missing function needs no delay here, because the next attempt waits in ``_wait_for_worker``.
-        pause_s = 0 if record.missing_function else OUTAGE_BACKOFF.longest_s
-        wakes_ms = self._runtime.wall_ms() + int(pause_s * 1000)
-        obstacle = ""
-        if not isinstance(error, UnrecordedValue):
-            obstacle = encodable(f"the job is waiting to be retried: {error}"[:MAX_TEXT_CHARS])
-        return replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms, obstacle=obstacle)
-
-    async def _end_job(
-        self, record: JobRecord, size: int, *writes: Operation, has_data: bool, has_log: bool = False
-    ) -> TxnDone | None:
-        """Store the job's final status. Returns None if this worker no longer owned the job."""
-        record = replace(record, changed_ms=self._runtime.wall_ms())
-        ending = self._store.keys.end_writes(self.job_id, record, size, has_data=has_data, has_log=has_log)
-        done = await self.claim.settle(*ending, *writes)
-        if done is not None:
-            self._store.retention.record_end(done, size)
-            self._runtime.ended_jobs[record.state] += 1
-        return done
+    async def _store_failure(self, error: BaseException) -> None:
+        await store_failure(self._attempt, self._log, self._root, error, final_errors=(NodesLost, NotReplayable))
 
     # -- the time limit ------------------------------------------------------------------------------------------------
 
     def _time_out(self, limit_s: float) -> None:
         error = TimeLimitExceeded(f"the attempt did not finish within its time limit of {limit_s:g} s")
         add_stacks(error, map(source_lines, self._stacks()))
-        self.abort(error)
+        self.stop_and_fail(error)
 
-    def abort(self, error: Exception) -> None:
+    def stop_and_fail(self, error: Exception) -> None:
         """Stop the function, and fail the attempt. A separate task stores the failure, in case the function hangs."""
         if self._lifecycle.state is AttemptState.RUNNING:
             self.stop()
             storing = self.claim.stop_on_error(self._store_failure(error))
-            self._abort_task = self._context.tasks.spawn(storing, "job time limit")
+            self._store_failure_task = self._context.tasks.spawn(storing, "job time limit")
 
     def _stacks(self) -> list[Frames]:
         """Return the stacks of the attempt's tasks and threads. A thread is recognized by the log in its context."""
@@ -651,10 +454,10 @@ class Execution(JobInvocation):
     async def _enforce_cleanup_deadline(self) -> None:
         """Stop a cancelled job that has not ended within the grace period."""
         grace_s = self._context.grace_s
-        self.slot.hold()
+        self.slot.add_runnable()
         try:
             # The grace period starts once the job has a concurrency slot.
-            await self.slot.acquire()
+            await self.slot.wait_until_held()
             began = self._lifecycle.loop.time()
             # Keep the slot until the function has been cancelled, and has had one loop iteration to begin its cleanup.
             with suppress(TimeoutError):
@@ -662,7 +465,7 @@ class Execution(JobInvocation):
                     await self._lifecycle.cancel_delivered.wait()
                     await asyncio.sleep(0)
         finally:
-            self.slot.release()
+            self.slot.remove_runnable()
 
         await asyncio.sleep(began + grace_s - self._lifecycle.loop.time())
         if not self.is_stopped:
@@ -673,7 +476,7 @@ class Execution(JobInvocation):
                 await self.claim.settle()
             self.stop()
 
-    async def _end_cleanup(self, outcome: StoredResult | BaseException) -> None:
+    async def _settle_cancelled_job(self, outcome: StoredResult | BaseException) -> None:
         if self._lifecycle.state is AttemptState.BLOCKED:
             self._warn_of_cleanup(self._lifecycle.blocked_reason)
         elif isinstance(outcome, Exception):
@@ -688,19 +491,20 @@ class Execution(JobInvocation):
 
     # -- stopping ------------------------------------------------------------------------------------------------------
 
-    def abandon(self) -> None:
+    def stop_and_drop_claim(self) -> None:
         """Stop the function without storing anything, because this worker no longer owns the job."""
         self._note_subprocesses()
         self._lifecycle.stop_after_cleanup(self._context.grace_s)
         self.claim.note_lost()
 
     def stop(self) -> None:
+        """Interrupt the function, and ignore its outcome. The caller decides what is stored instead."""
         self._note_subprocesses()
         self._lifecycle.stop()
 
     def close(self) -> None:
-        """Cancel the remaining operations. The concurrency slot is released once the job's threads have finished."""
-        self._lifecycle.end()
+        """Clean up after the attempt, however it has ended. The slot is freed once the job's threads have finished."""
+        self._lifecycle.note_function_exit()
         self._attempt.close()
         self._log.close()
         if self._root is not None:
@@ -716,18 +520,19 @@ class Execution(JobInvocation):
 
     async def hand_over(self, grace_s: float, *, waits_for_threads: bool) -> None:
         """Give the running steps up to ``grace_s`` to finish, cancel those that remain, and requeue the job."""
-        await self.slot.drain(grace_s)
+        await self.slot.finish_running_work(grace_s)
         # Threads cannot be stopped, so wait for them. Otherwise, the job would run on two nodes.
         if waits_for_threads and self.slot.has_busy_threads:
-            await self.slot.drain(None)
+            await self.slot.finish_running_work(grace_s=None)
         if self._lifecycle.state not in (AttemptState.ENDED, AttemptState.BLOCKED) and not self.claim.is_settled:
             self.stop()
-            # A drain and a shutdown may both call this method. Cache the writes, because ``_end_attempt`` closes the
+            # A drain and a shutdown may both call this method. Cache the writes, because building them closes the
             # job's log and must run only once. Only one caller's transaction will succeed.
             if self._handover is None:
                 record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
-                record, writes = self._end_attempt(replace(record, state=record.unclaimed_state), "moved")
-                self._handover = record, [*self._journal.take_batch(), *writes]
+                record = replace(record, state=record.unclaimed_state)
+                record, writes = attempt_end_writes(self._attempt, self._log, record, outcome="moved")
+                self._handover = record, [*self._journal.peek_batch(), *writes]
             record, operations = self._handover
             await self.claim.hand_over(record, *operations)
 
@@ -751,7 +556,7 @@ class Execution(JobInvocation):
         """Show the job's progress in its status."""
         self.claim.update(fraction=fraction, text=encodable(text[:MAX_TEXT_CHARS]))
         self._lifecycle.note_progress()
-        self._journal.flush_soon(0.0)
+        self._journal.flush_soon(delay_s=0.0)
 
     def emit(self, json: bytes) -> None:
         """Append a value to the job's output."""
@@ -770,7 +575,7 @@ class Execution(JobInvocation):
         return self._scope().take_key(name)
 
     def step(self, step: Step) -> Coroutine[Any, Any, Any]:
-        # A job that fails because of an outage is normally resumed (see ``_record_for_free_retry``). But a step that
+        # A job that fails because of an outage is normally resumed (see ``workers/outcomes.py``). But a step that
         # runs while such an error is being handled may undo earlier steps. So make that error an ordinary failure.
         for handled in causes_of(sys.exception()):
             if isinstance(handled, NetworkError):
@@ -792,11 +597,11 @@ class Execution(JobInvocation):
         id_seed = b""
         if job_id is None:
             # A replay recognizes the spawn like a step, by its function and arguments. If a deploy has changed their
-            # defaults, it falls back on the *spelling*, which has only the arguments that were passed.
-            spelling = f"spawn {function} ".encode() + payload
+            # defaults, it falls back on the arguments that were passed.
+            as_passed = f"spawn {function} ".encode() + payload
             identity = b"spawn " + call.identity
             # The checksums let a blocked job say which argument differs from its history.
-            spawn = Call(identity, spelling=spelling, checksums=call.checksums(scope.objects.is_in_use))
+            spawn = Call(identity, fallback_identity=as_passed, checksums=call.checksums(scope.objects.is_in_use))
             # The child's id is derived from the call, so that every attempt finds the same child.
             id_seed = child_identity(function, payload)
             job_id = scope.next_child_id(id_seed)
@@ -806,7 +611,7 @@ class Execution(JobInvocation):
         def store(operation: Work) -> Awaitable[tuple[str, bool]]:
             # A derived id counts the identical spawns so far. If several tasks make them, their order can differ in a
             # replay, so the scope supplies an id that does not depend on the order.
-            order_free_id = scope.child_id(id_seed, operation) if id_seed else None
+            order_free_id = scope.order_free_child_id(id_seed, operation) if id_seed else None
             return store_job(order_free_id or job_id, payload)
 
         child: tuple[str, bool] = await scope.start(SpawnOperation(function, spawn, store, limit_s))

@@ -11,7 +11,7 @@ The names and the order of the fields here are a stored format, which nodes of e
 
 Workers of several versions can therefore share a queue. Each knows the *storage formats* up to its ``JOB_FORMAT``. A
 stored record begins with a one-byte *tag*, and a worker ignores a record whose tag it does not know. That is how a job
-is *hidden* from workers that are too old for it (see ``write_open_record``).
+is *hidden* from workers that are too old for it (see ``encode_open_record``).
 
 A worker that has claimed a job and cannot run it *declines* the job, and stores the reason as its ``obstacle``. If the
 reason is that the code has diverged from the job's history, the job is also *blocked*.
@@ -183,7 +183,7 @@ def write_record(record: JobRecord) -> bytes:
     return TAG_BY_STATE[record.state] + _encode(record)
 
 
-def write_open_record(record: JobRecord) -> bytes:
+def encode_open_record(record: JobRecord) -> bytes:
     """Encode a record for its open key.
 
     If older workers cannot run the job, the record gets a tag that they do not recognize, so that they ignore it. For
@@ -218,7 +218,7 @@ def read_record(value: bytes) -> JobRecord | None:
     return record if tag is not None and value[:1] in (tag, tag.upper(), _FORMAT_6_TAG) else None
 
 
-def write_worker(stall_reason: str) -> bytes:
+def encode_registration(stall_reason: str) -> bytes:
     """Encode a worker's registration: its format as a byte, and why it is stalled. Before format 5, it was empty."""
     return bytes([JOB_FORMAT]) + stall_reason.encode()
 
@@ -294,7 +294,7 @@ class JobKeys:
         self.live = f"{root}live/"
         # The record of each unfinished job, by id. The key's revision fences all writes of the job's worker.
         self.open = f"{self.live}job/"
-        # Each worker's registration, by name, attached to its lease. See ``write_worker``.
+        # Each worker's registration, by name, attached to its lease. See ``encode_registration``.
         self.worker = f"{self.live}worker/"
         # The name of the worker that dispatches, by ``JobSettings.fingerprint``.
         self.dispatcher = f"{self.live}worker-dispatcher/"
@@ -359,7 +359,7 @@ class JobKeys:
     def open_writes(self, job_id: str, record: JobRecord) -> tuple[Put, Put]:
         """The writes that queue a job, or assign it to ``record.worker``."""
         value = write_record(record)
-        open_value = write_open_record(record) if record.is_hidden else value
+        open_value = encode_open_record(record) if record.is_hidden else value
         return Put(self.open + job_id, open_value), Put(self.status + job_id, value)
 
     def end_writes(
@@ -383,7 +383,7 @@ class JobKeys:
         size += ENDED_JOB_BYTES + len(value)
         ended = EndedJob(job_id, size, has_data or has_log, is_done, parent_key_of(record), has_only_log)
         open_key = self.open + job_id
-        open_write: Operation = Delete(open_key) if cleanup is None else Put(open_key, write_open_record(cleanup))
+        open_write: Operation = Delete(open_key) if cleanup is None else Put(open_key, encode_open_record(cleanup))
         return (
             *self.count_writes("out", record),
             open_write,

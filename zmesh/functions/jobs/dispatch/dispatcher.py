@@ -1,9 +1,9 @@
 """``JobDispatcher``: watches a function's queue, and offers each ready job to one worker with a free slot.
 
-The dispatcher has two inputs. A watch of the Raft store keeps its ``JobQueue`` current (``_apply_changes``), and each
-worker sends a ``Demand`` that says how many jobs it can take (``receive``). After either, ``_dispatch`` pairs ready
-jobs with workers, and sends each affected worker a ``Supply`` with its *offers*. An offer stays open until the job
-changes in the store, the worker returns the offer, or the offer expires.
+The dispatcher has two inputs. A watch of the Raft store keeps its ``JobQueue`` current (``_on_store_changes``), and
+each worker sends a ``Demand`` that says how many jobs it can take (``receive``). After either, ``_dispatch`` pairs
+ready jobs with workers, and sends each affected worker a ``Supply`` with its *offers*. An offer stays open until the
+job changes in the store, the worker returns the offer, or the offer expires.
 
 A worker *claims* an offered job with a transaction in the store. These are the reasons why a job may not start yet:
 
@@ -62,9 +62,9 @@ class _Session:
         # Offers and job updates accumulate in this message until it is sent. A session's messages are numbered from 1,
         # and the number 0 ends the session.
         self.supply = Supply(session=session_number, number=1)
-        # These count the offers made and allowed in this session. The worker has a free slot while ``offered < limit``.
+        # These count the offers made and allowed in this session. Below the limit, the worker has a free slot.
         self.offered = 0
-        self.limit = 0
+        self.offer_limit = 0
         # These jobs became ready while all suitable workers were busy. Try them again when this worker has a free slot.
         self.skipped = deque[str]()
 
@@ -88,7 +88,7 @@ class JobDispatcher:
     """
 
     def __init__(self, name: str, context: WorkerContext, channel: DispatchChannel, watchdog: QueueWatchdog) -> None:
-        self._name = name  # The name of the worker that runs this dispatcher.
+        self._local_worker = name
         self._store = context.store
         self._keys = context.store.keys
         self._channel = channel
@@ -104,20 +104,20 @@ class JobDispatcher:
         # These workers have a free slot. The first one gets the next offer.
         self._available = OrderedDict[_Session, None]()
         # These workers have an urgent update, so the next ``_dispatch`` sends their ``Supply`` without buffering.
-        self._unsent: dict[_Session, None] = {}
-        # A worker is in ``_buffered`` while its new job offers wait to be sent. It is then in ``_claiming`` until one
-        # of those offers is claimed or withdrawn.
+        self._urgent: dict[_Session, None] = {}
+        # A worker is in ``_buffered`` while its new job offers wait to be sent. It is then in ``_awaiting_claim`` until
+        # one of those offers is claimed or withdrawn.
         self._buffered = OrderedDict[_Session, None]()
-        self._claiming: set[_Session] = set()
+        self._awaiting_claim: set[_Session] = set()
         self._flush_timer: asyncio.TimerHandle | None = None
         # The open offers are indexed by job id, and the oldest comes first.
         self._offers: dict[str, _OpenOffer] = {}
-        self._offer_s = min(context.store.runtime.with_min_wait(OFFER_S), MAX_OFFER_S)
+        self._offer_timeout_s = min(context.store.runtime.with_min_wait(OFFER_S), MAX_OFFER_S)
         self._has_offers = asyncio.Event()
 
     async def run(self) -> None:
         """Dispatch jobs until cancelled. Errors from the Raft store propagate."""
-        watch = watch_forever(self._store.strong, self._keys.live, self._load, self._apply_changes)
+        watch = watch_forever(self._store.strong, self._keys.live, self._load, self._on_store_changes)
         try:
             await race(watch, self._queue.run(self._loaded), self._dispatch_loop(), self._expiry_loop())
         finally:
@@ -135,11 +135,11 @@ class JobDispatcher:
         present_keys = {entry.key for entry in entries}
         known_keys = [*self._queue.other_keys, *(entry.key for entry in self._queue.jobs.values())]
         missed_deletions = [deleted_entry(key, revision) for key in known_keys if key not in present_keys]
-        self._apply(missed_deletions)
+        self._update_queue(missed_deletions)
 
         entries.sort(key=self._load_order)
         for first in range(0, len(entries), LOAD_BATCH):
-            self._apply(entries[first : first + LOAD_BATCH])
+            self._update_queue(entries[first : first + LOAD_BATCH])
             await asyncio.sleep(0)
         self._revision = revision
         self._loaded.set()
@@ -154,14 +154,14 @@ class JobDispatcher:
         is_worker = entry.key.startswith(self._keys.worker)
         return is_job, not is_worker, entry.create_revision
 
-    def _apply_changes(self, changes: Sequence[KeyValue]) -> None:
-        self._apply(changes)
+    def _on_store_changes(self, changes: Sequence[KeyValue]) -> None:
+        self._update_queue(changes)
         if changes:
             self._revision = max(self._revision, changes[-1].mod_revision)
         self._changed_at = self._loop.time()
         self._dispatch()
 
-    def _apply(self, changes: Sequence[KeyValue]) -> None:
+    def _update_queue(self, changes: Sequence[KeyValue]) -> None:
         keys = self._keys
         for entry in changes:
             if entry.key.startswith(keys.open):
@@ -178,7 +178,7 @@ class JobDispatcher:
         session = self._session_running(job_id)
         if session is not None:
             session.supply.answered.append(job_id)
-            self._unsent[session] = None
+            self._urgent[session] = None
 
     def _apply_worker(self, worker: str, *, is_registered: bool) -> None:
         # A new worker may be able to run the jobs that the others have declined.
@@ -188,7 +188,7 @@ class JobDispatcher:
         if session is not None and not is_registered:
             self._end_session(session)
             end_of_session = Supply(session.demand.session, number=0)
-            self._channel.send(self._store.function, self._name, session.worker, end_of_session)
+            self._channel.send(self._store.function, self._local_worker, session.worker, end_of_session)
 
     def _apply_job(self, job_id: str, entry: KeyValue) -> None:
         """Apply a change to a job: end its offer, update the queue, and inform the worker that was running the job."""
@@ -210,7 +210,7 @@ class JobDispatcher:
             # wait, because the worker has nearly always made them itself.
             current_worker = queue.worker_by_job.get(job_id, session.worker)
             if state.is_cancelled or current_worker != session.worker:
-                self._unsent[session] = None
+                self._urgent[session] = None
 
     def _session_running(self, job_id: str) -> _Session | None:
         return self._sessions.get(self._queue.worker_by_job.get(job_id, ""))
@@ -241,46 +241,46 @@ class JobDispatcher:
         # already, and now belong to another worker.
         for job_id, concurrency_key in reversed(demand.returned.items()):
             if job_id in self._offers and self._offers[job_id].session is session:
-                self._withdraw(job_id, concurrency_key)
+                self._withdraw_offer(job_id, concurrency_key)
 
-        self._set_limit(session, demand.limit)
-        self._unsent[session] = None
+        self._set_offer_limit(session, demand.limit)
+        self._urgent[session] = None
         self._dispatch()
 
     def _end_session(self, session: _Session) -> None:
         del self._sessions[session.worker]
         self._available.pop(session, None)
-        self._unsent.pop(session, None)
+        self._urgent.pop(session, None)
         self._buffered.pop(session, None)
         self._requeue(self._queue.dropped.pop(session.worker, ()))
         offered_jobs = [job_id for job_id, offer in self._offers.items() if offer.session is session]
         # Each job returns to the front of the queue, so the oldest must be withdrawn last.
         for job_id in reversed(offered_jobs):
-            self._withdraw(job_id)
+            self._withdraw_offer(job_id)
 
-    def _set_limit(self, session: _Session, limit: int) -> None:
+    def _set_offer_limit(self, session: _Session, limit: int) -> None:
         """Set how many offers a worker accepts in its whole session, and so whether it is available for another."""
-        session.limit = limit
+        session.offer_limit = limit
         if limit > session.offered:
             self._available[session] = None
         else:
             self._available.pop(session, None)
 
     def _notify_all(self) -> None:
-        self._unsent = dict.fromkeys(self._sessions.values())
+        self._urgent = dict.fromkeys(self._sessions.values())
         self._dispatch()
 
-    def _send(self, session: _Session) -> None:
+    def _send_supply(self, session: _Session) -> None:
         """Send a worker its accumulated offers and updates, together with the state of the queue."""
         queue = self._queue
         supply = session.supply
         session.supply = Supply(supply.session, supply.number + 1)
         self._buffered.pop(session, None)
         if supply.offers:
-            self._claiming.add(session)
+            self._awaiting_claim.add(session)
 
         supply.demand = session.demand.number  # This acknowledges the latest demand.
-        supply.limit = session.limit
+        supply.limit = session.offer_limit
         supply.queued = queue.length
 
         # The worker's watchdog needs to know whether any job could start if this worker were not busy. Besides the
@@ -301,7 +301,7 @@ class JobDispatcher:
             has_work = bool(self._offers) or has_skipped
             if not has_work and self._loop.time() - self._changed_at > ACTIVE_S:
                 supply.idle_s = queue.idle_s()
-        self._channel.send(self._store.function, self._name, session.worker, supply)
+        self._channel.send(self._store.function, self._local_worker, session.worker, supply)
 
     # -- offers --------------------------------------------------------------------------------------------------------
 
@@ -320,22 +320,22 @@ class JobDispatcher:
             while self._available and self._ready and self._queue.has_permit:
                 self._offer_or_skip(self._ready.pop())
         # Always send the queue's state to the worker on this node, because that worker never asks for updates.
-        if self._name in self._sessions:
-            self._unsent[self._sessions[self._name]] = None
-        while self._unsent:
-            session, _ = self._unsent.popitem()
-            self._send(session)
-        while self._buffered and len(self._claiming) < MAX_CLAIMING_WORKERS:
-            self._send(next(iter(self._buffered)))
+        if self._local_worker in self._sessions:
+            self._urgent[self._sessions[self._local_worker]] = None
+        while self._urgent:
+            session, _ = self._urgent.popitem()
+            self._send_supply(session)
+        while self._buffered and len(self._awaiting_claim) < MAX_CLAIMING_WORKERS:
+            self._send_supply(next(iter(self._buffered)))
         if self._buffered and self._flush_timer is None:
             self._flush_timer = self._loop.call_later(MAX_BUFFER_S, self._flush_buffered)
 
     def _flush_buffered(self) -> None:
         self._flush_timer = None
         while self._buffered:
-            self._send(next(iter(self._buffered)))
-        # Offers are buffered while ``_claiming`` is full. Empty it, so that stalled workers cannot keep it full.
-        self._claiming.clear()
+            self._send_supply(next(iter(self._buffered)))
+        # Offers are buffered while ``_awaiting_claim`` is full. Empty it, so that stalled workers cannot keep it full.
+        self._awaiting_claim.clear()
 
     def _offer_skipped_jobs(self) -> None:
         for session in [session for session in self._available if session.skipped]:
@@ -352,14 +352,14 @@ class JobDispatcher:
         for session in self._available:
             if self._can_run(session, job_id):
                 offer = self._queue.reserve(job_id)
-                self._offers[job_id] = _OpenOffer(offer, session, self._loop.time() + self._offer_s)
+                self._offers[job_id] = _OpenOffer(offer, session, self._loop.time() + self._offer_timeout_s)
                 self._has_offers.set()
                 session.supply.offers.append(offer)
                 self._buffered[session] = None
                 session.offered += 1
                 self._available.move_to_end(session)
                 # This removes the worker from ``_available`` if the offer has used its last free slot.
-                self._set_limit(session, session.limit)
+                self._set_offer_limit(session, session.offer_limit)
                 return
         self._ready.skipped[job_id] = None
         for session in self._sessions.values():
@@ -371,10 +371,10 @@ class JobDispatcher:
 
     def _end_offer(self, job_id: str, concurrency_key: str = "") -> None:
         ended = self._offers.pop(job_id)
-        self._claiming.discard(ended.session)
+        self._awaiting_claim.discard(ended.session)
         self._queue.release(ended.offer, concurrency_key)
 
-    def _withdraw(self, job_id: str, concurrency_key: str = "") -> None:
+    def _withdraw_offer(self, job_id: str, concurrency_key: str = "") -> None:
         self._end_offer(job_id, concurrency_key)
         self._queue.requeue(job_id, at_front=True)
 
@@ -398,11 +398,11 @@ class JobDispatcher:
                 await retry_until_available(self._store.strong.read, (Get(self._keys.interval),), STORE_TIMEOUT_S)
             expired = [job_id for job_id, offer in self._offers.items() if offer.expires_at <= now]
             for job_id in reversed(expired):
-                self._withdraw(job_id)
+                self._withdraw_offer(job_id)
             if expired:
                 # An expired offer suggests a stalled worker, and others may be stalled too. So each worker must ask for
                 # jobs again before it gets another offer.
                 for session in list(self._available):
-                    self._set_limit(session, session.offered)
-                    self._unsent[session] = None
+                    self._set_offer_limit(session, session.offered)
+                    self._urgent[session] = None
                 self._dispatch()

@@ -283,7 +283,7 @@ class OutputWriter:
                 # Output needs storage format 6, so older workers must no longer run this job.
                 journal.require_format_6()
                 last_position = self._position - len(self._pending)
-                journal.add(journal.put_value(batch_name(last_position), _encode(batch)))
+                journal.add(journal.prepare_value_write(batch_name(last_position), _encode(batch)))
                 journal.data_bytes += BATCH_OVERHEAD_BYTES
                 self.size_bytes += BATCH_OVERHEAD_BYTES
                 # The job's status shows the size of its data. To save writes, small changes are not stored.

@@ -74,8 +74,9 @@ class AttemptContext:
         self.credentials = Credentials(self.runtime.sealer)
         # This is true if an operator has let the job continue with code that does not match its history.
         self.may_diverge = record.is_unblocked
-        # Tests with ``restart_after_every_step`` set this callback, which restarts the job to exercise its replay.
-        self.restart: Callable[[], Coroutine[None, None, None]] | None = None
+        # A test with ``restart_after_every_step`` sets both of these. The callback makes the job replay its history.
+        self.is_replay_test = False
+        self.restart_for_test: Callable[[], Coroutine[None, None, None]] | None = None
         # This counts the ``Driver`` tasks that are actively replaying the job or its steps. Cancellation uses the count
         # to wait until interrupted steps have been replayed.
         self.busy_replays = 0
@@ -125,16 +126,17 @@ class AttemptContext:
             insort(self._wakeups_ms, wall_ms)
             deadline.stored_ms = wall_ms
             store(wall_ms)
-            self.journal.flush_soon(0.0)
+            self.journal.flush_soon(delay_s=0.0)
 
     def set_obstacle(self, owner: object, reason: str) -> None:
-        """Show in the job's status why ``owner``, a part of the job, is waiting. An empty reason ends that."""
-        if reason:
-            self._obstacles[owner] = encodable(reason[:MAX_OBSTACLE_CHARS])
-            self.journal.flush_soon(0.0)
-        elif owner in self._obstacles:
+        """Show in the job's status why ``owner``, a part of the job, is waiting."""
+        self._obstacles[owner] = encodable(reason[:MAX_OBSTACLE_CHARS])
+        self.journal.flush_soon(delay_s=0.0)
+
+    def clear_obstacle(self, owner: object) -> None:
+        if owner in self._obstacles:
             del self._obstacles[owner]
-            self.journal.flush_soon(0.0)
+            self.journal.flush_soon(delay_s=0.0)
 
     def _on_idle(self) -> None:
         self.release_isolation()

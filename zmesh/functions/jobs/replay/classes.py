@@ -46,7 +46,7 @@ def find_class(name: ClassName, function: object) -> type[Exception] | None:
         for value in _closure_of(helper):
             if _is_error_class(value) and (value.__module__, value.__qualname__) == name:
                 return value  # type: ignore[no-any-return]  # it was just checked
-    return None if is_private_to(name, function) else _find_unique_by_name(name)
+    return None if is_defined_within(name, function) else _find_unique_by_name(name)
 
 
 def is_local(name: ClassName) -> bool:
@@ -55,7 +55,7 @@ def is_local(name: ClassName) -> bool:
     return "<locals>" in qualified_name
 
 
-def is_private_to(name: ClassName, function: object) -> bool:
+def is_defined_within(name: ClassName, function: object) -> bool:
     """Return whether the exception class is defined while the step ``function`` runs.
 
     Each run of the step then creates a new class, so an ``except`` clause outside the step cannot refer to the class.

@@ -20,10 +20,9 @@ Three more terms are used throughout:
 - A *position* in the history is ``(turn, time in microseconds)``. ``Driver`` explains turns.
 - A *wakeup* is an expired timer or a finished thread. An *exact* replay fires wakeups in their recorded order, and an
   *approximate* one by their due times (see ``timing/clock.py``).
-- A job gives up its concurrency *slot* when none of its parts can run. ``JobSlot.hold`` and ``release`` are a reference
-  count of the parts that can.
+- A job gives up its concurrency *slot* when none of its parts can run.
 
-The scope's ``ScopeHistory`` identifies each try of an operation by ``of_try``: its name and the number of earlier
+The scope's ``ScopeHistory`` identifies each try of an operation by ``try_id``: its name and the number of earlier
 tries. Besides the queue of ``events``, it has these collections:
 
 - ``opened``: the entries that record the start of an operation. ``JobOperation.opened`` is one of them.
@@ -109,8 +108,8 @@ class Driver:
         self._journal = attempt.journal
         self._lifecycle = attempt.lifecycle
         self._slot = attempt.slot
-        # The recorder creates the scope's new entries. Its ``id`` is empty for the job, and set for a step.
-        self._recorder = recorder
+        self._recorder = recorder  # It creates the scope's new entries.
+        self._is_step_scope = recorder.id != ""
         self._history = recorder.history
         self._calls = recorder.calls
         # The clock controls the scope's wakeups. It ``is_closed`` once the scope's function has exited.
@@ -155,7 +154,7 @@ class Driver:
         # An open scope already counts as one runnable part of the job. That also covers the first thing that it
         # awaits, so only further ones add to the slot's count.
         if self._awaited or self._clock.is_closed:
-            self._slot.hold()
+            self._slot.add_runnable()
         if self._awaited:
             # The operations overlap. Of the earlier ones, only the oldest can still be marked as running alone.
             oldest = next(iter(self._awaited))
@@ -169,13 +168,12 @@ class Driver:
         del self._awaited[owner]
         self._lifecycle.untrack(owner)
         if self._awaited or self._clock.is_closed:
-            self._slot.release()
+            self._slot.remove_runnable()
 
     def unreplayed(self) -> list[Entry]:
         """Return the history entries of this job or step that its code has not reached yet."""
         entries = list(self._history.required.values())
-        is_job_scope = not self._recorder.id
-        if is_job_scope:
+        if not self._is_step_scope:
             entries += self._journal.legacy.unreplayed()
         return entries
 
@@ -188,7 +186,7 @@ class Driver:
         if known is not None:
             self._note_begin(known)
         if entry is not None:
-            self._match(operation, entry)
+            self._expect_outcome(operation, entry)
         else:
             if operation.opened is not None:
                 self.consume(operation.opened)
@@ -197,29 +195,26 @@ class Driver:
             self.postpone(operation)
         await self.park(operation)
 
-    def replay_key(self, key: JobOperation) -> None:
-        """Replay a request for an idempotency key, or record a new one. The caller waits for neither.
-
-        ``key`` is the operation that stands for the request, and not the key itself.
-        """
+    def replay_key(self, request: JobOperation) -> None:
+        """Replay a request for an idempotency key, or record a new one. The caller waits for neither."""
         self._recorder.store_step_name_soon()
-        known = self._history.opened.get(key.identity.of_try)
+        known = self._history.opened.get(request.identity.try_id)
         if known is not None:
             # An earlier attempt has recorded this request, so the replay may be waiting for it.
             self._note_begin(known)
             self.consume(known)
             self.wake()
-        elif not (key.is_alone or self._lifecycle.is_over):
+        elif not (request.is_alone or self._lifecycle.is_over):
             # Several tasks are running. Record which of them has got this key, before any step can use the key.
-            key.began = self._recorder.position()
-            self._recorder.note_open(key, b"")
+            request.began = self._recorder.position()
+            self._recorder.note_open(request, b"")
             self._journal.add_barrier()
 
-    def _match(self, operation: JobOperation, entry: Entry) -> None:
+    def _expect_outcome(self, operation: JobOperation, entry: Entry) -> None:
         """Register an operation to receive the recorded outcome ``entry`` when the replay reaches that entry."""
         operation.entry = entry
         self._matched[entry.key] = operation
-        if entry.of_try not in self._history.ordered:
+        if entry.try_id not in self._history.ordered:
             self._queue_unordered(operation, entry)
 
     def _queue_unordered(self, operation: JobOperation, entry: Entry) -> None:
@@ -242,7 +237,7 @@ class Driver:
     def _has_unreplayed_legacy_step(self, operation: JobOperation) -> bool:
         """Whether an older zmesh has stored a result for a step with this title, which still awaits replay."""
         legacy = self._journal.legacy
-        if not legacy.has_any or self._recorder.id or self._history.is_unblocked:
+        if not legacy.has_any or self._is_step_scope or self._history.is_unblocked:
             return False
         return operation.kind is OperationKind.STEP and legacy.has_step(operation.title[:MAX_LABEL_CHARS])
 
@@ -250,18 +245,18 @@ class Driver:
         """Suspend an operation until ``_unpark`` resumes it. Meanwhile it does not hold the concurrency slot."""
         operation.future = self._lifecycle.create_future()
         self.wake()
-        self._slot.release()
+        self._slot.remove_runnable()
         try:
             await operation.future
         finally:
             if operation.future.cancelled():
-                self._slot.hold()
+                self._slot.add_runnable()
 
     def _unpark(self, operation: JobOperation) -> bool:
         """Resume an operation that waits in ``park``. Returns False if the job's code has just cancelled it."""
         if operation.future.done():
             return False
-        self._slot.hold()
+        self._slot.add_runnable()
         operation.future.set_result(None)
         self._has_code_reacted = False
         return True
@@ -272,9 +267,9 @@ class Driver:
         self._unnamed.pop(operation, None)
         if self._task is not None:
             self.wake()
-        return self._unmatch(operation)
+        return self._stop_expecting_outcome(operation)
 
-    def _unmatch(self, operation: JobOperation) -> bool:
+    def _stop_expecting_outcome(self, operation: JobOperation) -> bool:
         """Remove an operation from those that wait for a recorded outcome. Returns whether it was among them."""
         if not self._matched or operation.entry is None or self._matched.get(operation.entry.key) is not operation:
             return False
@@ -284,16 +279,16 @@ class Driver:
 
     def _note_begin(self, entry: Entry) -> None:
         """Note that the job's code has started the operation that ``entry`` records."""
-        self._begun.add(entry.of_try)
+        self._begun.add(entry.try_id)
         _, began_us = entry.began
-        self._clock.note_begin(began_us)
+        self._clock.date_new_timers(began_us)
 
     def close(self) -> None:
         """End the replay, because the function of the job or step has exited."""
         self.end_replay()
         self._activity.set()
         if not self._awaited:
-            self._slot.release()
+            self._slot.remove_runnable()
 
     # -- delivering ----------------------------------------------------------------------------------------------------
 
@@ -302,7 +297,7 @@ class Driver:
         self._activity.set()
         self._clock.has_waiting_operations = bool(self._matched or self._postponed)
         if self._task is None and not self._lifecycle.is_over:
-            self._slot.hold()
+            self._slot.add_runnable()
             self._task = self._lifecycle.spawn(self._drive, "job replay")
 
     async def _drive(self) -> None:
@@ -319,7 +314,7 @@ class Driver:
         finally:
             self._attempt.busy_replays -= 1
             self._task = None
-            self._slot.release()
+            self._slot.remove_runnable()
 
     async def _advance(self) -> bool:
         """Do one unit of work, such as replaying an event or delivering outcomes. Returns False if there is none."""
@@ -346,7 +341,7 @@ class Driver:
         is_cancel_pending = self._lifecycle.state is AttemptState.CANCEL_PENDING
         has_new_operations = bool(self.running or self.finished)
         if is_cancel_pending and (has_new_operations or not self.unreplayed()):
-            await self._await_cancel()
+            await self._deliver_pending_cancel()
             return True
         has_started = self._start_postponed() if self._postponed else False
         if has_started:
@@ -395,7 +390,7 @@ class Driver:
             return
 
         self._lifecycle.note_progress()
-        is_replayed = self._unmatch(operation)
+        is_replayed = self._stop_expecting_outcome(operation)
         if is_replayed:
             self.consume(entry)
         elif entry.outcome is EntryOutcome.RESULT and operation.kind not in REPEATABLE:
@@ -432,11 +427,11 @@ class Driver:
             is_reusable = is_result and not self._attempt.claim.is_cancelled
             if is_reusable or not operation.future.cancelled():
                 operation.entry = outcomes[operation] = replace(entry, ended=(turn, self._clock.now()))
-                writes += [self._recorder.put(operation.entry), *operation.writes]
+                writes += [self._recorder.prepare_write(operation.entry), *operation.writes]
                 is_repeatable = is_result and operation.kind not in (OperationKind.STEP, OperationKind.INPUT)
                 may_store_later = may_store_later and is_repeatable and operation.is_alone
 
-        if may_store_later and not (self._journal.is_behind or self._attempt.restart):
+        if may_store_later and not (self._journal.must_flush or self._attempt.is_replay_test):
             self._journal.add(*writes)
             self._journal.flush_soon()
         else:
@@ -451,14 +446,13 @@ class Driver:
             # progress, so the next may run.
             self._attempt.release_isolation()
 
-        # Only tests with ``restart_after_every_step`` set ``restart``.
-        if self._attempt.restart is not None and outcomes and not self._would_repeat_step(outcomes):
+        if self._attempt.restart_for_test is not None and outcomes and not self._would_repeat_step(outcomes):
             # A restart cancels all of the job's tasks, including the current one. So run the restart in a task that
             # belongs to the worker.
-            await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart(), "job restart"))
+            await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart_for_test(), "job restart"))
 
         # Deliver the turn. The wakeups that the code has seen until now still belong to the previous turn.
-        await self._slot.acquire()
+        await self._slot.wait_until_held()
         await self._clock.wait_for_delivery_turn()
         self._recorder.note_wakeups()
         self._recorder.turn = turn
@@ -495,7 +489,7 @@ class Driver:
 
     async def _deliver_unordered(self) -> None:
         await self._let_code_react_if_racing()
-        await self._slot.acquire()
+        await self._slot.wait_until_held()
         _, _, operation = heappop(self._unordered)
         self._deliver(operation)
         await self._let_code_react_if_racing()
@@ -509,7 +503,7 @@ class Driver:
         turn, time_us = event.position
         if event.action is Action.RESTART:
             await self._let_code_react()
-            self._clock.restart_at(time_us)
+            self._clock.restart_timers_at(time_us)
         elif event.action is Action.CANCEL:
             await self._let_code_react()
             await self._fire_timers(time_us)
@@ -542,7 +536,7 @@ class Driver:
         # Storing the turn gave the other tasks time to reach their next waits, so they must get that time now.
         await self._let_code_react_if_racing()
         await self._fire_timers(first_us)
-        await self._slot.acquire()
+        await self._slot.wait_until_held()
 
         self._recorder.turn = turn
         while events:
@@ -551,7 +545,7 @@ class Driver:
                 break
             entry = events.popleft().entry
             self._clock.move_to(time_us)
-            self._history.ordered.discard(entry.of_try)
+            self._history.ordered.discard(entry.try_id)
             operation = self._matched.get(entry.key)
             if operation is not None:
                 self._deliver(operation)
@@ -563,7 +557,7 @@ class Driver:
         Returns True if the replay can move on to the next event, or False if the caller must try again.
         """
         _, time_us = event.position
-        must_begin = event.action is Action.AWAIT_BEGIN and event.entry.of_try not in self._begun
+        must_begin = event.action is Action.AWAIT_BEGIN and event.entry.try_id not in self._begun
         must_abandon = event.action is Action.AWAIT_ABANDON and event.entry.key in self._matched
         if not (must_begin or must_abandon):
             return True
@@ -602,7 +596,7 @@ class Driver:
         is_skipping = self._diverged_at != NEVER and bool(self._matched)
         if not is_skipping:
             _, time_us = event.position
-            has_progressed = await self._wait_for_code(self._expected_s(time_us))
+            has_progressed = await self._wait_for_code(self._expected_wait_s(time_us))
             if has_progressed:
                 return False
 
@@ -622,7 +616,7 @@ class Driver:
     def _relax_replay(self, expected: Entry) -> bool:
         """Make the smallest concession that may let a stalled replay continue. Returns False if there is none."""
         # First, accept a waiting operation that resembles the expected one.
-        has_matched = self._adopt_sleep(expected) or self._match_approximately(expected)
+        has_matched = self._match_any_sleep(expected) or self._match_approximately(expected)
         if has_matched:
             return True
 
@@ -637,7 +631,7 @@ class Driver:
             return False
         return self._match_approximately(entry=None)
 
-    def _expected_s(self, time_us: int) -> float:
+    def _expected_wait_s(self, time_us: int) -> float:
         """Return how many seconds to wait for the job's code to reach the time ``time_us`` in its history.
 
         During a replay, the driver fires the job's timers. If the code waits only for such timers, it cannot advance by
@@ -711,26 +705,26 @@ class Driver:
             if self._tasks.is_idle:
                 self._activity.set()
 
-    def _adopt_sleep(self, entry: Entry) -> bool:
+    def _match_any_sleep(self, entry: Entry) -> bool:
         """Match the recorded sleep ``entry`` with a sleep that the job is awaiting. Returns True on a match.
 
         The durations need not be equal, so a replay can continue after a deploy has changed the length of a sleep.
         """
         is_finished_sleep = entry.step.kind == OperationKind.SLEEP and entry.outcome is EntryOutcome.RESULT
-        if not is_finished_sleep or entry.of_try in self._begun:
+        if not is_finished_sleep or entry.try_id in self._begun:
             return False
         for operation in self._postponed:
             if operation.kind is OperationKind.SLEEP and operation.opened is None and operation.identity.name.text:
                 del self._postponed[operation]
-                self._begun.add(entry.of_try)
-                self._match(operation, entry)
+                self._begun.add(entry.try_id)
+                self._expect_outcome(operation, entry)
                 return True
         return False
 
     def _make_unordered(self, entry: Entry) -> None:
         """Let the code have a recorded outcome whenever it asks, instead of at the recorded position."""
-        if entry.of_try in self._history.ordered:
-            self._history.ordered.remove(entry.of_try)
+        if entry.try_id in self._history.ordered:
+            self._history.ordered.remove(entry.try_id)
             operation = self._matched.get(entry.key)
             if operation is not None:
                 self._queue_unordered(operation, entry)
@@ -742,7 +736,7 @@ class Driver:
         is_fully_replayed = not history.events and self._clock.is_replaying
         if not is_fully_replayed:
             # The clock is about to jump to the end of the history, which must not make the pending timers expire.
-            self._clock.restart_at(end_us)
+            self._clock.restart_timers_at(end_us)
         while history.events:
             self._make_unordered(history.events.pop().entry)
         self._clock.move_to(end_us)
@@ -788,15 +782,15 @@ class Driver:
         """Record that the job may skip the rest of its history, because an operator has called ``Job.unblock``."""
         self._history.required.clear()
         self._history.is_unblocked = True
-        self._recorder.note_mark(EntryOutcome.UNBLOCKED, self._diverged_at)
+        self._recorder.note_marker(EntryOutcome.UNBLOCKED, self._diverged_at)
 
     async def _block_after_running_steps(self, reason: str) -> None:
-        # ``drain`` waits until no part of the job can run, so the driver must not count itself meanwhile.
-        self._slot.release()
+        # The wait lasts until no part of the job can run, so the driver must not count itself meanwhile.
+        self._slot.remove_runnable()
         try:
-            await self._slot.drain(STEP_GRACE_S)
+            await self._slot.finish_running_work(STEP_GRACE_S)
         finally:
-            self._slot.hold()
+            self._slot.add_runnable()
         self._lifecycle.block(reason)
 
     # -- replaying wakeups ---------------------------------------------------------------------------------------------
@@ -814,12 +808,12 @@ class Driver:
 
         # An ordinary group is fired all at once. A group with ``counts`` summarizes a long series, and each call of
         # this method fires one wakeup of that series.
-        wakeups = self._take_counted(group) if group.counts else self._find_simultaneous(group)
+        wakeups = self._take_next_of_series(group) if group.counts else self._find_simultaneous(group)
         if wakeups is None:
             await self._wait_for_missing_wakeups(group)
             return False
 
-        await self._slot.acquire()
+        await self._slot.wait_until_held()
         for wakeup in wakeups:
             clock.fire(wakeup)
         self._event_deadline = None
@@ -835,7 +829,7 @@ class Driver:
         if has_fired:
             self._has_code_reacted = False
             return
-        has_progressed = await self._wait_for_code(self._expected_s(group.time_us))
+        has_progressed = await self._wait_for_code(self._expected_wait_s(group.time_us))
         if not has_progressed:
             self._clock.switch_to_approximate()
             self._has_code_reacted = False
@@ -861,7 +855,7 @@ class Driver:
             found[nearest] = None
         return list(found)
 
-    def _take_counted(self, group: WakeupGroup) -> list[Wakeup] | None:
+    def _take_next_of_series(self, group: WakeupGroup) -> list[Wakeup] | None:
         """Choose the next timer or thread that should wake the job, and decrement its count in ``group.counts``.
 
         For a long series of wakeups, the history stores only these counts, and not the order.
@@ -870,7 +864,7 @@ class Driver:
         wakeup is not ready yet.
         """
         counts = group.counts
-        wakeup = self._clock.next_among(counts, group.time_us + TIMER_SLACK_US)
+        wakeup = self._clock.earliest_wakeup_of(counts, group.time_us + TIMER_SLACK_US)
         if wakeup is None:
             if not all(self._tasks.has_passed(source) and not self._clock.pending_of(source) for source in counts):
                 return None
@@ -918,13 +912,12 @@ class Driver:
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
-    async def _await_cancel(self) -> None:
+    async def _deliver_pending_cancel(self) -> None:
         """Deliver a cancellation that had to wait for the end of the replay.
 
         Only the job's own ``Driver`` delivers the cancellation. The ``Driver`` of a step waits until that has happened.
         """
-        is_step_scope = bool(self._recorder.id)
-        if is_step_scope:
+        if self._is_step_scope:
             self._resume_steps()
             # The job's driver waits in ``_cancel`` until no step's driver is busy.
             self._attempt.busy_replays -= 1
@@ -938,7 +931,7 @@ class Driver:
         if self._unordered:
             return
         if self._recorder.has_entries or self._awaited:
-            self._recorder.note_mark(EntryOutcome.CANCELLED)
+            self._recorder.note_marker(EntryOutcome.CANCELLED)
         await self._cancel()
 
     async def _cancel(self) -> None:
@@ -974,12 +967,11 @@ def _explain_divergence(new: JobOperation | None, unreplayed: list[Entry]) -> st
         paths = [path for path, checksum in new.call.checksums.items() if checksum not in recorded.checksums]
         if paths and recorded.checksums:
             difference = f"The calls differ in {', '.join(paths):.150}. "
-            # ``binding`` counts the arguments that must agree with the history.
-            if new.call.binding:
+            if new.call.strict_checksum_count > 0:
                 advice = "Get what differs from a step, or unblock the job to run the new call"
                 return f"the job's history has {expected}. {difference}{advice}"
-            # Only a step with an explicit id has a fingerprint.
-            if not new.call.fingerprint:
+            has_step_id = new.call.encoded_arguments != b""
+            if not has_step_id:
                 with_id = "spawn_as(id, ...)" if new.kind is OperationKind.SPAWN else "context.step_with(id=...)"
                 difference += (
                     f"If a library fills in a timestamp or a random id there, identify the call with {with_id}. "

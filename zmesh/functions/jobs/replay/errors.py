@@ -21,7 +21,7 @@ from zmesh.base.interpreter.stacks import INNER_FRAMES, SourceLine, frames_of
 from zmesh.base.lazy import load_cached
 from zmesh.base.process.tracebacks import text_of
 from zmesh.functions.exceptions import MAX_CLASSES, attribute_hints, attributes_of, blank, is_substitute, with_text
-from zmesh.functions.jobs.replay.classes import ClassName, find_class, is_local, is_private_to, placeholder_class
+from zmesh.functions.jobs.replay.classes import ClassName, find_class, is_defined_within, is_local, placeholder_class
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.serialization.encoding import Mismatch, reader_of
 
@@ -46,7 +46,7 @@ MAX_NAMES: Final = 256
 # ``Placeholder`` defines these special methods in order to detect when it is used. Its ``__getattribute__`` is not
 # enough, because Python looks up special methods directly on the class.
 _OPERATORS: Final = ("add", "sub", "mul", "truediv", "floordiv", "mod", "and", "or")
-_USES: Final = (
+_SPECIAL_METHODS: Final = (
     *("bool", "len", "iter", "contains", "getitem", "call", "enter", "hash", "eq", "ne", "lt", "le", "gt", "ge"),
     *("int", "float", "index", "bytes", "fspath"),
     *_OPERATORS,
@@ -112,12 +112,12 @@ class Placeholder:
             is_missing = names is not None and name not in names
         if is_missing:
             raise AttributeError(name)
-        _use(self)
+        _report_placeholder_use(self)
 
     def __str__(self) -> str:
         texts = _placeholder_part(self).texts
         if texts is None:
-            _use(self)
+            _report_placeholder_use(self)
         as_str, _ = texts
         return as_str
 
@@ -129,16 +129,16 @@ class Placeholder:
         return as_repr
 
     def __format__(self, spec: str) -> str:
-        return _use(self) if spec else str(self)
+        return _report_placeholder_use(self) if spec else str(self)
 
 
-def _use(placeholder: Placeholder, *_args: object, **_kwargs: object) -> NoReturn:
+def _report_placeholder_use(placeholder: Placeholder, *_args: object, **_kwargs: object) -> NoReturn:
     on_use: Callable[[], NoReturn] = object.__getattribute__(placeholder, "_on_use")
     on_use()
 
 
-for _name in _USES:
-    setattr(Placeholder, f"__{_name}__", _use)
+for _name in _SPECIAL_METHODS:
+    setattr(Placeholder, f"__{_name}__", _report_placeholder_use)
 
 
 def record_error(error: BaseException) -> bytes:
@@ -170,27 +170,31 @@ def restore_error(data: bytes, function: object, on_missing: Callable[[str], Non
 
 
 def _to_recorded_error(error: BaseException, depth: int) -> RecordedError:
-    # A rebuilt exception may have a *substitute* class, which only corrects its ``str`` (see ``_instance``).
-    ancestry = [kind for kind in type(error).__mro__ if issubclass(kind, Exception) and not is_substitute(kind)]
-    classes = [(kind.__module__, kind.__qualname__) for kind in ancestry[:MAX_CLASSES]]
+    # A rebuilt exception may have a *substitute* class, which only corrects its ``str`` (see ``_instantiate``).
+    ancestry = [
+        error_class
+        for error_class in type(error).__mro__
+        if issubclass(error_class, Exception) and not is_substitute(error_class)
+    ]
+    classes = [(error_class.__module__, error_class.__qualname__) for error_class in ancestry[:MAX_CLASSES]]
     recorded = RecordedError(classes, encodable(text_of(error)[:MAX_TEXT_CHARS]))
     hints = attribute_hints(type(error))
-    recorded.attributes = {name: _part(value, depth, hints.get(name, Any)) for name, value in _state_of(error)}
+    recorded.attributes = {name: _record_part(value, depth, hints.get(name, Any)) for name, value in _state_of(error)}
     args = error.args if len(error.args) <= MAX_ARGS else (recorded.text,)
     if isinstance(error, _validation_error_class()):
         args = (error.title,)
         for problem in error.errors():
             context = None
             if "ctx" in problem:
-                context = {name: _part(value, depth) for name, value in problem["ctx"].items()}
-            invalid_input = _part(problem["input"], depth)
+                context = {name: _record_part(value, depth) for name, value in problem["ctx"].items()}
+            invalid_input = _record_part(problem["input"], depth)
             recorded.problems.append((problem["type"], problem["msg"], problem["loc"], invalid_input, context))
     if isinstance(error, ExceptionGroup):
         args = (error.message,)
         recorded.attributes.pop("exceptions", None)
         recorded.members = [_to_recorded_error(member, depth - 1) for member in error.exceptions] if depth else []
     max_bytes = MAX_LARGE_ERROR_BYTES if isinstance(error, LargeError) else MAX_VALUE_BYTES
-    recorded.args = [_part(each, depth, max_bytes=max_bytes) for each in args]
+    recorded.args = [_record_part(argument, depth, max_bytes=max_bytes) for argument in args]
     if depth and isinstance(error.__cause__, Exception):
         recorded.cause = _to_recorded_error(error.__cause__, depth - 1)
     return recorded
@@ -211,10 +215,10 @@ def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
     For a class that is defined inside a function, also yield the class attributes, because a replay might be unable to
     find that class. Their names are prefixed with a dot.
     """
-    for kind in type(error).__mro__:
-        if not is_local((kind.__module__, kind.__qualname__)):
+    for error_class in type(error).__mro__:
+        if not is_local((error_class.__module__, error_class.__qualname__)):
             continue
-        for name in vars(kind):
+        for name in vars(error_class):
             with suppress(Exception):  # A property may raise anything.
                 if not name.startswith("_"):
                     yield f".{name}", getattr(error, name)
@@ -223,7 +227,7 @@ def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
         yield "__notes__", error.__notes__
 
 
-def _part(value: object, depth: int, hint: Any = Any, max_bytes: int = MAX_VALUE_BYTES) -> RecordedPart:
+def _record_part(value: object, depth: int, hint: Any = Any, max_bytes: int = MAX_VALUE_BYTES) -> RecordedPart:
     if type(value) is Placeholder:
         # A replayed exception is being recorded again. Its placeholders already hold their ``RecordedPart``.
         return _placeholder_part(value)
@@ -275,28 +279,28 @@ class _Rebuilder:
         self._error: Exception | None = None
 
     def rebuild(self, recorded: RecordedError) -> Exception:
-        self._error = self._exception(recorded)
+        self._error = self._rebuild_with_cause(recorded)
         return self._error
 
-    def _exception(self, recorded: RecordedError, *, is_cause: bool = False) -> Exception:
+    def _rebuild_with_cause(self, recorded: RecordedError, *, is_cause: bool = False) -> Exception:
         name = ".".join(recorded.classes[0])
-        kind = find_class(recorded.classes[0], self._function)
-        has_class = kind is not None
-        if kind is None:
-            kind = self._placeholder_class(recorded.classes, is_cause)
+        error_class = find_class(recorded.classes[0], self._function)
+        is_class_found = error_class is not None
+        if error_class is None:
+            error_class = self._replace_missing_class(recorded.classes, is_cause)
         try:
-            error = self._instance(kind, recorded, has_class)
+            error = self._instantiate(error_class, recorded, is_class_found)
         except (TypeError, ValueError, LookupError):
             if not is_cause:
                 raise TypeError(f"its {name} cannot be rebuilt (catch that error inside the step)") from None
             error = placeholder_class(recorded.classes[0], (Exception,))(recorded.text)
         if recorded.cause is not None:
-            object.__setattr__(error, "__cause__", self._exception(recorded.cause, is_cause=True))
+            object.__setattr__(error, "__cause__", self._rebuild_with_cause(recorded.cause, is_cause=True))
         if recorded.frames:
             vars(error)[INNER_FRAMES] = recorded.frames
         return error
 
-    def _placeholder_class(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
+    def _replace_missing_class(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
         """Create a placeholder for an exception class that cannot be found.
 
         ``classes`` names the missing class and its bases. The new class inherits from the bases that can be found.
@@ -306,48 +310,57 @@ class _Rebuilder:
         """
         bases: list[type[Exception]] = []
         for name in classes:
-            kind = find_class(name, self._function)
+            error_class = find_class(name, self._function)
             # A class may be missing if it belongs to a ``__cause__``, or if the step defines it while it runs
-            # (``is_private_to``). No ``except`` clause of the job depends on it then.
-            if kind is None and not (is_cause or is_private_to(name, self._function)):
+            # (``is_defined_within``). No ``except`` clause of the job depends on it then.
+            if error_class is None and not (is_cause or is_defined_within(name, self._function)):
                 raise TypeError(
                     f"the class {'.'.join(name)} of its exception is not loaded (define or import that class at the "
                     "top of the job's module)"
                 )
-            if kind is not None and not any(issubclass(base, kind) for base in bases):
-                bases.append(kind)
+            if error_class is not None and not any(issubclass(base, error_class) for base in bases):
+                bases.append(error_class)
         # Some classes from extension modules cannot be subclassed.
         with suppress(TypeError):
             return placeholder_class(classes[0], tuple(bases))
         return placeholder_class(classes[0], (Exception,))
 
-    def _instance(self, kind: Any, recorded: RecordedError, has_class: bool) -> Exception:
-        args = tuple(self._value(part, f"an argument of a {kind.__name__}") for part in recorded.args)
-        if kind is _validation_error_class():
+    def _instantiate(self, error_class: Any, recorded: RecordedError, is_class_found: bool) -> Exception:
+        args = tuple(self._restore_part(part, f"an argument of a {error_class.__name__}") for part in recorded.args)
+        if error_class is _validation_error_class():
             return self._validation_error(args[0], recorded)
-        if issubclass(kind, ExceptionGroup):
-            group = ExceptionGroup.__new__(kind, args[0], [self._exception(member) for member in recorded.members])
-            return self._fill(group, recorded, has_class)
+        if issubclass(error_class, ExceptionGroup):
+            group = ExceptionGroup.__new__(
+                error_class, args[0], [self._rebuild_with_cause(member) for member in recorded.members]
+            )
+            return self._restore_attributes(group, recorded, is_class_found)
         # ``blank`` creates the exception without its constructor. If its ``str`` then differs from the recorded text,
         # ``with_text`` builds it again from a substitute: a subclass that returns that text.
-        return with_text(kind, lambda cls: self._fill(blank(cls, args), recorded, has_class), recorded.text)
+        return with_text(
+            error_class,
+            lambda actual: self._restore_attributes(blank(actual, args), recorded, is_class_found),
+            recorded.text,
+        )
 
-    def _fill(self, error: Exception, recorded: RecordedError, has_class: bool) -> Exception:
+    def _restore_attributes(self, error: Exception, recorded: RecordedError, is_class_found: bool) -> Exception:
         hints = attribute_hints(type(error))
         for key, part in recorded.attributes.items():
             # A leading dot marks a class attribute, which needs restoring only if the class was not found.
             name = key.removeprefix(".")
-            if name == key or not has_class:
-                value = self._value(part, f"the attribute {name!r} of a {type(error).__name__}", hints.get(name, Any))
+            is_class_attribute = name != key
+            if not is_class_attribute or not is_class_found:
+                value = self._restore_part(
+                    part, f"the attribute {name!r} of a {type(error).__name__}", hints.get(name, Any)
+                )
                 with suppress(AttributeError, TypeError, ValueError):  # The attribute may be read-only.
                     object.__setattr__(error, name, value)
         return error
 
-    def _value(self, part: RecordedPart, what: str, hint: Any = Any) -> Any:
+    def _restore_part(self, part: RecordedPart, what: str, hint: Any = Any) -> Any:
         # Fall back to a placeholder if the value cannot be restored, for example because its class is not loaded.
         with suppress(Mismatch, TypeError):
             if part.error is not None:
-                return self._exception(part.error)
+                return self._rebuild_with_cause(part.error)
             if part.snapshot is not None:
                 return snapshots_of(hint).read(part.snapshot)
         return Placeholder(part, partial(self._report_use, what))
@@ -361,10 +374,14 @@ class _Rebuilder:
         core = sys.modules["pydantic_core"]
         lines = []
         for code, text, path, value, context in recorded.problems:
-            line = {"type": code, "loc": tuple(path), "input": self._value(value, "the input of a ValidationError")}
+            line = {
+                "type": code,
+                "loc": tuple(path),
+                "input": self._restore_part(value, "the input of a ValidationError"),
+            }
             if context is not None:
                 line["ctx"] = {
-                    name: self._value(part, "the ctx of a ValidationError") for name, part in context.items()
+                    name: self._restore_part(part, "the ctx of a ValidationError") for name, part in context.items()
                 }
             # If pydantic's built-in error types do not reproduce the message, the error was a custom one.
             try:

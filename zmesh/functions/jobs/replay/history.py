@@ -144,7 +144,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
         return f"{JOB_EVENT}{self.name} {self.tries}{suffix}"
 
     @property
-    def of_try(self) -> Try:
+    def try_id(self) -> Try:
         """The try that this entry belongs to. Its ``OPEN`` entry and its outcome have the same value here."""
         return self.name, self.tries
 
@@ -277,20 +277,20 @@ class ScopeHistory:
                 # The job was retried after this failure, so the operation starts afresh: forget its deadline and retry
                 # count. A sleep is the exception, and keeps its deadline.
                 if entry.step.kind != OperationKind.SLEEP:
-                    self.opened.pop(entry.of_try, None)
+                    self.opened.pop(entry.try_id, None)
             elif entry.outcome is EntryOutcome.OPEN:
-                self.opened[entry.of_try] = entry
+                self.opened[entry.try_id] = entry
             else:
                 kept.append(entry)
 
         for entry in kept:
             if entry.outcome in FAILURES:
-                self.failures[entry.of_try] = entry
+                self.failures[entry.try_id] = entry
             elif entry.outcome is EntryOutcome.RESULT:
                 self._results[entry.name] = entry
 
         # An ``OPEN`` entry needs a replay event only if its operation has no outcome.
-        unfinished = [entry for entry in self.opened.values() if self.find(entry.of_try) is None]
+        unfinished = [entry for entry in self.opened.values() if self.find(entry.try_id) is None]
         return kept + unfinished
 
     def _plan_entry(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[ReplayEvent]:
@@ -310,8 +310,8 @@ class ScopeHistory:
             self._note_cancellation(entry.ended)
 
         # This result arrived after the job had stopped waiting for it. Keep it for the step's next try.
-        if entry.outcome is EntryOutcome.RESULT and entry.of_try in self.failures:
-            self._late_tries.add(entry.of_try)
+        if entry.outcome is EntryOutcome.RESULT and entry.try_id in self.failures:
+            self._late_tries.add(entry.try_id)
             return []
         has_effects = entry.step.kind not in REPEATABLE
         # Create no event for an unfinished sleep. A deploy may have changed the duration, and the replay would then
@@ -332,10 +332,10 @@ class ScopeHistory:
         is_abandoned = entry.outcome is EntryOutcome.ABANDONED
         may_be_skipped = not has_effects or is_abandoned or is_unblocked_later
         if not may_be_skipped:
-            self.required[entry.of_try] = entry
+            self.required[entry.try_id] = entry
         events = [ReplayEvent(entry.began, Action.AWAIT_BEGIN, entry)]
         if entry.ended < cut_start and entry.outcome is not EntryOutcome.OPEN:
-            self.ordered.add(entry.of_try)
+            self.ordered.add(entry.try_id)
             action = Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER
             events.append(ReplayEvent(entry.ended, action, entry))
         return events
@@ -353,28 +353,28 @@ class ScopeHistory:
 
     # -- during the replay ---------------------------------------------------------------------------------------------
 
-    def find(self, of_try: Try) -> Entry | None:
+    def find(self, try_id: Try) -> Entry | None:
         """Return the recorded failure of one try of an operation. Fall back on the operation's result, or None."""
-        name, _ = of_try
-        return self.failures.get(of_try) or self._results.get(name)
+        name, _ = try_id
+        return self.failures.get(try_id) or self._results.get(name)
 
     def add_late(self, result: Entry) -> None:
         """Keep a step result that arrived after the job had stopped waiting. A retry of the step can reuse it."""
         self._results[result.name] = result
-        self._late_tries.add(result.of_try)
+        self._late_tries.add(result.try_id)
 
     def is_late(self, entry: Entry) -> bool:
         """Whether ``entry`` is a step result that arrived after the job had stopped waiting for the step."""
-        return entry.outcome is EntryOutcome.RESULT and entry.of_try in self._late_tries
+        return entry.outcome is EntryOutcome.RESULT and entry.try_id in self._late_tries
 
     def consume(self, entry: Entry) -> None:
         """Mark an entry as replayed."""
-        self.required.pop(entry.of_try, None)
-        self.ordered.discard(entry.of_try)
+        self.required.pop(entry.try_id, None)
+        self.ordered.discard(entry.try_id)
         if entry.outcome is EntryOutcome.RESULT:
             self._results.pop(entry.name, None)
         elif entry.outcome in FAILURES:
-            self.failures.pop(entry.of_try, None)
+            self.failures.pop(entry.try_id, None)
 
 
 def _wakeup_events(entry: Entry, reactions: Sequence[Position], cut_start: Position) -> list[ReplayEvent]:

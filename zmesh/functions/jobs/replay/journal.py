@@ -2,7 +2,7 @@
 
 An attempt first calls ``load`` with the data of earlier attempts. A new history entry then takes three steps:
 
-1. ``put`` encodes the entry, counts it toward the limits, and returns the write for it.
+1. ``prepare_write`` encodes the entry, counts it toward the limits, and returns the write for it.
 2. ``add`` queues a group of writes that must be stored atomically.
 3. ``flush`` commits the queued groups together with the job's status. ``flush_soon`` does so in the background.
 
@@ -138,7 +138,7 @@ class JobJournal:
                 self._timeline.add(stored.key, entry.step, len(stored.value))
                 self.steps += 1
 
-        # Undo the wrapping that ``put_value`` applies to the argument defaults.
+        # Undo the wrapping that ``prepare_value_write`` applies to the argument defaults.
         self._defaults = others.pop(JOB_DEFAULTS, b"")
         if self._defaults.startswith(FORMAT_6_GUARD):
             self._defaults = msgspec.msgpack.decode(self._defaults.removeprefix(FORMAT_6_GUARD), type=bytes)
@@ -183,10 +183,10 @@ class JobJournal:
                 "job for the remaining work"
             )
 
-    def put(self, entry: Entry) -> Put:
+    def prepare_write(self, entry: Entry) -> Put:
         """Add an entry to the job's history. Returns a ``Put``, which the caller must pass to ``add``."""
         key = entry.key
-        write = self.put_value(key, encode_entry(entry))
+        write = self.prepare_value_write(key, encode_entry(entry))
         self.keys[write.key] = entry.step if entry.is_listed else None
         # Keep the entries of a step's nested operations, because a retry of the step replays them in this attempt.
         if entry.scope:
@@ -213,9 +213,9 @@ class JobJournal:
             self._is_format_6 = True
             self._claim.update(format=JOB_FORMAT)
             # Store the defaults again, now with the prefix that makes the oldest workers decline the job.
-            self.add(self.put_value(JOB_DEFAULTS, self._defaults))
+            self.add(self.prepare_value_write(JOB_DEFAULTS, self._defaults))
 
-    def put_value(self, name: str, value: bytes) -> Put:
+    def prepare_value_write(self, name: str, value: bytes) -> Put:
         """Return the write that stores ``value`` among the job's data, and count its size.
 
         In storage format 6, the argument defaults get the prefix ``FORMAT_6_GUARD``. Workers that are too old to check
@@ -240,7 +240,7 @@ class JobJournal:
         """Queue writes that must reach the store before the job starts its next operation, such as a step."""
         self.add(*writes)
         self._barrier = self._groups_written + len(self._groups)
-        self.flush_soon(0.0)
+        self.flush_soon(delay_s=0.0)
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -249,7 +249,7 @@ class JobJournal:
         return not (self._groups or self._lock.locked())
 
     @property
-    def is_behind(self) -> bool:
+    def must_flush(self) -> bool:
         """Whether ``flush`` must be called before the job's code continues.
 
         A flush is needed to store writes from ``add_barrier``, or to record that a suspended job is running again.
@@ -298,7 +298,7 @@ class JobJournal:
         finally:
             self._is_flush_scheduled = False
 
-    def take_batch(self) -> list[Write]:
+    def peek_batch(self) -> list[Write]:
         """Return the next batch of queued writes, to include in the transaction that ends the attempt.
 
         The writes also stay in the queue.

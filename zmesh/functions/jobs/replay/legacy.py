@@ -49,7 +49,7 @@ def is_running_sleep(entry: Entry, wall_ms: int) -> bool:
 
 def has_legacy_key(identity: CallIdentity) -> bool:
     """Whether a worker of the formats 3 and 4 would find the result of this call."""
-    return identity.legacy_name is not None and identity.legacy_name.text == identity.alias
+    return identity.legacy_name is not None and identity.legacy_name.text == identity.storage_name
 
 
 class LegacyResults:

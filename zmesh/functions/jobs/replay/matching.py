@@ -7,10 +7,10 @@ such as a new timestamp. Matching uses these terms:
 - A call's *digest* is a hash of what identifies it, such as a step's function and arguments, or the step's id.
 - *Namesakes* are calls with the same digest. Each gets a distinct *name*, under which its outcome is recorded.
 - A call's *origin* says which task has made it, and how often that task had made the same call before.
-- A call has *checksums* of its arguments. The first ``Call.binding`` of them are *binding*: they must agree with the
-  recorded ones. For example, the URL of an HTTP request is binding, whereas a prompt in its body may change.
+- A call has *checksums* of its arguments. The leading ones may be *strict*: they must agree with the
+  recorded ones. For example, the URL of an HTTP request is strict, whereas a prompt in its body may change.
 - A recorded name is *unclaimed* until the replay has assigned it to a call.
-- A call's *spelling* is a hash of the arguments that the caller wrote, without the default values.
+- A call's *fallback digest* is a hash of the arguments that the caller wrote, without the default values.
 - A call's *legacy name* is the one under which workers of older versions look for its result (see ``legacy.py``).
 
 For example, two tasks may each call a step with the id "fetch", with different URLs. The calls are namesakes. If the
@@ -38,7 +38,7 @@ from zmesh.functions.plain_values import agree
 
 # ``find_misdelivered`` puts this marker before the checksums of an entry that went to the wrong call. From then on, the
 # entry matches only a call with exactly the recorded arguments.
-EXACT: Final = (1,)
+EXACT_ONLY_MARKER: Final = (1,)
 
 
 class Likeness(enum.IntEnum):
@@ -58,7 +58,7 @@ class _Recorded(NamedTuple):
 
     origin: CallOrigin
     checksums: tuple[int, ...]
-    spelling: bytes
+    fallback_digest: bytes
 
 
 class _Retry(NamedTuple):
@@ -72,8 +72,8 @@ class _Retry(NamedTuple):
     def is_reserved_for(self, identity: CallIdentity, task_number: int) -> bool:
         """Whether a call, made by the task with this number, is the next try of the failed step."""
         origin = identity.origin
-        has_binding_arguments = bool(identity.call.binding and origin.arguments)
-        if has_binding_arguments and not agree(self.failed.checksums, identity.checksums):
+        has_strict_arguments = identity.call.strict_checksum_count > 0 and origin.arguments != b""
+        if has_strict_arguments and not agree(self.failed.checksums, identity.checksums):
             return False
         if origin.task == self.failed.origin.task:
             return True
@@ -94,13 +94,13 @@ class CallHistory:
         self._legacy = legacy
         self._tasks = tasks
         # This maps a call's hash without default arguments (``Entry.spelling``) to its full hashes (``Entry.digest``).
-        self._digests_by_spelling: dict[bytes, set[bytes]] = {}
+        self._digests_by_fallback: dict[bytes, set[bytes]] = {}
         # These entries went to calls with other timestamps or ids. The keys are their digests and hashes of arguments.
         self._inexactly_matched: dict[tuple[bytes, bytes], Entry] = {}
         by_digest: dict[bytes, list[Entry]] = {}
         for entry in sorted(entries, key=lambda entry: (entry.occurrence, entry.tries)):
             if entry.spelling:
-                self._digests_by_spelling.setdefault(entry.spelling, set()).add(entry.digest)
+                self._digests_by_fallback.setdefault(entry.spelling, set()).add(entry.digest)
             if entry.occurrence and self.has_origins:
                 by_digest.setdefault(entry.digest, []).append(entry)
         self._namesakes = {digest: Namesakes(digest, group, history) for digest, group in by_digest.items()}
@@ -116,18 +116,18 @@ class CallHistory:
         """Return the identity of a call. It has no name yet if it is unclear which recorded call it repeats."""
         # The prefix "5" is the storage format that introduced these digests. It keeps them apart from older ones.
         digest = self.names.digest_of(b"5 " + call.identity)
-        spelling = b"" if call.spelling is None else self.names.digest_of(call.spelling)
+        fallback_digest = b"" if call.fallback_identity is None else self.names.digest_of(call.fallback_identity)
         # A deploy may have changed a default, and so the digest. The call is then recognized by how it is written.
-        recorded_digests = self._digests_by_spelling.get(spelling)
+        recorded_digests = self._digests_by_fallback.get(fallback_digest)
         if recorded_digests is not None and digest not in recorded_digests:
             digest = min(recorded_digests)
 
         namesakes = self._namesakes_of(digest)
-        arguments = self.names.digest_of(call.fingerprint) if call.fingerprint else b""
+        arguments = self.names.digest_of(call.encoded_arguments) if call.encoded_arguments else b""
         origin = namesakes.next_origin(task.path, arguments) if self.has_origins else CallOrigin()
         legacy_name = None if call.legacy_identity is None else self.names.take(call.legacy_identity)
         no_name = Name(digest, text="", tries=0)
-        identity = CallIdentity(call, no_name, origin, spelling, legacy_name)
+        identity = CallIdentity(call, no_name, origin, fallback_digest, legacy_name)
         name = namesakes.take(identity, task.number)
         return replace(identity, name=name or no_name)
 
@@ -170,16 +170,15 @@ class CallHistory:
         if namesakes.is_shared and identity.legacy_name and identity.legacy_name.tries != identity.name.tries:
             # The legacy name would treat this call as a retry of another task's failed call.
             identity = replace(identity, legacy_name=None)
-        of_try = identity.of_try
-        entry = self._history.find(of_try)
-        # ``opened`` has the operations that an earlier attempt has begun. They already have an *alias*, the name under
-        # which their result is stored.
-        known = entry or self._history.opened.get(of_try)
+        try_id = identity.try_id
+        entry = self._history.find(try_id)
+        # ``opened`` has the operations that an earlier attempt has begun. They already have a storage name.
+        known = entry or self._history.opened.get(try_id)
         if known is None:
-            alias, entry = self._legacy.find(identity, is_shared=namesakes.is_shared)
+            storage_name, entry = self._legacy.find(identity, is_shared=namesakes.is_shared)
         else:
-            alias = known.alias
-        return replace(identity, alias=alias), entry
+            storage_name = known.alias
+        return replace(identity, storage_name=storage_name), entry
 
     def find_misdelivered(self, identity: CallIdentity, entry: Entry | None) -> Entry | None:
         """Detect that the replay has given this call's recorded outcome to an earlier call by mistake.
@@ -187,11 +186,12 @@ class CallHistory:
         That happens if the earlier call differed only in what looked like a random id. The mistake shows when this call
         arrives with exactly the recorded arguments.
 
-        Call this for each call with binding checksums. ``entry`` is the outcome that the call is about to get, and is
-        remembered if it is not an exact match. Returns the misdelivered entry, marked as ``EXACT``, or else None.
+        Call this for each call with strict checksums. ``entry`` is the outcome that the call is about to get, and is
+        remembered if it is not an exact match. Returns the misdelivered entry, marked as ``EXACT_ONLY_MARKER``, or else
+        None.
         """
         arguments = identity.origin.arguments
-        # A function without arguments has only one checksum. Its fingerprint is its closure, which may hold a counter.
+        # A function without arguments has only one checksum. Its closure is hashed, and may hold a counter.
         has_no_arguments = len(identity.checksums) == 1
         is_exact_match = entry is not None and entry.origin.arguments == arguments
         if has_no_arguments or is_exact_match:
@@ -200,7 +200,11 @@ class CallHistory:
         if entry is not None:
             self._inexactly_matched[entry.digest, entry.origin.arguments] = entry
         misdelivered = self._inexactly_matched.get((identity.name.digest, arguments))
-        return None if misdelivered is None else replace(misdelivered, checksums=EXACT + misdelivered.checksums)
+        return (
+            None
+            if misdelivered is None
+            else replace(misdelivered, checksums=EXACT_ONLY_MARKER + misdelivered.checksums)
+        )
 
     # -- the second stage: calls that had no certain match -------------------------------------------------------------
 
@@ -326,7 +330,7 @@ class Namesakes:
             self._name_by_origin.setdefault((entry.origin.task, entry.origin.ordinal), name)
             # Suppose that try 0 failed, and try 1 succeeded with other arguments. If the whole job is retried, try 0
             # gets the result of try 1. So compare calls with the arguments of the entry that supplies the outcome.
-            outcome = history.find(entry.of_try) or entry
+            outcome = history.find(entry.try_id) or entry
             origin = replace(entry.origin, arguments=outcome.origin.arguments)
             self._recorded[name] = _Recorded(origin, outcome.checksums, outcome.spelling)
             # A replay always begins with the first try, even if the history has only a later one.
@@ -353,35 +357,35 @@ class Namesakes:
         """Compare a call with the recorded call ``name``.
 
         Arguments that differ by more than timestamps and random ids normally count as ``CHANGED`` only if the same task
-        makes the call, and all binding checksums agree. Otherwise, the result is ``OTHER``.
+        makes the call, and all strict checksums agree. Otherwise, the result is ``OTHER``.
         """
-        origin, recorded_checksums, spelling = self._recorded[name]
+        origin, recorded_checksums, fallback_digest = self._recorded[name]
         checksums = identity.checksums
-        binding = identity.call.binding
-        needs_exact_match = recorded_checksums[:1] == EXACT
+        strict_count = identity.call.strict_checksum_count
+        needs_exact_match = recorded_checksums[:1] == EXACT_ONLY_MARKER
 
-        # SAME: the arguments have the same hash. Binding checksums must agree too, since they can cover more than the
+        # SAME: the arguments have the same hash. Strict checksums must agree too, since they can cover more than the
         # arguments, such as the key of an actor.
         if origin.arguments == identity.origin.arguments:
-            must_agree = bool(binding and recorded_checksums) and not needs_exact_match
+            must_agree = strict_count > 0 and bool(recorded_checksums) and not needs_exact_match
             if not must_agree or agree(recorded_checksums, checksums):
                 return Likeness.SAME
         # An entry from zmesh 0.6 has no checksums to compare.
         if not recorded_checksums:
             return Likeness.CHANGED
 
-        # ALIKE: the checksums agree, which ignore timestamps and random ids. The spelling of a call with binding
-        # checksums also ignores the names of temporary files (see ``Step.spelling``).
-        has_same_spelling = bool(spelling) and spelling == identity.spelling
-        if binding and has_same_spelling and not needs_exact_match:
+        # ALIKE: the checksums agree, which ignore timestamps and random ids. The fallback digest of a call with strict
+        # checksums also ignores the names of temporary files (see ``Step.fallback_identity``).
+        has_same_fallback = bool(fallback_digest) and fallback_digest == identity.fallback_digest
+        if strict_count > 0 and has_same_fallback and not needs_exact_match:
             return Likeness.ALIKE
         if agree(recorded_checksums, checksums):
             return Likeness.ALIKE
 
         # CHANGED or OTHER: the arguments really differ.
         is_same_task = origin.task == identity.origin.task
-        may_change = is_same_task and agree(recorded_checksums[:binding], checksums[:binding])
-        if binding:
+        may_change = is_same_task and agree(recorded_checksums[:strict_count], checksums[:strict_count])
+        if strict_count > 0:
             # A prompt may have changed, but not into the prompt of another recorded call.
             may_change = may_change and checksums not in self._recorded_checksums
         else:

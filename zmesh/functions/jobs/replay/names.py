@@ -58,14 +58,13 @@ class Call(Struct, frozen=True):
     identity: bytes
     # Older workers, which store histories in the formats 3 and 4, identify the operation by these bytes instead.
     legacy_identity: bytes | None = None
-    # This encodes only the arguments that the caller passed explicitly. It lets a replay recognize the call even if a
-    # parameter's default value has changed.
-    spelling: bytes | None = None
+    # This lets a replay recognize the call even if a default value, or the name of a temporary file, has changed.
+    fallback_identity: bytes | None = None
     # This encodes the arguments of a step that has an id. It distinguishes calls that use the same id.
-    fingerprint: bytes = b""
-    # These are checksums of the arguments. In a replay, the first ``binding`` of them must agree with the history.
+    encoded_arguments: bytes = b""
+    # These are checksums of the arguments. In a replay, the leading *strict* ones must agree with the history.
     checksums: Mapping[str, int] = {}
-    binding: int = 0
+    strict_checksum_count: int = 0
 
 
 class CallIdentity(Struct, frozen=True):
@@ -75,15 +74,15 @@ class CallIdentity(Struct, frozen=True):
     # ``name.text`` is empty while a replay is still looking for the recorded call that this one repeats.
     name: Name
     origin: CallOrigin = CallOrigin()
-    # This holds the hash of ``call.spelling``, if the call has one.
-    spelling: bytes = b""
+    # This holds the hash of ``call.fallback_identity``, if there is one. It is stored as ``Entry.spelling``.
+    fallback_digest: bytes = b""
     # This is the name that a worker of the formats 3 and 4 gives the call.
     legacy_name: Name | None = None
     # The result is stored under this name. It is the legacy name if possible, so that such a worker finds the result.
-    alias: str = ""
+    storage_name: str = ""
 
     @property
-    def of_try(self) -> tuple[str, int]:
+    def try_id(self) -> tuple[str, int]:
         """The key under which the history lists this try of the call."""
         return self.name.text, self.name.tries
 

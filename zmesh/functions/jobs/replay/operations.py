@@ -88,7 +88,7 @@ def _amend_progress(attempt: AttemptContext, operation: Work, progress: object) 
     if opened is not None:
         step = replace(opened.step, ended_ms=operation.ended_ms or opened.step.ended_ms)
         operation.opened = replace(opened, step=step, data=_encode(progress))
-        attempt.journal.add(attempt.journal.put(operation.opened))
+        attempt.journal.add(attempt.journal.prepare_write(operation.opened))
 
 
 @contextmanager
@@ -140,7 +140,7 @@ class Outage:
         """Sleep before the next try. If the user's timeout has run out by then, raise the error of the first try."""
         self._first_error = self._first_error or error
         self._waits += 1
-        self._attempt.set_obstacle(self, f"the job is waiting to retry {self._what}: {error}")
+        self._attempt.set_obstacle(owner=self, reason=f"the job is waiting to retry {self._what}: {error}")
         left_s = min(self._left_s, self._deadline - self._attempt.runtime.clock())
         pause_s = min(OUTAGE_BACKOFF.pause_s(self._waits), left_s)
         # Deduct the pause from the remaining time. The clock alone is not enough, because sleeps return immediately
@@ -155,7 +155,7 @@ class Outage:
             raise self._first_error from None
 
     def close(self) -> None:
-        self._attempt.set_obstacle(self, "")
+        self._attempt.clear_obstacle(owner=self)
 
 
 class StepOperation(Work):
@@ -168,8 +168,15 @@ class StepOperation(Work):
         self.title = step.name
         self.label = step.label
         checksums = step.checksums(scope.objects.is_in_use)
-        spelling = step.spelling(scope.objects.is_in_use)
-        self.call = Call(step.identity, step.legacy_identity, spelling, step.fingerprint, checksums, step.binding)
+        fallback_identity = step.fallback_identity(scope.objects.is_in_use)
+        self.call = Call(
+            step.identity,
+            step.legacy_identity,
+            fallback_identity,
+            step.encoded_arguments,
+            checksums,
+            step.strict_checksum_count,
+        )
         self._invocation = invocation
         self.step = step
         self.arguments = step.mutable_arguments()
@@ -220,7 +227,7 @@ class StepOperation(Work):
                 if retry_at is not None:
                     await _sleep_until(attempt, retry_at, partial(self._store_retry_time, attempt, failures))
                 # Some pending writes, such as the end of a suspension, must be stored before user code runs again.
-                if attempt.journal.is_behind:
+                if attempt.journal.must_flush:
                     await attempt.journal.flush_shielded()
                 checkpoint = self.step.checkpoint() if self.arguments else NO_CONTENTS
                 try:
@@ -266,15 +273,15 @@ class StepOperation(Work):
         except (Exception, asyncio.CancelledError) as error:
             if attempt.lifecycle.is_over:
                 raise
-            is_retry_safe = inner.rewind(error)
+            is_retry_safe = inner.record_retry_point(error)
             # A retry would repeat a nested step that has succeeded, but whose result could not be stored.
             # ``Unstorable`` prevents that retry.
             if not is_retry_safe and isinstance(error, Exception):
                 raise Unstorable from error
             raise
         finally:
-            # Closing the step's scope releases its hold on the slot. Add a hold first, so that the job keeps the slot.
-            attempt.slot.hold()
+            # Closing the step's scope removes a runnable part. Add one first, so that the job keeps the slot.
+            attempt.slot.add_runnable()
             inner.close()
         # The step will not run again, so the history of its nested operations need not stay in memory.
         attempt.journal.forget(inner.id)
@@ -351,8 +358,7 @@ class InputOperation(Work):
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         attempt = scope.attempt
         question = self._question
-        # Without an id from the user, use the name under which the history stores this operation.
-        self._id = question.id or self.identity.alias
+        self._id = question.id or self.identity.storage_name
         self._key = f"{attempt.journal.prefix}{JOB_ANSWER}{self._id}"
         deadline = self._deadline(scope)
         # Older workers support neither ids nor timeouts of questions, so keep them from running this job.
@@ -440,11 +446,11 @@ class InputOperation(Work):
         if claim.record.starts > 1:
             # Store that the job is no longer suspended. If a validator of the answer crashes this worker, as it may
             # have crashed the last one, the crash then counts against the job.
-            attempt.slot.hold()
+            attempt.slot.add_runnable()
             try:
                 await attempt.journal.flush_shielded()
             finally:
-                attempt.slot.release()
+                attempt.slot.remove_runnable()
         try:
             return stored.value, self._decode(stored.value)
         except Mismatch as error:

@@ -4,12 +4,12 @@ A job's *history* lets a later attempt *replay* the job: run its function again,
 *operations*, such as steps and sleeps. ``history.py`` defines the entries. The recorder creates these kinds:
 
     the entry says that                         created by
-    an operation has a result or an error       entry, put
-    an operation has begun                      note_open, note_start
+    an operation has a result or an error       create_entry
+    an operation has begun                      note_open, note_open_if_raced
     the code has stopped awaiting an operation  note_abandoned
     timers have expired, or threads finished    note_wakeups
-    the scope was cancelled or unblocked        note_mark
-    the scope has raised, and may be retried    rewind
+    the scope was cancelled or unblocked        note_marker
+    the scope has raised, and may be retried    record_retry_point
 
 Entries are ordered by their *position*: the number of the last *turn* (a batch of outcomes that the code has received),
 and the time on the scope's clock.
@@ -134,7 +134,7 @@ class Recorder:
             # A cancelled job was retried, so the replay must not repeat the cancellation.
             rewind = self._marker_entry(EntryOutcome.REWOUND, self.history.cancelled_at)
             self.history = ScopeHistory([*entries, rewind])
-            self._journal.add(self._journal.put(rewind))
+            self._journal.add(self._journal.prepare_write(rewind))
 
         # ``calls`` finds the recorded outcome of each call, including those that an older zmesh has stored.
         legacy = LegacyScope(self.id, entries, self._journal.legacy, self._journal.prefix, self._journal.keys)
@@ -151,8 +151,9 @@ class Recorder:
         if self._parent is None or self._step is None:
             return self._attempt.claim.record.uid
         identity = self._step.identity
+        # Count the tries as an older zmesh does, if it has a name for this step, so that both derive the same seed.
         tries = (identity.legacy_name or identity.name).tries
-        key = self._journal.prefix + step_key(self._parent.id, identity.alias)
+        key = self._journal.prefix + step_key(self._parent.id, identity.storage_name)
         return f"{key} {tries}" if tries else key
 
     def position(self) -> Position:
@@ -164,7 +165,7 @@ class Recorder:
 
     # -- creating entries ----------------------------------------------------------------------------------------------
 
-    def entry(self, operation: JobOperation, outcome: EntryOutcome, data: bytes) -> Entry:
+    def create_entry(self, operation: JobOperation, outcome: EntryOutcome, data: bytes) -> Entry:
         """Create the entry for an operation's outcome, and raise the job's storage format if the entry needs that."""
         runtime = self._attempt.runtime
         title = encodable(operation.title[:MAX_LABEL_CHARS])
@@ -185,19 +186,20 @@ class Recorder:
             step,
             data,
             outcome,
-            name=identity.name.text,
-            tries=identity.name.tries,
-            alias=identity.alias,  # The result is stored under this name, which older workers may know too.
             scope=self.id,
             label=label,
             began=operation.began,
-            changes=b"" if operation.changes is None else operation.changes.data,
-            spelling=identity.spelling,  # This covers only explicit arguments, in case a default changes.
-            # Identical calls have the same digest. Their number and their calling task (origin) tell them apart.
+            # These fields let a replay recognize the call. They are only copied here: ``matching.py`` uses them.
+            name=identity.name.text,
+            tries=identity.name.tries,
             digest=identity.name.digest,
             occurrence=identity.name.occurrence if self.calls.has_origins else 0,
+            alias=identity.storage_name,
+            spelling=identity.fallback_digest,
             origin=identity.origin,
             checksums=identity.checksums,
+            # These let it reproduce what ``data`` lacks.
+            changes=b"" if operation.changes is None else operation.changes.data,
             set_orders=operation.set_orders if outcome is EntryOutcome.RESULT else b"",
         )
 
@@ -214,12 +216,12 @@ class Recorder:
         name = f"{self.id or 'job'} turn {self._last_turn}"
         return Entry(step, b"", outcome, name, scope=self.id, began=min(began, ended), ended=ended)
 
-    def put(self, entry: Entry) -> Write:
+    def prepare_write(self, entry: Entry) -> Write:
         """Queue the entries that must precede ``entry``, and return its write, for the caller to queue."""
         self._record_step_start()
         self.note_wakeups()
         self.has_entries = True
-        return self._journal.put(entry)
+        return self._journal.prepare_write(entry)
 
     # -- recording events ----------------------------------------------------------------------------------------------
 
@@ -236,7 +238,7 @@ class Recorder:
         _, ended_us = ended
         name = f"{self.id or 'job'} wakeups {ended_us}"
         entry = Entry(step, log.encode(), EntryOutcome.OPEN, name, scope=self.id, ended=ended)
-        self._journal.add_barrier(self.put(entry))
+        self._journal.add_barrier(self.prepare_write(entry))
         return True
 
     def store_step_name_soon(self) -> None:
@@ -245,7 +247,7 @@ class Recorder:
         Idempotency keys are derived from that name, so later attempts must reuse it even if the job's code has changed.
         """
         if self._record_step_start():
-            self._journal.flush_soon(0.0)
+            self._journal.flush_soon(delay_s=0.0)
 
     def _record_step_start(self) -> bool:
         """Record this step's start, at most once, in the enclosing job or step. Returns whether an entry was added."""
@@ -261,10 +263,10 @@ class Recorder:
 
         ``data`` is the state needed to resume the operation. A later attempt finds the entry in ``operation.opened``.
         """
-        operation.opened = replace(self.entry(operation, EntryOutcome.OPEN, data), ended=self.position())
-        self._journal.add(self.put(operation.opened))
+        operation.opened = replace(self.create_entry(operation, EntryOutcome.OPEN, data), ended=self.position())
+        self._journal.add(self.prepare_write(operation.opened))
 
-    def note_start(self, operation: JobOperation) -> None:
+    def note_open_if_raced(self, operation: JobOperation) -> None:
         """Record the start of an operation if timing may have decided that it runs.
 
         For example, a job may run a step only because a timeout expired. A replay must take the same branch, because
@@ -276,7 +278,7 @@ class Recorder:
             self.note_open(operation, b"")
             self._journal.add_barrier()
 
-    def count(self, operation: JobOperation) -> None:
+    def count_toward_limit(self, operation: JobOperation) -> None:
         """Count the operation toward ``MAX_STEPS`` before it runs. Raises ``MessageTooLarge`` at the limit."""
         if operation.kind in LISTED and not operation.is_counted:
             self._journal.check_room(0, is_new_step=True)
@@ -284,7 +286,7 @@ class Recorder:
             operation.is_counted = True
 
     def discard(self, operation: JobOperation) -> None:
-        """Handle an operation without a result: mark what it has emitted as superseded, and undo ``count``."""
+        """Handle an operation without a result: mark what it has emitted as superseded, and stop counting it."""
         self._attempt.output.supersede_step(operation.scope_id)
         # A sleep stays counted, because ``Job.steps`` lists it from the moment it begins.
         if operation.is_counted and not (operation.opened and operation.opened.is_listed):
@@ -301,10 +303,10 @@ class Recorder:
         if operation.changes is not None:
             operation.changes.record()
         data = BY_CANCEL if self._attempt.claim.is_cancelled else b""
-        entry = self.entry(operation, EntryOutcome.ABANDONED, data)
-        self._journal.add_barrier(self.put(replace(entry, ended=position)))
+        entry = self.create_entry(operation, EntryOutcome.ABANDONED, data)
+        self._journal.add_barrier(self.prepare_write(replace(entry, ended=position)))
 
-    def note_mark(self, outcome: EntryOutcome, began: Position = NEVER) -> None:
+    def note_marker(self, outcome: EntryOutcome, began: Position = NEVER) -> None:
         """Add a history entry for an event that affects the whole job or step, such as a cancellation.
 
         ``position()`` advances to the new entry.
@@ -314,14 +316,14 @@ class Recorder:
         self.turn = self._last_turn
         _, ended_us = mark.ended
         self.clock.move_to(ended_us)
-        self._journal.add_barrier(self.put(mark))
+        self._journal.add_barrier(self.prepare_write(mark))
 
     # -- choosing where a retry resumes --------------------------------------------------------------------------------
 
     def note_failure(
         self, operation: JobOperation, error: BaseException, position: Position, outcome: EntryOutcome
     ) -> None:
-        """Remember the history position at which an operation failed or was abandoned, for use by ``rewind``."""
+        """Remember the position at which an operation failed or was abandoned (see ``record_retry_point``)."""
         release_locals(error)
         if operation.kind is OperationKind.STEP:
             # Free the step's name for its next try.
@@ -330,7 +332,7 @@ class Recorder:
         positions_by_scope = vars(error).setdefault(SEEN_AT, {})
         positions_by_scope.setdefault(self.id, position)
 
-    def rewind(self, error: BaseException) -> bool:
+    def record_retry_point(self, error: BaseException) -> bool:
         """Record that the job or step has raised ``error``, and choose where in the history a retry resumes.
 
         The retry resumes at the earliest failed operation that may have caused ``error``. The candidates are:
@@ -351,7 +353,7 @@ class Recorder:
         # Discard the timer and thread events that have not been saved yet. A retry would not replay them.
         self.clock.log = None
         if self.has_entries:
-            self._journal.add(self.put(self._marker_entry(EntryOutcome.REWOUND, resume_at)))
+            self._journal.add(self.prepare_write(self._marker_entry(EntryOutcome.REWOUND, resume_at)))
 
         repeated_outcomes = [outcome for position, outcome in self._failures if position >= resume_at]
         return EntryOutcome.UNSTORABLE not in repeated_outcomes

@@ -4,7 +4,7 @@ A job resumes after a crash by *replay*: its function runs again from the top, a
 *history* returns its recorded outcome. Each ``await context.step(...)`` takes this path:
 
 1. ``start`` gives the operation a name that is the same in every attempt.
-2. ``_find`` looks that name up in the history.
+2. ``_find_recorded_outcome`` looks that name up in the history.
 3. ``_replay`` decodes the recorded outcome, and waits until the ``Driver`` delivers it in the recorded order.
 4. If there is no such outcome, ``_perform`` runs the operation, and waits until the ``Driver`` has stored the outcome.
 5. If the job's code stops waiting at any point, as after a timeout, ``_abandon`` records that.
@@ -88,13 +88,12 @@ class Scope:
     Each step has its own scope, because a replay skips a finished step together with all of its nested operations.
 
     Within a ``with`` block on the scope, the current task and the tasks that it creates belong to the scope. A new
-    scope takes over its creator's hold on the job's concurrency slot.
+    scope takes its creator's place as a runnable part of the job, which keeps the concurrency slot.
     """
 
     def __init__(self, attempt: AttemptContext, parent: Scope | None = None, step: JobOperation | None = None) -> None:
         self.attempt = attempt
-        # The journal writes history entries to the Raft store in batches. While it ``is_behind``, it has writes that
-        # must be stored before the job's code continues. ``add_barrier`` queues such a write.
+        # The journal writes history entries to the Raft store in batches.
         self._journal = attempt.journal
         # The lifecycle knows whether the attempt is over, and can block the job.
         self._lifecycle = attempt.lifecycle
@@ -152,30 +151,29 @@ class Scope:
         if self._is_set_up:
             self._driver.close()
         else:
-            self._slot.release()
+            self._slot.remove_runnable()
 
     # -- ids and keys that are the same in every attempt ---------------------------------------------------------------
 
-    def next_child_id(self, identity: bytes) -> str:
+    def next_child_id(self, id_seed: bytes) -> str:
         """Return a new id for a child job, which a replay can reproduce.
 
-        The id is a hash of this scope's key, ``identity``, and the number of earlier calls with the same ``identity``.
-        The id is not recorded, so a replay must make those calls in the same order. Here, ``identity`` is not an
-        operation's attribute, but the bytes that describe the child.
+        The id is a hash of this scope's key, ``id_seed``, and the number of earlier calls with the same ``id_seed``.
+        The id is not recorded, so a replay must make those calls in the same order.
         """
         self._set_up()
         self._lifecycle.call_on_loop(self._recorder.store_step_name_soon)
         with self._lock:
-            return self._calls.names.take(identity).text
+            return self._calls.names.take(id_seed).text
 
-    def child_id(self, identity: bytes, operation: Work) -> str | None:
+    def order_free_child_id(self, id_seed: bytes, operation: Work) -> str | None:
         """Return a reproducible id for a child that several tasks spawn alike, or None if only one task does.
 
         Those tasks may spawn in another order on replay. Unlike ``next_child_id``, this does not depend on that order.
         """
         if not self._calls.is_shared(operation.identity):
             return None
-        return name_of(self._calls.names.digest_of(identity), operation.identity.name.occurrence).text
+        return name_of(self._calls.names.digest_of(id_seed), operation.identity.name.occurrence).text
 
     def take_key(self, name: str) -> str:
         """Return the next idempotency key for ``name``. This method is thread-safe.
@@ -184,17 +182,17 @@ class Scope:
         """
         self._set_up()
         # Taking a key is itself an operation, whose name in the history serves as the key.
-        key = JobOperation()
-        key.kind = OperationKind.KEY
-        key.title = key.label = repr(name)
-        key.call = Call(b"key " + name.encode(errors="replace"))
+        request = JobOperation()
+        request.kind = OperationKind.KEY
+        request.title = request.label = repr(name)
+        request.call = Call(b"key " + name.encode(errors="replace"))
         # With a single task, the order of calls is deterministic, so the key needs no history entry.
         # Histories of older versions lack origins (``has_origins``), and always rely on that order.
-        key.is_alone = len(self._tasks.running) == 1 or not self._calls.has_origins
+        request.is_alone = len(self._tasks.running) == 1 or not self._calls.has_origins
         with self._lock:
-            key.identity = self._calls.identify_key(key.call, self._current_task(), is_alone=key.is_alone)
-        self._lifecycle.call_on_loop(self._driver.replay_key, key)
-        return key.identity.name.text
+            request.identity = self._calls.identify_key(request.call, self._current_task(), is_alone=request.is_alone)
+        self._lifecycle.call_on_loop(self._driver.replay_key, request)
+        return request.identity.name.text
 
     def _current_task(self) -> ScopeTask:
         task = JOB_TASK.get()
@@ -211,12 +209,14 @@ class Scope:
             operation.changes.record()
         self._recorder.note_open(operation, data)
 
-    def rewind(self, error: BaseException) -> bool:
+    def record_retry_point(self, error: BaseException) -> bool:
         """Record that the job or step has raised ``error``, and return whether a retry is safe.
 
         A retry is unsafe if it would repeat a successful step whose result could not be stored.
         """
-        return not self._is_set_up or self._recorder.rewind(error)
+        if not self._is_set_up:
+            return True
+        return self._recorder.record_retry_point(error)
 
     def unreplayed(self) -> list[Entry]:
         """Return the history entries that the scope's code has not reached yet."""
@@ -258,7 +258,7 @@ class Scope:
         try:
             if operation.arguments and operation.step is not None:
                 operation.step.copy_changed_arguments()
-            recorded = await self._find(operation)
+            recorded = await self._find_recorded_outcome(operation)
             # Watch for changes to the arguments, including those of timed-out steps whose threads may still be running.
             if operation.arguments or self.objects.abandoned:
                 operation.changes = self._watch_arguments(operation)
@@ -323,10 +323,10 @@ class Scope:
                 yield
         finally:
             self._driver.end(owner)
-        if self._journal.is_behind:
+        if self._journal.must_flush:
             await self._journal.flush_shielded()
 
-    async def _find(self, operation: Work) -> Entry | None:
+    async def _find_recorded_outcome(self, operation: Work) -> Entry | None:
         """Complete the operation's identity, and return the history entry that has its outcome, or None."""
         if not operation.identity.name.text:
             # The operation could match several recorded calls. Wait until ``Driver`` has chosen one, or none.
@@ -334,16 +334,17 @@ class Scope:
             self._driver.postpone(operation)
             await self._driver.park(operation)
         operation.identity, entry = self._calls.find(operation.identity)
-        operation.opened = self._recorder.history.opened.get(operation.identity.of_try)
+        operation.opened = self._recorder.history.opened.get(operation.identity.try_id)
 
         if entry is not None and self._calls.has_origins and self._recorder.history.is_late(entry):
             self._reuse_late_result(operation, entry)
             return None
 
         # A replay tolerates arguments that differ only in what looks like a random id. So an earlier, similar call may
-        # have received this call's outcome by mistake. That is checked for calls with a ``binding``, whose arguments
-        # must agree with recorded checksums.
-        misdelivered = self._calls.find_misdelivered(operation.identity, entry) if operation.call.binding else None
+        # have received this call's outcome by mistake.
+        misdelivered = None
+        if operation.call.strict_checksum_count > 0:
+            misdelivered = self._calls.find_misdelivered(operation.identity, entry)
         if misdelivered is not None:
             await self._block_for_misdelivery(operation, misdelivered)
             raise asyncio.CancelledError
@@ -368,7 +369,7 @@ class Scope:
 
     async def _block_for_misdelivery(self, operation: Work, misdelivered: Entry) -> None:
         # The entry is now marked as needing an exact match. Store that first, so that the mistake is not repeated.
-        self._journal.add(self._journal.put(misdelivered))
+        self._journal.add(self._journal.prepare_write(misdelivered))
         await self._journal.flush_shielded()
         self._lifecycle.block(
             f"the replay gave the recorded outcome of the step {operation.label} to an earlier call with other "
@@ -385,7 +386,7 @@ class Scope:
             elif entry is not None and entry.outcome is not EntryOutcome.ABANDONED:
                 function = None if operation.step is None else operation.step.call.func
                 data = self.attempt.credentials.unseal(entry.data)
-                value = restore_error(data, function, partial(self._block_for, operation))
+                value = restore_error(data, function, partial(self._block_for_unrecorded_value, operation))
         except TypeError as error:
             self.attempt.block_unless_unblocked(
                 f"the current code cannot read what was recorded for {describe(operation.kind, operation.label)}: "
@@ -398,7 +399,7 @@ class Scope:
         await self._driver.replay(operation, entry)
         return value
 
-    def _block_for(self, operation: Work, missing: str) -> None:
+    def _block_for_unrecorded_value(self, operation: Work, missing: str) -> None:
         """Block the job, because its code used an unrecorded part of the exception that ``operation`` raised.
 
         ``missing`` describes the part of the exception that was not recorded. This method is thread-safe.
@@ -426,14 +427,14 @@ class Scope:
 
         self._driver.running += 1
         try:
-            # While draining, the job's own scope (with the empty id) starts nothing new, but running steps continue.
-            if self._slot.is_draining and not self.id:
+            # While draining, the job's own scope starts nothing new, but running steps continue.
+            if self._slot.is_draining and self._step is None:
                 async with self._slot.waiting():
                     # This attempt is ending, so block until it is stopped. The next attempt runs the operation.
                     await asyncio.Event().wait()
-            await self._slot.acquire()
-            self._recorder.note_start(operation)
-            if self._journal.is_behind:
+            await self._slot.wait_until_held()
+            self._recorder.note_open_if_raced(operation)
+            if self._journal.must_flush:
                 await self._journal.flush_shielded()
             if changes is not None:
                 changes.watch.has_started = True
@@ -446,14 +447,14 @@ class Scope:
         # Hand the outcome to the driver, which records it and then resumes this operation.
         if changes is not None:
             changes.finish(len(data))
-        operation.entry = self._recorder.entry(operation, outcome, data)
+        operation.entry = self._recorder.create_entry(operation, outcome, data)
         self._driver.finished.append((operation, operation.entry))
         await self._driver.park(operation)
 
         # A concurrent step may have changed a shared argument while the entry was being stored.
         updated = None if changes is None else changes.update(operation.entry)
         if updated is not None:
-            self._journal.add_barrier(self._recorder.put(updated))
+            self._journal.add_barrier(self._recorder.prepare_write(updated))
         return value
 
     async def _outcome_of(self, operation: Work) -> tuple[EntryOutcome, bytes, Any]:
@@ -463,7 +464,7 @@ class Scope:
         """
         self._journal.check_room(0, is_new_step=False)
         try:
-            self._recorder.count(operation)
+            self._recorder.count_toward_limit(operation)
             if operation.late_result is None:
                 data, value = await operation.perform(self)
             else:
@@ -511,6 +512,6 @@ class Scope:
         elif operation.has_started:
             self._recorder.note_abandoned(operation, position)
         # A synchronous step cannot be interrupted, so its thread may still change the arguments.
-        if changes is not None and operation.step is not None and operation.step.is_plain:
+        if changes is not None and operation.step is not None and operation.step.is_sync:
             changes.watch.keep_watching()
         self._recorder.note_failure(operation, error, position, EntryOutcome.ABANDONED)

@@ -3,6 +3,7 @@
 - ``supervisor``: starts a worker for each durable function, and stops them when the node is drained.
 - ``worker``: registers itself, and claims and runs the jobs that the dispatcher offers.
 - ``claim_request``: the transaction that claims one job.
+- ``outcomes``: the transactions that store an attempt's result or failure.
 - ``eviction``: ends the claims of a process that hangs.
 - ``held_limits``: acquires and releases the permit and the concurrency key of a job.
 - ``subprocesses``: kills the subprocesses for which a stopped job was waiting.

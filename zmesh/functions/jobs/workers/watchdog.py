@@ -11,7 +11,13 @@ from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.errors import LeaseGone, MinorityPartition
-from zmesh.functions.jobs.records import JobRecord, decode_or_none, describe_declined, stall_reason_of, write_worker
+from zmesh.functions.jobs.records import (
+    JobRecord,
+    decode_or_none,
+    describe_declined,
+    encode_registration,
+    stall_reason_of,
+)
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import KeyValue, Put, Txn
@@ -197,7 +203,7 @@ class QueueWatchdog:
         interval = self._detector.longest
         writes = []
         if own is not None and stall_reason_of(own.value) != stall_reason:
-            writes.append(Put(own.key, write_worker(stall_reason), own.lease))
+            writes.append(Put(own.key, encode_registration(stall_reason), own.lease))
         if interval != self._stored_interval:
             writes.append(Put(self._store.keys.interval, msgspec.msgpack.encode(interval)))
         if writes:

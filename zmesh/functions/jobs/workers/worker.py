@@ -5,8 +5,8 @@ A job passes through this module as follows:
 
 1. ``_take_offer`` takes a concurrency slot, and starts a task for the job.
 2. ``_claim_and_run`` *claims* the job with a transaction in the Raft store, and runs it in an ``Execution``.
-3. ``_check_claim`` interrupts the job if it is cancelled, or if another worker has taken it.
-4. ``_on_job_task_done`` releases the slot and the limits.
+3. ``_apply_ownership`` interrupts the job if it is cancelled, or if another worker has taken it.
+4. ``_clean_up_job`` releases the slot and the limits.
 
 The worker reports two special cases to the dispatcher. A job is *deferred* while an earlier attempt of it still runs on
 this node. A job is *dropped* if the store may assign it to this worker, although the worker is not running it.
@@ -39,7 +39,14 @@ from zmesh.functions.jobs.dispatch.dispatcher import JobDispatcher
 from zmesh.functions.jobs.dispatch.election import DispatcherElection
 from zmesh.functions.jobs.dispatch.messages import ClaimState, Demand, DispatchChannel, Offer, Supply
 from zmesh.functions.jobs.execution import Execution
-from zmesh.functions.jobs.records import JOB_CHILD, children_in, deleted_entry, page_at, read_record, write_worker
+from zmesh.functions.jobs.records import (
+    JOB_CHILD,
+    children_in,
+    deleted_entry,
+    encode_registration,
+    page_at,
+    read_record,
+)
 from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
@@ -131,10 +138,10 @@ class Worker:
         # These attempts have ended, but their tasks or threads may still be running.
         self._closing: dict[asyncio.Task[None], Execution] = {}
         # These updates from the dispatcher have arrived before the store's reply to the claim.
-        self._updates_during_claim: dict[str, ClaimState] = {}
-        # Updates of these jobs may have been missed, so their claims must be read from the store.
-        self._unverified: dict[str, None] = {}
-        self._must_verify = asyncio.Event()
+        self._early_ownership_updates: dict[str, ClaimState] = {}
+        # Updates of these jobs may have been missed, so their owners must be read from the store.
+        self._jobs_to_read: dict[str, None] = {}
+        self._has_jobs_to_read = asyncio.Event()
 
         self._statistics = self._runtime.history.series(self._store.function, "jobs")
         self._claimed_at = 0.0  # This is when the latest claim began.
@@ -176,7 +183,7 @@ class Worker:
                 self._election.run(),
                 self._dispatch_client.run(),
                 self._limits.run(),
-                self._verify_loop(),
+                self._read_ownership_loop(),
                 self._watchdog.run(self._activity),
                 self._store_error,
             )
@@ -202,7 +209,7 @@ class Worker:
         # taken if the lease has to stay until threads have finished.
         abandoned = [] if must_wait else [execution for execution in executions if execution.is_suspended]
         for execution in abandoned:
-            execution.abandon()
+            execution.stop_and_drop_claim()
 
         # Each remaining job is requeued with a transaction of its own.
         hand_overs = [
@@ -302,7 +309,7 @@ class Worker:
 
     def _registration(self) -> Txn:
         settings = self._context.settings
-        writes = [Put(self._keys.worker + self._name, write_worker(stall_reason=""), self._lease)]
+        writes = [Put(self._keys.worker + self._name, encode_registration(stall_reason=""), self._lease)]
         if settings.cron is not None:
             writes.append(Put(self._keys.scheduler + self._name, settings.fingerprint.encode(), self._lease))
         return Txn((), (*writes, Put(self._keys.directory_entry, b"")))
@@ -397,9 +404,9 @@ class Worker:
         # changes from the store, and let every job check for an answer to its question.
         is_first_update = not before.revision
         if is_first_update:
-            self._verify_claims_soon([*self._job_tasks, *self._dispatch_client.dropped])
-        for job_id, state in message.claims.items():
-            self._check_claim(job_id, state)
+            self._read_ownership_soon([*self._job_tasks, *self._dispatch_client.dropped])
+        for job_id, ownership in message.claims.items():
+            self._apply_ownership(job_id, ownership)
         maybe_answered = self._executions if is_first_update else message.answered
         for job_id in maybe_answered:
             if job_id in self._executions:
@@ -414,19 +421,19 @@ class Worker:
             self._watchdog.update_interval(message.interval)
         self._watchdog.note_activity()
 
-    def _verify_claims_soon(self, job_ids: Sequence[str]) -> None:
-        self._unverified.update(dict.fromkeys(job_ids))
-        self._must_verify.set()
+    def _read_ownership_soon(self, job_ids: Sequence[str]) -> None:
+        self._jobs_to_read.update(dict.fromkeys(job_ids))
+        self._has_jobs_to_read.set()
 
-    async def _verify_loop(self) -> NoReturn:
-        """Read the claims of the jobs in ``_unverified`` from the store, in batches, and check each of them."""
+    async def _read_ownership_loop(self) -> NoReturn:
+        """Read from the store who owns the jobs in ``_jobs_to_read``, in batches, and act on each answer."""
         while True:
-            while not self._unverified:
-                self._must_verify.clear()
-                await self._must_verify.wait()
-            job_ids = list(islice(self._unverified, MAX_TXN_OPERATIONS))
+            while not self._jobs_to_read:
+                self._has_jobs_to_read.clear()
+                await self._has_jobs_to_read.wait()
+            job_ids = list(islice(self._jobs_to_read, MAX_TXN_OPERATIONS))
             for job_id in job_ids:
-                del self._unverified[job_id]
+                del self._jobs_to_read[job_id]
 
             reads = tuple(Get(self._keys.open + job_id) for job_id in job_ids)
             done = await retry_until_available(self._strong.read, reads, STORE_TIMEOUT_S)
@@ -434,36 +441,36 @@ class Worker:
                 page = page_at(done, index)
                 if page.items:
                     entry = page.items[0]
-                    self._check_claim(job_id, ClaimState.of(entry.mod_revision, read_record(entry.value)))
+                    self._apply_ownership(job_id, ClaimState.of(entry.mod_revision, read_record(entry.value)))
                 elif page.more:  # The reply was full.
-                    self._verify_claims_soon([job_id])
+                    self._read_ownership_soon([job_id])
                 else:  # The job has left the queue, so nobody holds it.
-                    self._check_claim(job_id, ClaimState(done.revision))
+                    self._apply_ownership(job_id, ClaimState(done.revision))
 
-    def _check_claim(self, job_id: str, state: ClaimState) -> None:
-        """Cancel or abandon a job's execution if a write after its claim has cancelled the job or ended the claim."""
+    def _apply_ownership(self, job_id: str, ownership: ClaimState) -> None:
+        """Act on news of who owns a job: interrupt its execution if the job was cancelled, or is no longer ours."""
         execution = self._executions.get(job_id)
         if execution is None:
             if job_id in self._job_tasks:
                 # The claim is still in flight. Keep the newest update for ``_claim_and_run``.
-                known = self._updates_during_claim.get(job_id)
-                if known is None or state.revision >= known.revision:
-                    self._updates_during_claim[job_id] = state
+                known = self._early_ownership_updates.get(job_id)
+                if known is None or ownership.revision >= known.revision:
+                    self._early_ownership_updates[job_id] = ownership
             elif job_id in self._dispatch_client.dropped:
-                is_newer = state.revision > self._dispatch_client.dropped[job_id]
-                if is_newer and state.worker != self._name:
+                is_newer = ownership.revision > self._dispatch_client.dropped[job_id]
+                if is_newer and ownership.worker != self._name:
                     del self._dispatch_client.dropped[job_id]
             return
 
-        if state.revision <= execution.claim.revision:
+        if ownership.revision <= execution.claim.revision:
             return
-        if not state.is_claim_of(execution.record):
+        if not ownership.is_claim_of(execution.record):
             if not execution.is_stopped:
                 self._note_interruption(job_id)
-            execution.abandon()
-        elif state.is_cancelled:
+            execution.stop_and_drop_claim()
+        elif ownership.is_cancelled:
             self._note_interruption(job_id)
-            execution.claim.note_cancelled(state.revision)
+            execution.claim.note_cancelled(ownership.revision)
 
     def _note_interruption(self, job_id: str) -> None:
         self._interrupted.add(job_id)
@@ -504,12 +511,12 @@ class Worker:
         lease = self._workers[self._name].lease
         limits = self._limits.acquire(offer, lease)
         isolation = self._shared.isolation
-        claim = ClaimRequest(self._context, offer, record, limits, self._name, lease, self._workers, isolation)
+        request = ClaimRequest(self._context, offer, record, limits, self._name, lease, self._workers, isolation)
 
-        task = self._task_context.run(self._context.tasks.spawn, self._claim_and_run(job_id, claim), "job")
+        task = self._task_context.run(self._context.tasks.spawn, self._claim_and_run(job_id, request), "job")
         self._job_tasks[job_id] = task
         was_assigned_here = record.worker == self._name
-        task.add_done_callback(partial(self._on_job_task_done, job_id, claim, was_assigned_here))
+        task.add_done_callback(partial(self._clean_up_job, job_id, request, was_assigned_here))
 
     def _defer(self, job_id: str) -> None:
         """Ask not to be offered a job until its earlier attempt here has ended, since a thread cannot be stopped."""
@@ -524,9 +531,92 @@ class Worker:
         del self._dispatch_client.deferred[job_id]
         self._dispatch_client.ask_soon()
 
+    # -- a job's task --------------------------------------------------------------------------------------------------
+
+    async def _claim_and_run(self, job_id: str, request: ClaimRequest) -> None:
+        try:
+            record = await request.write()
+            if record is None:
+                return
+            execution = Execution(self._context, job_id, record, request.revision, request.release_isolation)
+            self._executions[job_id] = execution
+            self._dispatch_client.known_revision = execution.claim.revision
+            if job_id in self._early_ownership_updates:
+                self._apply_ownership(job_id, self._early_ownership_updates[job_id])
+            data = await request.read_data()
+            if not execution.is_stopped:
+                await self._run_claimed(execution, request, data)
+        except NetworkError as error:  # The policy refused a request, or etcd is full.
+            if not self._store_error.done():
+                self._store_error.set_exception(error)
+
+    async def _run_claimed(self, execution: Execution, request: ClaimRequest, data: Sequence[KeyValue]) -> None:
+        """Run a claimed job. If the job has been retried, its failed children are retried first."""
+        record = execution.record
+        was_retried = record.generation > 0
+        if was_retried and record.state is not JobState.CANCELLED:
+            links = children_in(execution.without_handled_children(data), self._keys.data(record) + JOB_CHILD)
+            await retry_children(self._shared.store_of, execution, list(links))
+
+        holds_limits = await request.holds_limits()
+        if not holds_limits or execution.is_stopped:
+            return
+        self._limits.release_permit(execution.job_id)
+        await execution.run(data)
+        if not (execution.job_id in self._interrupted or self._is_leaving):
+            self._watchdog.note_end(execution.progressed_at)
+
     # -- after a job's task has ended ----------------------------------------------------------------------------------
 
-    def _end_attempt(self, job_id: str, closing: asyncio.Task[None] | None = None) -> None:
+    def _clean_up_job(self, job_id: str, request: ClaimRequest, was_assigned_here: bool, _task: object) -> None:
+        """Release a job's slot and limits after its task has ended, whether or not the claim had succeeded.
+
+        ``was_assigned_here`` says that the job was already assigned to this worker when it was offered.
+        """
+        del self._job_tasks[job_id]
+        self._early_ownership_updates.pop(job_id, None)
+        execution = self._executions.pop(job_id, None)
+
+        request.release_isolation()  # See ``SharedByWorkers.isolation``.
+
+        # A claim that has certainly not reached the store has acquired no limits, so there are none to release.
+        if not request.may_be_written:
+            self._limits.forget(job_id)
+        self._limits.release_permit(job_id)
+
+        if execution is None:
+            self._clean_up_failed_claim(job_id, request, was_assigned_here)
+            return
+
+        execution.close()
+        # Threads and interrupted tasks can outlive the job's main task. The attempt then ends only when they have.
+        has_threads = execution.slot.has_busy_threads
+        was_interrupted = job_id in self._interrupted or self._is_leaving
+        if has_threads or was_interrupted:
+            self._allow_next_attempt_when_closed(execution, has_threads=has_threads)
+        else:
+            self._allow_next_attempt(job_id)
+        self._interrupted.discard(job_id)
+        self._dispatch_client.refill()
+        if not execution.claim.is_settled and not self._is_leaving:
+            self._report_dropped(job_id, request.revision)
+
+    def _clean_up_failed_claim(self, job_id: str, request: ClaimRequest, was_assigned_here: bool) -> None:
+        """Free the slot of a job that has not started, and let the dispatcher offer the job again."""
+        if request.has_slot:
+            self._context.slots.leave()
+        self._allow_next_attempt(job_id)
+        self._interrupted.discard(job_id)
+        self._dispatch_client.refill()
+
+        # The store may still assign the job to this worker, for example if the reply to a successful claim was lost.
+        may_still_own_job = was_assigned_here or request.may_be_written
+        if may_still_own_job and not self._is_leaving:
+            self._report_dropped(job_id, request.revision)
+        if request.is_held_elsewhere:
+            self._loop.call_later(WATCH_LAG_S, self._dispatch_client.give_back, job_id)
+
+    def _allow_next_attempt(self, job_id: str, closing: asyncio.Task[None] | None = None) -> None:
         """Let the job run on this node again. ``closing`` is the task that has waited for the attempt's end, if any."""
         ended = self._shared.attempts.pop((self._store.function, job_id))
         ended.set_result(None)
@@ -535,99 +625,21 @@ class Worker:
         if execution is None or not execution.slot.has_busy_threads:
             self._limits.release_hold(job_id)
 
-    def _on_job_task_done(self, job_id: str, claim: ClaimRequest, was_assigned_here: bool, _task: object) -> None:
-        """Release a job's slot and limits after its task has ended, whether or not the claim had succeeded.
-
-        ``was_assigned_here`` says that the job was already assigned to this worker when it was offered.
-        """
-        del self._job_tasks[job_id]
-        self._updates_during_claim.pop(job_id, None)
-        execution = self._executions.pop(job_id, None)
-
-        claim.release_isolation()  # See ``SharedByWorkers.isolation``.
-
-        # A claim that has certainly not reached the store has acquired no limits, so there are none to release.
-        if not claim.may_be_written:
-            self._limits.forget(job_id)
-        self._limits.release_permit(job_id)
-        if execution is not None:
-            execution.close()
-        elif claim.has_slot:
-            self._context.slots.leave()
-
-        # Threads and interrupted tasks can outlive the job's main task. The attempt then ends only when they have.
-        has_threads = execution is not None and execution.slot.has_busy_threads
-        was_interrupted = job_id in self._interrupted or self._is_leaving
-        may_still_run = has_threads or was_interrupted
-        if execution is None or not may_still_run:
-            self._end_attempt(job_id)
-        else:
-            self._end_attempt_later(execution, has_threads=has_threads)
-        self._interrupted.discard(job_id)
-        self._dispatch_client.refill()
-
-        # The store may still assign the job to this worker, for example if the reply to a successful claim was lost.
-        # Report such a job as dropped, so that the dispatcher offers it again.
-        if execution is None:
-            may_still_own_job = was_assigned_here or claim.may_be_written
-        else:
-            may_still_own_job = not execution.claim.is_settled
-        if may_still_own_job and not self._is_leaving:
-            self._report_dropped(job_id, claim.revision)
-
-        # The claim has failed, usually because another worker holds the job or a limit. Let the dispatcher try again.
-        if claim.is_held_elsewhere:
-            self._loop.call_later(WATCH_LAG_S, self._dispatch_client.give_back, job_id)
-
-    def _end_attempt_later(self, execution: Execution, *, has_threads: bool) -> None:
-        """Call ``_end_attempt`` when the attempt's remaining tasks and threads have ended."""
+    def _allow_next_attempt_when_closed(self, execution: Execution, *, has_threads: bool) -> None:
+        """Call ``_allow_next_attempt`` when the attempt's remaining tasks and threads have ended."""
         closing = self._context.tasks.spawn(execution.wait_closed(), "end of a job's attempt")
         self._closing[closing] = execution
-        closing.add_done_callback(partial(self._end_attempt, execution.job_id))
+        closing.add_done_callback(partial(self._allow_next_attempt, execution.job_id))
         # The threads still use the job's concurrency key. For a deferred job, the dispatcher reports whether other jobs
         # are waiting for that key, which lets this worker notice that it stalls the queue.
         if has_threads and self._context.settings.key_limit is not None:
             self._defer(execution.job_id)
 
     def _report_dropped(self, job_id: str, revision: int) -> None:
+        """Have a job offered again that the store may still assign to this worker."""
         self._dispatch_client.dropped[job_id] = revision
         self._dispatch_client.ask_soon()
-        self._verify_claims_soon([job_id])
-
-    # -- a job's task --------------------------------------------------------------------------------------------------
-
-    async def _claim_and_run(self, job_id: str, claim: ClaimRequest) -> None:
-        try:
-            record = await claim.write()
-            if record is None:
-                return
-            execution = Execution(self._context, job_id, record, claim.revision, claim.release_isolation)
-            self._executions[job_id] = execution
-            self._dispatch_client.known_revision = execution.claim.revision
-            if job_id in self._updates_during_claim:
-                self._check_claim(job_id, self._updates_during_claim[job_id])
-            data = await claim.read_data()
-            if not execution.is_stopped:
-                await self._run(execution, claim, data)
-        except NetworkError as error:  # The policy refused a request, or etcd is full.
-            if not self._store_error.done():
-                self._store_error.set_exception(error)
-
-    async def _run(self, execution: Execution, claim: ClaimRequest, data: Sequence[KeyValue]) -> None:
-        """Run a claimed job. If the job has been retried, its failed children are retried first."""
-        record = execution.record
-        was_retried = record.generation > 0
-        if was_retried and record.state is not JobState.CANCELLED:
-            links = children_in(execution.without_handled_children(data), self._keys.data(record) + JOB_CHILD)
-            await retry_children(self._shared.store_of, execution, list(links))
-
-        holds_limits = await claim.holds_limits()
-        if not holds_limits or execution.is_stopped:
-            return
-        self._limits.release_permit(execution.job_id)
-        await execution.run(data)
-        if not (execution.job_id in self._interrupted or self._is_leaving):
-            self._watchdog.note_end(execution.progressed_at)
+        self._read_ownership_soon([job_id])
 
     # -- stalls --------------------------------------------------------------------------------------------------------
 

@@ -342,7 +342,7 @@ class _ResponseStream:
         self._stop_reading(0)
         # The client raises its own exception for a failed response. The attribute ``SEEN_AT`` of the step's failure
         # holds its position in the job's history. Copy it to the client's exception and to the request, so that a retry
-        # of the job knows which step to repeat (``Recorder.rewind``).
+        # of the job knows which step to repeat (``Recorder.record_retry_point``).
         reader_error = sys.exception()
         try:
             await self._task

@@ -12,7 +12,7 @@ from urllib.parse import parse_qs
 
 import msgspec
 
-from zmesh.functions.plain_values import TEMPORARY_NAME, plain_checksum
+from zmesh.functions.plain_values import TEMPORARY_NAME, stable_checksum
 from zmesh.functions.steps import MAX_COMPARED_BYTES, Step
 from zmesh.registry.discovery.addresses import is_loopback
 
@@ -43,21 +43,21 @@ class RequestStep(Step):
         self._parts = {
             # A local server often gets another port when it restarts.
             "port": None if is_loopback(url.host) else url.port,
-            # Pass the path as bytes, because ``plain_checksum`` would ignore the timestamps in a string.
+            # Pass the path as bytes, because ``stable_checksum`` would ignore the timestamps in a string.
             "path": url.raw_path.partition(b"?")[0],
             "query": parse_qs(url.query.decode("latin-1"), keep_blank_values=True),
             "body": fields,
             "prompt": prompt,
         }
-        # ``binding`` says how many of the leading ``checksums`` must match the recorded ones: all but the prompt's.
-        self.binding = len(self._parts) - 1
+        # All checksums must match the recorded ones, except the last, which is the prompt's.
+        self.strict_checksum_count = len(self._parts) - 1
         # The name of a temporary file differs in each attempt, so ``Step`` needs to know whether the request has one.
         query_and_fields = repr((self._parts["query"], fields)).encode()
         self._has_temporary_path = bool(TEMPORARY_NAME.search(query_and_fields))
 
     def checksums(self, _is_in_use: Callable[[object], bool], *, ignores_temporary: bool = False) -> dict[str, int]:
         """Return each part's checksum, under the name by which a replay reports a difference, such as "the path"."""
-        checksum = partial(plain_checksum, ignores_temporary=ignores_temporary)
+        checksum = partial(stable_checksum, ignores_temporary=ignores_temporary)
         return {f"the {name}": checksum(name, part) for name, part in self._parts.items()}
 
 

@@ -61,7 +61,7 @@ MAX_ABANDONED: Final = 4
 MAX_REASON_CHARS: Final = 150
 # The following reasons complete the error message for changes that a replay cannot restore.
 TOO_LARGE: Final = "they are too large for the job's history"
-NOT_YET: Final = "the worker stopped before it had recorded them"
+NOT_YET_RECORDED: Final = "the worker stopped before it had recorded them"
 UNTRACKED: Final = "an argument is too large to track all changes to it"
 OTHER_ARGUMENTS: Final = "the arguments differ from those that it had"
 CONFLICT: Final = "the job's own code has changed the same object while the step ran"
@@ -180,7 +180,7 @@ class ArgumentWatch:
         self.is_entangled = False
         self._objects = objects
         # ``name`` identifies the step in recorded paths, whereas ``label`` is shown to the user.
-        self._name = name
+        self._step_id = name
         self.label = label
         self._may_have_clients = may_have_clients
         # This has the baseline and the path of each watched object. In turn, ``Baseline.watches`` has the watches of
@@ -188,11 +188,11 @@ class ArgumentWatch:
         self._paths: dict[Baseline, ObjectPath] = {}
         # These objects were passed to earlier steps that the job no longer waits for. The threads of those steps may
         # still be modifying the objects.
-        self._inherited: set[Baseline] = set()
-        # ``_read`` caches each object and its current contents here, by ``id()``.
+        self._from_abandoned_steps: set[Baseline] = set()
+        # ``_cached_contents`` caches each object and its current contents here, by ``id()``.
         self._current_contents: dict[int, tuple[Any, Contents]] = {}
         # This counts the objects that other steps have added to the arguments.
-        self._added = 0
+        self._added_object_count = 0
 
         # If two arguments share an object, the snapshot from a fully tracked one comes last and wins.
         tracked_arguments = [TrackedArgument(value, is_limited) for value in arguments.values()]
@@ -208,21 +208,21 @@ class ArgumentWatch:
 
         is_optional = False
         roots: list[_Unvisited] = [((key,), value, is_optional) for key, value in arguments.items()]
-        for path, baseline in self._walk(roots, tracked):
+        for path, baseline in self._register_baselines(roots, tracked):
             self._watch(baseline, path)
         for abandoned in objects.abandoned:
-            self._inherit_from(abandoned)
+            self._watch_abandoned_step(abandoned)
 
     # -- taking snapshots ----------------------------------------------------------------------------------------------
 
-    def _inherit_from(self, abandoned: ArgumentWatch) -> None:
+    def _watch_abandoned_step(self, abandoned: ArgumentWatch) -> None:
         """Also watch the arguments of a timed-out step. Their paths begin with that step's name."""
         for baseline, path in abandoned._paths.items():
-            if baseline not in self._paths and baseline not in abandoned._inherited:
-                self._inherited.add(baseline)
-                self._watch(baseline, (abandoned._name, *path))
+            if baseline not in self._paths and baseline not in abandoned._from_abandoned_steps:
+                self._from_abandoned_steps.add(baseline)
+                self._watch(baseline, (abandoned._step_id, *path))
 
-    def _walk(
+    def _register_baselines(
         self, pending: list[_Unvisited], tracked: dict[int, Baseline] | None = None
     ) -> list[tuple[ObjectPath, Baseline]]:
         """Return ``(path, snapshot)`` for each object in ``pending``, and for the objects nested in those.
@@ -244,7 +244,7 @@ class ArgumentWatch:
 
             snapshot = tracked.get(id(value)) if tracked else None
             if not is_watched:
-                snapshot = snapshot or Baseline(value, self._read(value))
+                snapshot = snapshot or Baseline(value, self._cached_contents(value))
                 snapshot.is_optional = is_optional or (self._may_have_clients and not is_data(snapshot.contents))
                 baselines[id(value)] = snapshot
             elif snapshot is not None and snapshot.is_complete:
@@ -257,7 +257,7 @@ class ArgumentWatch:
             # Everything within an optional object or an undeclared attribute is optional too.
             parts = objects_in(baseline.contents, ids_to_visit)
             if parts:
-                private = _private_names(value, baseline.contents)
+                private = _undeclared_attributes(value, baseline.contents)
                 for key, part in parts:
                     part_path = (*path, _path_element(key))
                     pending.append((part_path, part, baseline.is_optional or key in private))
@@ -268,7 +268,7 @@ class ArgumentWatch:
         baseline.is_shared = bool(baseline.watches)
         baseline.watches[self] = None
 
-    def _read(self, value: Any) -> Contents:
+    def _cached_contents(self, value: Any) -> Contents:
         """Return a snapshot of an object's contents.
 
         The snapshot is cached until the next ``_scan_for_changes``. This keeps repeated reads consistent, even if
@@ -283,7 +283,9 @@ class ArgumentWatch:
         """Read the watched objects afresh, and return the baselines of those that have changed."""
         self._current_contents = {}
         suspects = filter(Baseline.may_have_changed, self._paths)
-        return [baseline for baseline in suspects if not is_same(baseline.load(), self._read(baseline.value))]
+        return [
+            baseline for baseline in suspects if not is_same(baseline.load(), self._cached_contents(baseline.value))
+        ]
 
     def _objects_by_path(self) -> KnownObjects:
         return KnownObjects({path: baseline for baseline, path in self._paths.items()})
@@ -296,7 +298,7 @@ class ArgumentWatch:
         The step's thread may still modify the arguments. Such changes are recorded with the results of later steps.
         """
         abandoned = self._objects.abandoned
-        has_own_objects = len(self._paths) > len(self._inherited)
+        has_own_objects = len(self._paths) > len(self._from_abandoned_steps)
         if has_own_objects:
             abandoned.append(self)
         if len(abandoned) > MAX_ABANDONED:
@@ -328,18 +330,18 @@ class ArgumentWatch:
         is_other_step_recording = any(watch.is_awaiting_delivery for baseline in changed for watch in baseline.watches)
         self.is_awaiting_delivery = True
         if is_other_step_recording:
-            return self._encoded(changed, room_bytes=0, problem=NOT_YET)
-        return self._encoded(changed, room_bytes, TOO_LARGE)
+            return self._encode_changes(changed, room_bytes=0, problem=NOT_YET_RECORDED)
+        return self._encode_changes(changed, room_bytes, TOO_LARGE)
 
     def record(self, room_bytes: int) -> bytes:
         """Return the encoded changes to the arguments, or empty bytes if nothing has changed."""
-        return self._encoded(self._scan_for_changes(), room_bytes, TOO_LARGE)
+        return self._encode_changes(self._scan_for_changes(), room_bytes, TOO_LARGE)
 
-    def _encoded(self, changed: list[Baseline], room_bytes: int, problem: str) -> bytes:
+    def _encode_changes(self, changed: list[Baseline], room_bytes: int, problem: str) -> bytes:
         """Encode the changes. If they exceed ``room_bytes``, encode only their hash, with ``problem`` as the reason."""
         if not changed:
             return b""
-        patches = self._patches(changed)
+        patches = self._build_patches(changed)
         is_shared = any(watch.has_started and watch is not self for baseline in changed for watch in baseline.watches)
         digest = _digest(patches)
         data = _encode(RecordedChanges(digest, patches, is_shared))
@@ -349,12 +351,12 @@ class ArgumentWatch:
         is_needed = not all(patch.is_optional for patch in patches)
         return _encode(RecordedChanges(digest, [], is_shared, problem if is_needed else ""))
 
-    def _patches(self, changed: list[Baseline]) -> list[ObjectPatch]:
-        writer = EditWriter(self._objects_by_path(), self._read)
+    def _build_patches(self, changed: list[Baseline]) -> list[ObjectPatch]:
+        writer = EditWriter(self._objects_by_path(), self._cached_contents)
         patches = []
         for baseline in changed:
             value = baseline.value
-            sizes = len(baseline.load()), len(self._read(value))
+            sizes = len(baseline.load()), len(self._cached_contents(value))
             patch = ObjectPatch(self._paths[baseline], kind_of(value).name, sizes, self._is_optional(baseline))
             try:
                 if baseline.load() is UNKNOWN or id(value) in self._sentinels:
@@ -368,14 +370,14 @@ class ArgumentWatch:
     def _is_optional(self, baseline: Baseline) -> bool:
         """Whether a replay may skip a change to this object (see ``ObjectPatch.is_optional``)."""
         kind = kind_of(baseline.value)
-        if baseline.is_optional or baseline in self._inherited or kind is ObjectKind.OTHER:
+        if baseline.is_optional or baseline in self._from_abandoned_steps or kind is ObjectKind.OTHER:
             return True
         if kind is not ObjectKind.INSTANCE:
             return False
 
         # A change to an instance is optional if it affects no declared field, or if the instance holds a client.
         before: Any = baseline.contents
-        after: Any = self._read(baseline.value)
+        after: Any = self._cached_contents(baseline.value)
         fields = fields_of(baseline.value) or {}
         has_same_fields = is_same([*map(before.get, fields)], [*map(after.get, fields)])
         return has_same_fields or (self._may_have_clients and not is_data(after))
@@ -386,7 +388,7 @@ class ArgumentWatch:
         for baseline in list(self._paths):
             if len(baseline.watches) == 1 or not baseline.is_complete:
                 continue
-            contents = self._read(baseline.value)
+            contents = self._cached_contents(baseline.value)
             if is_same(baseline.contents, contents):
                 continue
             old = {id(part) for _, part in objects_in(baseline.contents)}
@@ -396,11 +398,11 @@ class ArgumentWatch:
             # The steps that share this object must also watch the objects that were added to it. Those had no path when
             # the steps began, so they get the path (None, serial number).
             new = [part for _, part in objects_in(contents) if id(part) not in old]
-            for _, added in self._walk([((), part, baseline.is_optional) for part in new]):
+            for _, added in self._register_baselines([((), part, baseline.is_optional) for part in new]):
                 for watch in baseline.watches:
                     if added not in watch._paths:
-                        watch._added += 1
-                        watch._watch(added, (None, watch._added))
+                        watch._added_object_count += 1
+                        watch._watch(added, (None, watch._added_object_count))
 
     def _rebuild_sets(self) -> None:
         """Rebuild each changed set, so that its iteration order is the same in the original run and in a replay."""
@@ -427,8 +429,8 @@ class ArgumentWatch:
         recorded = msgspec.msgpack.decode(data, type=RecordedChanges)
         # The step has not run in this replay, so all changes found now are by the job's own code. If they equal the
         # recorded ones, there is nothing to restore.
-        own = self._patches(self._scan_for_changes())
-        if _digest(own) == recorded.digest:
+        patches_by_job = self._build_patches(self._scan_for_changes())
+        if _digest(patches_by_job) == recorded.digest:
             return
         if recorded.problem:
             raise Unrestorable(recorded.problem)
@@ -436,7 +438,7 @@ class ArgumentWatch:
         reader = EditReader(known)
         # For a large object, version 0.7 recorded only that it had changed, even if the job's own code had changed it.
         # Skip such a patch if that code has brought the object to the same size again.
-        repeated = {_path_and_new_size(patch) for patch in own if patch.problem != UNTRACKED}
+        repeated = {_path_and_new_size(patch) for patch in patches_by_job if patch.problem != UNTRACKED}
         for patch in recorded.patches:
             if patch.problem == UNTRACKED and _path_and_new_size(patch) in repeated:
                 continue
@@ -449,7 +451,7 @@ class ArgumentWatch:
 
         # ``advance`` needs the restored contents of all changed and newly added objects. Computing the patches once
         # more reads exactly those objects into the cache, so the result is not needed.
-        self._patches(self._scan_for_changes())
+        self._build_patches(self._scan_for_changes())
 
     def _apply(self, patch: ObjectPatch, known: KnownObjects, reader: EditReader, *, is_shared: bool) -> None:
         """Apply one recorded patch, and keep the changes that the job's own code has made. Raises ``EDIT_ERRORS``."""
@@ -467,8 +469,8 @@ class ArgumentWatch:
         present = contents_of(value)
         target = reader.edited(before, msgspec.msgpack.decode(patch.edit))
         if kind_of(value) is not ObjectKind.BUFFER and not is_same(present, before):
-            keep_own = _keep_own_values if isinstance(target, dict) else _keep_own_items
-            keep_own(before, present, target)
+            keep_changes_by_job = _keep_values_set_by_job if isinstance(target, dict) else _keep_items_added_by_job
+            keep_changes_by_job(before, present, target)
         if is_same(present, target) or (kind_of(value) is ObjectKind.SET and present == target):
             return
         if self._objects.parent is not None and self._objects.parent.is_shared(value):
@@ -477,7 +479,7 @@ class ArgumentWatch:
         # The patch may include changes by the other steps that share the object, so those must not run again.
         if is_shared and not patch.is_optional:
             for watch in baseline.watches:
-                if watch is not self and baseline not in watch._inherited:
+                if watch is not self and baseline not in watch._from_abandoned_steps:
                     watch.is_entangled = True
 
 
@@ -486,7 +488,7 @@ def _path_and_new_size(patch: ObjectPatch) -> tuple[Any, ...]:
     return *patch.path, new_size
 
 
-def _keep_own_values(before: Any, present: Any, target: Any) -> None:
+def _keep_values_set_by_job(before: Any, present: Any, target: Any) -> None:
     """Keep the objects that the job's own code has assigned, when a replay restores a dict or attributes.
 
     ``before`` has the contents from when the step began, and ``present`` the current contents. ``target`` has the
@@ -509,7 +511,7 @@ def _keep_own_values(before: Any, present: Any, target: Any) -> None:
             raise ValueError(CONFLICT)
 
 
-def _keep_own_items(before: Any, present: Any, target: Any) -> None:
+def _keep_items_added_by_job(before: Any, present: Any, target: Any) -> None:
     """Keep the items that the job's own code has added, when a replay restores a collection such as a list.
 
     The added items are in ``present``, but not in ``before``. ``target`` has copies of them, decoded from the job's
@@ -546,7 +548,7 @@ def _path_element(key: object) -> object:
     return encodable(repr(key))
 
 
-def _private_names(value: object, contents: Contents) -> set[str]:
+def _undeclared_attributes(value: object, contents: Contents) -> set[str]:
     """Return the names of the instance attributes that the object's class does not declare as fields."""
     if kind_of(value) not in (ObjectKind.INSTANCE, ObjectKind.OTHER):
         return set()

@@ -67,7 +67,7 @@ def _find_class(module: str, qualified_name: str, known: Known) -> Any:
     """
     found = loaded_object(module, qualified_name)
     if found is None:
-        classes = (type(each.value) for each in known.values())
+        classes = (type(baseline.value) for baseline in known.values())
         found = next((cls for cls in classes if cls.__qualname__ == qualified_name), None)
     if not has_fields(found):
         raise TypeError(f"the class {module}.{qualified_name} is not defined at the top of a loaded module")
@@ -81,7 +81,7 @@ class EditWriter:
         """``read`` returns the present contents of an object."""
         self._known = known
         self._read = read
-        self._paths = {id(each.value): path for path, each in known.items()}
+        self._paths = {id(baseline.value): path for path, baseline in known.items()}
         # This maps the ``id()`` of each new object to a serial number. If the object appears again, only its number is
         # encoded.
         self._numbers: dict[int, int] = {}
@@ -93,11 +93,12 @@ class EditWriter:
             return self._sequence_edit(before, after)
         # Delete the keys that are not kept, and then assign the new and changed ones. Order matters only in a mapping,
         # where a key that has moved does not count as kept.
-        kept = after.keys() & before if kind_of(value) is not ObjectKind.MAPPING else _keys_in_place(before, after)
-        edit = [[self._form(key)] for key in before if key not in kept]
+        is_ordered = kind_of(value) is ObjectKind.MAPPING
+        kept = _keys_in_place(before, after) if is_ordered else after.keys() & before
+        edit = [[self._encode(key)] for key in before if key not in kept]
         for key, part in after.items():
             if key not in kept or token_of(part) != token_of(before[key]):
-                edit.append([self._form(key), self._form(part, before.get(key))])
+                edit.append([self._encode(key), self._encode(part, before.get(key))])
         return edit
 
     def _sequence_edit(self, before: list[Any], after: list[Any]) -> list[Any]:
@@ -120,10 +121,10 @@ class EditWriter:
                 edit.append(run)
             else:
                 run = []
-                edit.append(self._form(part))
+                edit.append(self._encode(part))
         return edit
 
-    def _form(self, value: Any, replaced: Any = None) -> Any:
+    def _encode(self, value: Any, replaced: Any = None) -> Any:
         """Encode a value: a scalar as itself, and anything else as a tagged list. ``replaced`` is the old value."""
         cls = type(value)
         replaces_long_string = type(replaced) is str and len(replaced) >= MIN_PREFIX_CHARS
@@ -134,14 +135,15 @@ class EditWriter:
         if id(value) in self._paths:
             return ["old", self._paths[id(value)]]
         if cls is tuple:
-            return ["tuple", *map(self._form, value)]
+            return ["tuple", *map(self._encode, value)]
         if kind_of(value) is ObjectKind.IMMUTABLE:
             return ["value", None, _snapshots(Any).write(value)]
         if id(value) in self._numbers:
             return ["again", self._numbers[id(value)]]
-        return self._new_form(value, self._paths.get(id(replaced)) if type(replaced) is cls else None)
+        replaced_path = self._paths.get(id(replaced)) if type(replaced) is cls else None
+        return self._encode_new_object(value, replaced_path)
 
-    def _new_form(self, value: Any, replaced_path: ObjectPath | None) -> list[Any]:
+    def _encode_new_object(self, value: Any, replaced_path: ObjectPath | None) -> list[Any]:
         """Encode a new object. ``replaced_path`` locates the old object of the same type that it replaces, if any."""
         cls = type(value)
         number = self._numbers.setdefault(id(value), len(self._numbers))
@@ -186,18 +188,18 @@ class EditReader:
                     case ["keep", start, stop]:
                         parts += before[start:stop]
                     case _:
-                        parts.append(self._value(form))
+                        parts.append(self._decode(form))
             return parts
         after = dict(before)
         for key_form, *forms in edit:
-            key = self._value(key_form)
+            key = self._decode(key_form)
             if forms:
-                after[key] = self._value(forms[0], before.get(key, ABSENT))
+                after[key] = self._decode(forms[0], before.get(key, ABSENT))
             else:
                 after.pop(key, None)
         return after
 
-    def _value(self, form: Any, replaced: Any = None) -> Any:
+    def _decode(self, form: Any, replaced: Any = None) -> Any:
         match form:
             case ["suffix", length, suffix]:
                 if type(replaced) is not str or len(replaced) != length:
@@ -208,13 +210,13 @@ class EditReader:
             case ["again", number]:
                 return self._new[number]
             case ["tuple", *parts]:
-                return tuple(map(self._value, parts))
+                return tuple(map(self._decode, parts))
             case [tag, number, *details]:
-                self._build(tag, number, details)
+                self._decode_new_object(tag, number, details)
                 return self._new[number]
         return form
 
-    def _build(self, tag: str, number: int, details: list[Any]) -> None:
+    def _decode_new_object(self, tag: str, number: int, details: list[Any]) -> None:
         """Decode an object, and store it in ``_new[number]``.
 
         A container is stored before its items are decoded, because an item may refer back to the container.

@@ -14,11 +14,11 @@ from zmesh.functions.jobs.records import (
     FORMAT_5,
     MAX_OBSTACLE_CHARS,
     JobRecord,
+    encode_open_record,
     is_same_claim,
     item_at,
     read_record,
     unchanged,
-    write_open_record,
     write_record,
 )
 from zmesh.functions.jobs.replay.history import wrap_reference
@@ -143,7 +143,7 @@ class Claim:
                 conditions.append(unchanged(self._status_key, self._stored_revision))
                 operations.append(Put(self._status_key, write_record(changed)))
                 if changes_format:
-                    operations.append(Put(self._open_key, write_open_record(changed)))
+                    operations.append(Put(self._open_key, encode_open_record(changed)))
             reads_on_conflict = Get(self._open_key), Get(self._status_key)
             txn = Txn(compares=tuple(conditions), then=tuple(operations), else_=reads_on_conflict)
 
@@ -203,7 +203,7 @@ class Claim:
     async def hand_over(self, record: JobRecord, *writes: Operation) -> None:
         """Release the job to another worker. A cancelled job is released too, so that its cleanup code can run."""
         cleanup = replace(record, state=JobState.CANCELLED)
-        await self._end_claim((*self._open_writes(record), *writes), Put(self._open_key, write_open_record(cleanup)))
+        await self._end_claim((*self._open_writes(record), *writes), Put(self._open_key, encode_open_record(cleanup)))
 
     def _open_writes(self, record: JobRecord) -> tuple[Put, ...]:
         return self._store.keys.open_writes(self.job_id, replace(record, changed_ms=self._store.runtime.wall_ms()))

@@ -40,8 +40,8 @@ SUCCESSORS: Final = {
 class Lifecycle:
     """Tracks the state and the asyncio tasks of one attempt to run a job.
 
-    The job's function runs in the *main task*, between ``start`` and ``end``. Three things interrupt it, each by
-    cancelling that task: the job's cancellation (``request_cancel``, later ``deliver_cancel``), ``stop`` and ``block``.
+    The job's function runs in the *main task*. Three things interrupt it, each by cancelling that task:
+    the job's cancellation (``request_cancel``, later ``deliver_cancel``), ``stop`` and ``block``.
     Only in the first case may the function still run steps.
     """
 
@@ -57,11 +57,12 @@ class Lifecycle:
         self.progressed_at = self.loop.time()
         self.cancel_requested = asyncio.Event()
         self.cancel_delivered = asyncio.Event()
-        self._tasks = tasks
-        # ``_main`` runs the job's function. The tasks in ``_others`` run the job's steps and zmesh's background work.
-        self._main: asyncio.Task[Any] | None = None
+        self._task_group = tasks
+        # ``_main_task`` runs the job's function. The tasks in ``_other_tasks`` run the job's steps and zmesh's
+        # background work.
+        self._main_task: asyncio.Task[Any] | None = None
         # The key, called the *owner*, is any object by which the entry can be removed again.
-        self._others: dict[object, asyncio.Task[Any]] = {}
+        self._other_tasks: dict[object, asyncio.Task[Any]] = {}
 
     def _move_to(self, state: AttemptState) -> None:
         check(state in SUCCESSORS.get(self.state, ()), "a job has changed to a state that cannot follow its last one")
@@ -78,9 +79,9 @@ class Lifecycle:
         else:
             self.loop.call_soon_threadsafe(function, *args)
 
-    def start(self) -> None:
+    def note_function_start(self) -> None:
         """Register the current task as the one that runs the job's function."""
-        self._main = asyncio.current_task()
+        self._main_task = asyncio.current_task()
 
     def request_cancel(self) -> None:
         self._move_to(AttemptState.CANCEL_PENDING)
@@ -106,8 +107,8 @@ class Lifecycle:
         if self.state is AttemptState.CLEANING_UP:
             self._move_to(AttemptState.STOPPED)
             self.cancel_tasks()
-            # The main task is also in ``_others`` while it awaits a step. It then gets no grace period.
-            if self._main is not None and self._main in self._others.values():
+            # The main task is also in ``_other_tasks`` while it awaits a step. It then gets no grace period.
+            if self._main_task is not None and self._main_task in self._other_tasks.values():
                 self._cancel_main()
             self.loop.call_later(grace_s, self._cancel_main)
         # Any other attempt stops at once. After the branch above, this call does nothing.
@@ -119,19 +120,19 @@ class Lifecycle:
             self._move_to(AttemptState.BLOCKED)
             self._cancel_main()
 
-    def end(self) -> None:
+    def note_function_exit(self) -> None:
         """Record that the job's function has ended.
 
         This also clears pending cancellations, which would interrupt the main task while it stores the job's outcome.
         """
         if not self.is_over:
             self._move_to(AttemptState.ENDED)
-        if self._main is not None and self.state is not AttemptState.STOPPED:
+        if self._main_task is not None and self.state is not AttemptState.STOPPED:
             # The count can exceed 1: before Python 3.13, a failed TaskGroup can cancel its parent task without calling
             # ``uncancel()`` afterwards.
-            while self._main.cancelling():
-                self._main.uncancel()
-        self._main = None
+            while self._main_task.cancelling():
+                self._main_task.uncancel()
+        self._main_task = None
 
     def _cancel_main(self) -> None:
         """Cancel the task that runs the job's function.
@@ -139,8 +140,8 @@ class Lifecycle:
         Does nothing when called from that task, which must raise ``CancelledError`` itself. A task that called its own
         ``cancel()`` would be interrupted again later, while writing to the job store.
         """
-        if self._main is not None and self._main is not asyncio.current_task(self.loop):
-            self._main.cancel()
+        if self._main_task is not None and self._main_task is not asyncio.current_task(self.loop):
+            self._main_task.cancel()
 
     # -- the other tasks -----------------------------------------------------------------------------------------------
 
@@ -148,19 +149,19 @@ class Lifecycle:
         """Register the current task to be cancelled when the attempt ends. ``untrack(owner)`` undoes this."""
         task = asyncio.current_task()
         if task is not None:
-            self._others[owner] = task
+            self._other_tasks[owner] = task
 
     def tracked(self) -> list[object]:
-        return list(self._others)
+        return list(self._other_tasks)
 
     def untrack(self, owner: object) -> None:
-        self._others.pop(owner, None)
+        self._other_tasks.pop(owner, None)
 
     def spawn(self, work: Callable[[], Awaitable[None]], name: str) -> asyncio.Task[None]:
         """Run zmesh's own ``work`` in a background task, which is cancelled when the attempt ends."""
         owner = object()
-        task = self._tasks.spawn(self._run(owner, work), name)
-        self._others[owner] = task
+        task = self._task_group.spawn(self._run(owner, work), name)
+        self._other_tasks[owner] = task
         return task
 
     async def _run(self, owner: object, work: Callable[[], Awaitable[None]]) -> None:
@@ -177,13 +178,13 @@ class Lifecycle:
 
     def tasks(self) -> list[asyncio.Task[Any]]:
         """Return all tasks of the attempt, starting with the one that runs the job's function."""
-        return [task for task in (self._main, *self._others.values()) if task is not None]
+        return [task for task in (self._main_task, *self._other_tasks.values()) if task is not None]
 
     def cancel_tasks(self) -> None:
-        for task in self._others.values():
+        for task in self._other_tasks.values():
             if not task.cancelling():
                 task.cancel()
 
     async def wait_for_tasks(self) -> None:
-        while running := [task for task in self._others.values() if not task.done()]:
+        while running := [task for task in self._other_tasks.values() if not task.done()]:
             await asyncio.wait(running)

@@ -15,22 +15,22 @@ class JobSlot:
     """Holds a job's concurrency slot for as long as any part of the job can run.
 
     A job starts with a slot. Several parts of the job can run concurrently: its function, its steps and its threads.
-    This class counts the runnable parts, and frees the slot when the count reaches zero. ``hold`` increments the count,
-    and ``release`` decrements it.
+    This class counts the runnable parts, and frees the slot when the count reaches zero.
 
-    When part A wakes part B, call ``hold`` for B before ``release`` for A. Otherwise, the count would briefly be zero,
-    and the job would lose its slot.
+    When part A wakes part B, call ``add_runnable`` for B before ``remove_runnable`` for A. Otherwise, the count would
+    briefly be zero, and the job would lose its slot.
     """
 
     def __init__(self, slots: Slots, lifecycle: Lifecycle, on_idle: Callable[[], None]) -> None:
         """``on_idle`` is called each time the job releases its slot. ``close`` removes this callback."""
         self.has_slot = True
-        # ``drain`` sets this flag. The job's function then starts no new work, and a suspended job stays suspended.
+        # ``finish_running_work`` sets this flag. The job's function then starts no new work, and a suspended job stays
+        # suspended.
         self.is_draining = False
         self._slots = slots
         self._lifecycle = lifecycle
         self._on_idle = on_idle
-        self._holders = 0
+        self._runnable_parts = 0
         # These count the job's threads, and those of them that only wait, for example for a child job.
         self._threads = 0
         self._waiting_threads = 0
@@ -41,7 +41,7 @@ class JobSlot:
 
     @property
     def is_needed(self) -> bool:
-        return (self._holders > 0 and not self._is_closed) or self.has_busy_threads
+        return (self._runnable_parts > 0 and not self._is_closed) or self.has_busy_threads
 
     @property
     def has_busy_threads(self) -> bool:
@@ -50,12 +50,12 @@ class JobSlot:
             return self._threads > 0
         return self._threads > self._waiting_threads
 
-    def hold(self) -> None:
-        self._holders += 1
+    def add_runnable(self) -> None:
+        self._runnable_parts += 1
 
-    def release(self) -> None:
-        self._holders -= 1
-        if not self._holders:
+    def remove_runnable(self) -> None:
+        self._runnable_parts -= 1
+        if not self._runnable_parts:
             self._leave_if_idle()
 
     def thread_began(self) -> Callable[[], None]:
@@ -86,8 +86,8 @@ class JobSlot:
             self._changed.set()
             self._on_idle()
 
-    async def acquire(self) -> None:
-        """Wait until the job has a slot. Call ``hold`` first."""
+    async def wait_until_held(self) -> None:
+        """Wait until the job has a slot. Call ``add_runnable`` first."""
         if self.has_slot or self._lifecycle.is_over:
             return
         async with self._lock:
@@ -104,20 +104,20 @@ class JobSlot:
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
         """Let the job give up its concurrency slot while the block runs, and reacquire the slot afterwards."""
-        self.release()
+        self.remove_runnable()
         try:
             yield
         except GeneratorExit:  # The task is being destroyed, and cannot wait.
-            self.hold()
+            self.add_runnable()
             raise
         except BaseException:
-            self.hold()
-            await self.acquire()
+            self.add_runnable()
+            await self.wait_until_held()
             raise
-        self.hold()
-        await self.acquire()
+        self.add_runnable()
+        await self.wait_until_held()
 
-    async def drain(self, grace_s: float | None) -> None:
+    async def finish_running_work(self, grace_s: float | None) -> None:
         """Keep the job from starting new work, and wait up to ``grace_s`` seconds for the job to release its slot.
 
         If ``grace_s`` is ``inf``, the job may keep starting work until it ends or is suspended. If it is None, the job

@@ -106,21 +106,23 @@ class ScopeClock:
         # The latest time that ``now`` has returned, or that the replay has jumped to.
         self._last_us = 0
         # These lists are pruned lazily, so they may include wakeups that have fired or were cancelled.
-        self._wakeups: dict[WakeupSource, list[Wakeup]] = {}
-        self._prune_at = MAX_SOURCES  # ``add`` prunes ``_wakeups`` when it has more sources than this.
+        self._wakeups_by_source: dict[WakeupSource, list[Wakeup]] = {}
+        self._prune_above_sources = (
+            MAX_SOURCES  # ``add`` prunes ``_wakeups_by_source`` when it has more sources than this.
+        )
 
         # In live mode, a *countdown* of event loop iterations lets the job react to one event before it gets the next.
         # These wakeups are due, and wait for the end of the countdown.
         self._due: list[Wakeup] = []
         self._is_counting_down = False
         # This is true while the ``Driver`` has a result to deliver, and waits for the countdown to end.
-        self._is_outcome_waiting = False
+        self._is_result_waiting = False
 
         # A replay does not know at what recorded time a new timer was set, until it sees what the code does next. So
         # new timers wait in this list, and ``_assign_deadlines`` dates them before the clock next jumps or fires.
-        self._new_timers: list[Wakeup] = []
+        self._undated_timers: list[Wakeup] = []
         # This heap holds the timers that a replay fires by deadline, instead of in a recorded order.
-        self._timers: list[tuple[int, int, Wakeup]] = []
+        self._timers_by_deadline: list[tuple[int, int, Wakeup]] = []
         self._tiebreakers = count()
 
     def now(self) -> int:
@@ -133,29 +135,29 @@ class ScopeClock:
 
     def add(self, wakeup: Wakeup) -> None:
         """Register a timer or thread. The caller must call ``on_due`` when the timer expires or the thread returns."""
-        if len(self._wakeups) > self._prune_at:
+        if len(self._wakeups_by_source) > self._prune_above_sources:
             # ``pending`` also removes the sources that have no pending wakeups.
-            self._prune_at = MAX_SOURCES + 2 * len(self.pending())
-        self._wakeups[wakeup.source] = [*self.pending_of(wakeup.source), wakeup]
+            self._prune_above_sources = MAX_SOURCES + 2 * len(self.pending())
+        self._wakeups_by_source[wakeup.source] = [*self.pending_of(wakeup.source), wakeup]
         if self.is_replaying and wakeup.source.function != THREAD:
-            self._new_timers.append(wakeup)
+            self._undated_timers.append(wakeup)
         self.note_change()
 
     def pending_of(self, source: WakeupSource) -> list[Wakeup]:
         """Return the pending wakeups of ``source``. If there are none, forget the source."""
-        pending = [wakeup for wakeup in self._wakeups.get(source, ()) if wakeup.is_pending]
+        pending = [wakeup for wakeup in self._wakeups_by_source.get(source, ()) if wakeup.is_pending]
         if not pending:
-            self._wakeups.pop(source, None)
+            self._wakeups_by_source.pop(source, None)
         return pending
 
     def pending(self) -> list[Wakeup]:
-        return [wakeup for source in list(self._wakeups) for wakeup in self.pending_of(source)]
+        return [wakeup for source in list(self._wakeups_by_source) for wakeup in self.pending_of(source)]
 
     @property
     def has_pending(self) -> bool:
         # The loop ends, because ``pending_of`` removes each source that has no pending wakeups.
-        while self._wakeups:
-            if self.pending_of(next(reversed(self._wakeups))):
+        while self._wakeups_by_source:
+            if self.pending_of(next(reversed(self._wakeups_by_source))):
                 return True
         return False
 
@@ -195,12 +197,12 @@ class ScopeClock:
         A replay could not reproduce such a race. So the job first finishes reacting to the timers and threads that have
         already woken it. Any others are then held back for ``SETTLE_TICKS`` event loop iterations.
         """
-        self._is_outcome_waiting = True
+        self._is_result_waiting = True
         try:
             while self._is_counting_down:  # noqa: ASYNC110  # this ends within a few event loop iterations
                 await asyncio.sleep(0)
         finally:
-            self._is_outcome_waiting = False
+            self._is_result_waiting = False
             if self.has_pending:
                 self._start_countdown(SETTLE_TICKS)
 
@@ -222,7 +224,7 @@ class ScopeClock:
         """Give the job ``ticks`` loop iterations to react. A waiting result then goes before any further wakeups."""
         if ticks:
             self._loop.call_soon(self._count_down_after_firing, ticks - 1)
-        elif self._due and not self._is_outcome_waiting:
+        elif self._due and not self._is_result_waiting:
             self._fire_due()
         else:
             self._is_counting_down = False
@@ -259,7 +261,7 @@ class ScopeClock:
         pending = self.pending()
         for wakeup in pending:
             if wakeup.source.function != THREAD:
-                heappush(self._timers, (wakeup.due_us, next(self._tiebreakers), wakeup))
+                heappush(self._timers_by_deadline, (wakeup.due_us, next(self._tiebreakers), wakeup))
             if wakeup.is_due:
                 self.on_due(wakeup)
         return bool(pending)
@@ -268,7 +270,7 @@ class ScopeClock:
         """Switch back to real time. Each timer keeps the delay that it had left at the end of the history."""
         if self.is_replaying:
             self._assign_deadlines(self._last_us)
-            self._timers.clear()
+            self._timers_by_deadline.clear()
             self.is_replaying = False
             self.is_exact = False
             self._loop_time_at_zero = self._loop.time() - self._last_us / MICROSECONDS
@@ -277,7 +279,7 @@ class ScopeClock:
                 if wakeup.can_fire:
                     self._loop.call_at(self._loop_time_at_zero + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
 
-    def note_begin(self, time_us: int) -> None:
+    def date_new_timers(self, time_us: int) -> None:
         """Treat the job's newly created timers as if they had been set at ``time_us``.
 
         The replay calls this when the job starts an operation, and passes the operation's recorded start time.
@@ -287,15 +289,15 @@ class ScopeClock:
     def fire_next(self, until_us: int) -> bool:
         """Advance the replay's clock to the next timer, and fire it. Returns False if none is due by ``until_us``."""
         self._assign_deadlines(self._last_us)
-        while self._timers and self._timers[0][0] <= until_us:
-            due_us, _, timer = heappop(self._timers)
+        while self._timers_by_deadline and self._timers_by_deadline[0][0] <= until_us:
+            due_us, _, timer = heappop(self._timers_by_deadline)
             if timer.is_pending:
                 self._last_us = max(self._last_us, due_us)
                 self.fire(timer)
                 return True
         return False
 
-    def next_among(self, sources: Container[WakeupSource], until_us: int) -> Wakeup | None:
+    def earliest_wakeup_of(self, sources: Container[WakeupSource], until_us: int) -> Wakeup | None:
         """Return the earliest pending timer or finished thread that belongs to one of ``sources``, or None.
 
         The replay uses this for a long series of wakeups, of which the history has the sources but not the order.
@@ -314,13 +316,13 @@ class ScopeClock:
         self._assign_deadlines(self._last_us)
         self._last_us = max(self._last_us, time_us)
 
-    def restart_at(self, time_us: int) -> None:
+    def restart_timers_at(self, time_us: int) -> None:
         """Advance the clock to ``time_us``, and restart each pending timer with its full delay.
 
         The replay uses this for a jump that must not make timers expire, as when it skips the rest of the history.
         """
-        self._new_timers = [wakeup for wakeup in self.pending() if wakeup.source.function != THREAD]
-        self._timers.clear()
+        self._undated_timers = [wakeup for wakeup in self.pending() if wakeup.source.function != THREAD]
+        self._timers_by_deadline.clear()
         self._last_us = max(self._last_us, time_us)
         self._assign_deadlines(self._last_us)
 
@@ -329,15 +331,15 @@ class ScopeClock:
 
         The estimate is the time difference or the job's longest pending ``sleep``, whichever is greater.
         """
-        timers = [*self._new_timers, *(timer for _, _, timer in self._timers)]
+        timers = [*self._undated_timers, *(timer for _, _, timer in self._timers_by_deadline)]
         sleeps_us = [timer.delay_us for timer in timers if timer.source.function == SLEEP and timer.is_pending]
         return max(0, time_us - self._last_us, *sleeps_us) / MICROSECONDS
 
     def _assign_deadlines(self, set_at_us: int) -> None:
         """Compute the deadlines of the replay's new timers, as if they had been set at ``set_at_us``."""
-        for timer in self._new_timers:
+        for timer in self._undated_timers:
             timer.due_us = set_at_us + timer.delay_us
             # The history omits a timer that races with nothing, so even an exact replay fires that one by its deadline.
             if timer.is_alone or not self.is_exact:
-                heappush(self._timers, (timer.due_us, next(self._tiebreakers), timer))
-        self._new_timers.clear()
+                heappush(self._timers_by_deadline, (timer.due_us, next(self._tiebreakers), timer))
+        self._undated_timers.clear()
