@@ -18,6 +18,7 @@ it execute the command itself.
 - ``subprocesses.py``: ends the subprocesses of user code when their node exits.
 - ``debugging.py``: lets pdb read the terminal, beside the prompt and in workers.
 - ``node_log.py``: the log of ``zmesh-node``.
+- ``node_events.py``: writes messages and changes of the mesh to that log.
 - ``store_process.py``: the process that runs the Raft replica beside ``--agent``.
 - ``workers/``: the supervisor and the worker processes of ``--workers``.
 - ``command_server.py``: the node's side of the command socket.

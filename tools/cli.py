@@ -66,7 +66,7 @@ from zmesh.tools.framework.options import (
     load_settings,
     local_addresses,
 )
-from zmesh.tools.framework.terminal import StopRequest, cancelled, stop_on_signals
+from zmesh.tools.framework.terminal import StopRequest, cancel_and_wait, stop_on_signals
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork, Incident
@@ -269,7 +269,7 @@ async def joined(config: NetworkConfig, timeout_s: float) -> AsyncIterator[Agent
         yield network
     finally:
         await network.leave_network()
-        await cancelled(watching)
+        await cancel_and_wait(watching)
 
 
 def _join_error(config: NetworkConfig, timeout_s: float, refusals: Sequence[Incident]) -> NoNodeAnswered | Refused:

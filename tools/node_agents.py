@@ -73,7 +73,7 @@ class Application(msgspec.Struct, frozen=True):
     @property
     def has_jobs(self) -> bool:
         """Whether it has a durable function."""
-        decorators = _decorator_module()
+        decorators = _decorators_if_loaded()
         if decorators is None:
             return False
         functions = (definition.handler for definition in self.definitions if definition.is_function)
@@ -108,7 +108,7 @@ def load_application(specs: Sequence[str]) -> Application:
     the functions of all modules.
     """
     # The decorator records each schedule globally. Start afresh, so that the warnings below concern only these imports.
-    if decorators := _decorator_module():
+    if decorators := _decorators_if_loaded():
         decorators.declared_schedules.clear()
     definitions: list[AgentDefinition] = []
     lifespans: dict[Lifespan, None] = {}
@@ -124,11 +124,11 @@ def load_application(specs: Sequence[str]) -> Application:
             definitions.append(replace(definition, start=None, stop=None) if is_repeated else definition)
         module_name, _, _ = _split_spec(spec)
         module = _import_module(module_name, spec)
-        lifespans.update(dict.fromkeys(_lifespans(module)))
+        lifespans.update(dict.fromkeys(_lifespans_in(module)))
         _warn_of_undeclared_lifespan(module)
-        middleware.update(dict.fromkeys(_middleware(module)))
+        middleware.update(dict.fromkeys(_middleware_in(module)))
     definitions = [replace(definition, middleware=tuple(middleware)) for definition in definitions]
-    if _decorator_module():
+    if _decorators_if_loaded():
         _warn_of_unserved_schedules(definitions)
     return Application(tuple(definitions), tuple(lifespans))
 
@@ -145,9 +145,9 @@ def load_definitions(spec: str) -> list[AgentDefinition]:
         raise ConfigurationError(f"--agent {spec!r} must be MODULE or MODULE:OBJECT, as in my_agents:summarize")
     module = _import_module(module_name, spec)
     if not object_name:
-        return _functions_of_module(module, spec)
+        return _definitions_of_module(module, spec)
     if not hasattr(module, object_name):
-        own_names = [name for name, value in vars(module).items() if callable(value) and _is_own(value, module)]
+        own_names = [name for name, value in vars(module).items() if callable(value) and _is_defined_in(value, module)]
         advice = nearest(object_name, own_names) if own_names else ""
         raise ConfigurationError(f"--agent {spec}: the module has no {object_name!r}{advice}")
     target = getattr(module, object_name)
@@ -159,15 +159,15 @@ def load_definitions(spec: str) -> list[AgentDefinition]:
         except (Exception, SystemExit) as error:
             message = f"--agent {spec}: {object_name}() raised {describe_error(error)}"
             raise UserCodeFailed(message) from error
-    return _definitions_of(target, spec)
+    return _definitions_of_object(target, spec)
 
 
-def _definitions_of(target: Any, spec: str) -> list[AgentDefinition]:
+def _definitions_of_object(target: Any, spec: str) -> list[AgentDefinition]:
     """The agents for the OBJECT of ``MODULE:OBJECT``: one for each decorated function, and one for a handler."""
-    health = _health(target, spec)
+    health = _read_health_check(target, spec)
     if _is_decorated(target):
-        definition = AgentDefinition(spec, target, _agent_id(target, spec), health=health, is_function=True)
-        return [_with_hooks_of(_owner(target), definition)]
+        definition = AgentDefinition(spec, target, _read_agent_id(target, spec), health=health, is_function=True)
+        return [_with_hooks_of(_bound_instance(target), definition)]
     definitions = [
         AgentDefinition(f"{spec}.{name}", method, health=health, is_function=True)
         for name, method in _decorated_methods(target)
@@ -178,18 +178,18 @@ def _definitions_of(target: Any, spec: str) -> list[AgentDefinition]:
         handler_definition = AgentDefinition(
             spec,
             handler,
-            agent_id=_agent_id(target, spec),
-            capabilities=_capabilities(target, spec),
-            metadata=_metadata(target, spec),
+            agent_id=_read_agent_id(target, spec),
+            capabilities=_read_capabilities(target, spec),
+            metadata=_read_metadata(target, spec),
             health=health,
         )
         definitions.insert(0, handler_definition)
     # Only the first agent gets the object's hooks, so that they run once.
     first, *others = definitions
-    return [_with_hooks_of(_owner(target) or target, first), *others]
+    return [_with_hooks_of(_bound_instance(target) or target, first), *others]
 
 
-def _owner(function: object) -> object | None:
+def _bound_instance(function: object) -> object | None:
     """The object of a bound method; None for anything else."""
     while isinstance(function, partial):
         function = function.func
@@ -199,10 +199,10 @@ def _owner(function: object) -> object | None:
 
 
 def _with_hooks_of(owner: object | None, definition: AgentDefinition) -> AgentDefinition:
-    return replace(definition, start=_hook(owner, "start"), stop=_hook(owner, "stop"))
+    return replace(definition, start=_find_hook(owner, "start"), stop=_find_hook(owner, "stop"))
 
 
-def _hook(owner: object | None, name: str) -> Any:
+def _find_hook(owner: object | None, name: str) -> Any:
     """Return the object's ``start`` or ``stop`` method, or None if it has no such hook.
 
     A method of that name is not a hook if it is served as a function, or belongs to a thread or process class.
@@ -214,21 +214,10 @@ def _hook(owner: object | None, name: str) -> Any:
     return None if package in ("threading", "multiprocessing") else method
 
 
-def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]:
-    """The agents for the decorated functions that a module defines or lists in ``__all__``.
-
-    The decorated methods of instances of the module's own classes are included. Other imported functions are not
-    served, because a module may import them only to call them.
-    """
-    found: dict[Any, str] = {}
-    for name, value in list(vars(module).items()):
-        is_served = _is_decorated(value) or _is_actor(value)
-        if is_served and (_is_own(value, module) or name in getattr(module, "__all__", ())):
-            found.setdefault(value, name)
-        elif _is_instance_of_own_class(value, module) and not _is_actor(type(value)):
-            for method_name, method in _decorated_methods(value):
-                found.setdefault(method, f"{name}.{method_name}")
-    if not (found or _lifespans(module) or _middleware(module)):
+def _definitions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]:
+    """The agents for a ``MODULE`` that is given without an object."""
+    found = _find_served(module)
+    if not (found or _lifespans_in(module) or _middleware_in(module)):
         raise ConfigurationError(f"--agent {spec}: {_why_nothing_is_served(module, spec)}")
 
     definitions = []
@@ -238,7 +227,7 @@ def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]
         if _is_actor(function):
             definitions.append(AgentDefinition(f"{spec}:{name}", function, is_actor=True))
             continue
-        owner = _owner(function)
+        owner = _bound_instance(function)
         health = inspect.getattr_static(owner, "health", None)
         health = health if isinstance(health, zmesh.HealthCheck) else None
         definition = AgentDefinition(f"{spec}:{name}", function, health=health, is_function=True)
@@ -247,13 +236,30 @@ def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]
     return definitions
 
 
+def _find_served(module: ModuleType) -> dict[Any, str]:
+    """Find the decorated functions and actors, with their names, that a module defines or lists in ``__all__``.
+
+    The decorated methods of instances of the module's own classes are included. Other imported functions are not
+    served, because a module may import them only to call them.
+    """
+    found: dict[Any, str] = {}
+    for name, value in list(vars(module).items()):
+        is_served = _is_decorated(value) or _is_actor(value)
+        if is_served and (_is_defined_in(value, module) or name in getattr(module, "__all__", ())):
+            found.setdefault(value, name)
+        elif _is_instance_of_own_class(value, module) and not _is_actor(type(value)):
+            for method_name, method in _decorated_methods(value):
+                found.setdefault(method, f"{name}.{method_name}")
+    return found
+
+
 def _is_instance_of_own_class(value: object, module: ModuleType) -> bool:
-    return not inspect.isclass(value) and _is_own(type(value), module)
+    return not inspect.isclass(value) and _is_defined_in(type(value), module)
 
 
 def _why_nothing_is_served(module: ModuleType, spec: str) -> str:
     for name, value in vars(module).items():
-        is_own_class = inspect.isclass(value) and _is_own(value, module)
+        is_own_class = inspect.isclass(value) and _is_defined_in(value, module)
         if is_own_class and any(
             _is_decorated(inspect.getattr_static(value, attribute, None)) for attribute in dir(value)
         ):
@@ -267,17 +273,24 @@ def _why_nothing_is_served(module: ModuleType, spec: str) -> str:
     )
 
 
-def _decorator_module() -> Any:
+# -- recognizing decorated objects -------------------------------------------------------------------------------------
+
+
+def _decorators_if_loaded() -> Any:
     """The module of ``@zmesh.function``, or None if no code has loaded it, and so nothing can be decorated."""
     return sys.modules.get("zmesh.functions.decorator")
 
 
-def _lifespans(module: ModuleType) -> list[Lifespan]:
+def _lifespans_in(module: ModuleType) -> list[Lifespan]:
     """The lifespans that a module defines or imports, in the order of their appearance."""
-    return [value for value in vars(module).values() if _decorator_module() and _decorator_module().is_lifespan(value)]
+    return [
+        value
+        for value in vars(module).values()
+        if _decorators_if_loaded() and _decorators_if_loaded().is_lifespan(value)
+    ]
 
 
-def _middleware(module: ModuleType) -> list[Middleware]:
+def _middleware_in(module: ModuleType) -> list[Middleware]:
     """The middleware that a module defines or imports, in the order of appearance."""
     library = sys.modules.get("zmesh.functions.middleware")
     return [value for value in vars(module).values() if library and library.is_middleware(value)]
@@ -286,7 +299,7 @@ def _middleware(module: ModuleType) -> list[Middleware]:
 def _warn_of_undeclared_lifespan(module: ModuleType) -> None:
     """Warn of a function ``lifespan(network)`` without the decorator. FastAPI's has another parameter name."""
     function = vars(module).get("lifespan")
-    if type(function) is not FunctionType or function in _lifespans(module):
+    if type(function) is not FunctionType or function in _lifespans_in(module):
         return
     if list(inspect.signature(function).parameters) == ["network"]:
         _log.warning("%s.lifespan() is not run: decorate it with @zmesh.lifespan", module.__name__)
@@ -317,13 +330,13 @@ def _is_decorated(value: object) -> bool:
     from zmesh.topics.decorator import subscriber_options_of
 
     return (
-        bool(_decorator_module() and _decorator_module().is_decorated(value))
+        bool(_decorators_if_loaded() and _decorators_if_loaded().is_decorated(value))
         or subscriber_options_of(value) is not None
     )
 
 
 def _is_actor(value: object) -> bool:
-    return bool(_decorator_module() and _decorator_module().actor_options_of(value))
+    return bool(_decorators_if_loaded() and _decorators_if_loaded().actor_options_of(value))
 
 
 def _decorated_methods(target: object) -> list[tuple[str, Any]]:
@@ -332,11 +345,14 @@ def _decorated_methods(target: object) -> list[tuple[str, Any]]:
     return [(name, getattr(target, name)) for name, value in found if _is_decorated(value)]
 
 
-def _is_own(value: Any, module: ModuleType) -> bool:
+def _is_defined_in(value: Any, module: ModuleType) -> bool:
     """Whether the value is defined in the module or in one of its submodules."""
     while isinstance(value, partial):
         value = value.func
     return f"{getattr(value, '__module__', '')}.".startswith(f"{module.__name__}.")
+
+
+# -- importing ---------------------------------------------------------------------------------------------------------
 
 
 def _split_spec(spec: str) -> tuple[str, str, str]:
@@ -378,6 +394,9 @@ def _import_module(name: str, spec: str) -> ModuleType:
     return module
 
 
+# -- validating a handler and its attributes ---------------------------------------------------------------------------
+
+
 def _check_handler(handler: Any, spec: str) -> None:
     if not callable(handler):
         raise ConfigurationError(f"--agent {spec}: expected a function, or an object with a handle(message) method")
@@ -396,7 +415,7 @@ def _check_handler(handler: Any, spec: str) -> None:
         ) from None
 
 
-def _agent_id(target: object, spec: str) -> int | None:
+def _read_agent_id(target: object, spec: str) -> int | None:
     agent_id = getattr(target, "agent_id", None)
     if agent_id is None:
         return None
@@ -405,7 +424,7 @@ def _agent_id(target: object, spec: str) -> int | None:
     return agent_id
 
 
-def _capabilities(target: object, spec: str) -> tuple[str, ...]:
+def _read_capabilities(target: object, spec: str) -> tuple[str, ...]:
     own_name = (target.__name__,) if inspect.isroutine(target) else ()
     capabilities: object = getattr(target, "capabilities", own_name)
     if isinstance(capabilities, Collection) and not isinstance(capabilities, str):
@@ -415,14 +434,14 @@ def _capabilities(target: object, spec: str) -> tuple[str, ...]:
     raise ConfigurationError(f"--agent {spec}: capabilities must be a list of non-empty strings")
 
 
-def _metadata(target: object, spec: str) -> Mapping[str, str]:
+def _read_metadata(target: object, spec: str) -> Mapping[str, str]:
     metadata = getattr(target, "metadata", {})
     if isinstance(metadata, Mapping) and all(isinstance(part, str) for item in metadata.items() for part in item):
         return metadata
     raise ConfigurationError(f"--agent {spec}: metadata must map strings to strings")
 
 
-def _health(target: object, spec: str) -> HealthCheck | None:
+def _read_health_check(target: object, spec: str) -> HealthCheck | None:
     health = getattr(target, "health", None)
     if health is not None and not isinstance(health, zmesh.HealthCheck):
         raise ConfigurationError(f"--agent {spec}: health must be a zmesh.HealthCheck")

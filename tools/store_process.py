@@ -40,7 +40,7 @@ from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import NetworkError
 from zmesh.tools.framework.options import keystore_of, local_addresses
-from zmesh.tools.framework.terminal import cancelled
+from zmesh.tools.framework.terminal import cancel_and_wait
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork
@@ -234,7 +234,7 @@ class StoreProcess:
                 os.kill(self._pid, signal.SIGKILL)
             await asyncio.wait([self._child_task], timeout=STOP_S)
         # Cancel the task if it is still running, and wait for its end.
-        await cancelled(self._child_task)
+        await cancel_and_wait(self._child_task)
 
 
 def _launch(channel: socket.socket) -> subprocess.Popen[bytes]:

@@ -5,7 +5,7 @@ import tracemalloc
 import msgspec
 import pytest
 
-from zmesh.gateway.raw_json import MAX_DECODED_BYTES, compact, decoded, fields_of, items_of, members_of, validated
+from zmesh.gateway.raw_json import MAX_DECODED_BYTES, compact, decoded, items_of, pick_fields, split_object, validated
 
 pytestmark = pytest.mark.computes
 
@@ -16,12 +16,12 @@ def padded(size):
 
 
 def test_values_keep_their_digits():
-    fields = fields_of(validated(b'\xef\xbb\xbf {"a": [ 12345678901234567.89, 1e999 ], "b": 1}'), ["a", "c"])
+    fields = pick_fields(validated(b'\xef\xbb\xbf {"a": [ 12345678901234567.89, 1e999 ], "b": 1}'), ["a", "c"])
     assert {name: compact(value) for name, value in fields.items()} == {"a": b"[12345678901234567.89,1e999]"}
 
 
 def test_only_an_object_has_fields():
-    assert fields_of(validated(b'["a"]'), ["a"]) == {}
+    assert pick_fields(validated(b'["a"]'), ["a"]) == {}
 
 
 @pytest.mark.parametrize("text", [b'{"a": "\xff"}', b'{"a": ', b"[" * 100_000 + b"]" * 100_000], ids=len)
@@ -43,10 +43,10 @@ def test_a_structure_is_decoded_up_to_the_limit_and_a_string_at_any_size():
 
 def test_only_a_small_object_has_unexpected_members():
     large = validated(b'{"a": %b, "b": 1}' % bytes(padded(MAX_DECODED_BYTES)))
-    assert list(members_of(validated(b'{"a": 0, "b": 1}'), ["a"])) == ["a", "b"]
-    assert list(members_of(large, ["a"], forbid_unknown=False)) == ["a"]
+    assert list(split_object(validated(b'{"a": 0, "b": 1}'), ["a"])) == ["a", "b"]
+    assert list(split_object(large, ["a"], forbid_unknown=False)) == ["a"]
     with pytest.raises(msgspec.DecodeError, match="unknown field `b`"):
-        members_of(large, ["a"])
+        split_object(large, ["a"])
 
 
 def test_the_items_beyond_the_limit_take_no_memory():

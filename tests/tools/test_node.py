@@ -42,8 +42,8 @@ from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
 from zmesh.node.real_identity import ENROL_TIMEOUT_S
 from zmesh.tools.commands.messages import parse_destination
 from zmesh.tools.framework.console import Console
-from zmesh.tools.node import MAX_SHOWN, MessagePrinter
 from zmesh.tools.node_agents import AgentDefinition, echo_definition, load_definitions
+from zmesh.tools.node_events import MAX_SHOWN, MessagePrinter
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.node_prompt import help_lines, parse_line
 

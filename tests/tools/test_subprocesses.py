@@ -42,8 +42,8 @@ def start_children() -> list[int]:
 """
 GUARDED = f"""
 import os, time
-from zmesh.tools.subprocesses import start_guard
-start_guard()
+from zmesh.tools.subprocesses import start_subprocess_guard
+start_subprocess_guard()
 {CHILDREN}
 print("daemon", shell("sleep 200 >/dev/null 2>&1 & echo $!", start_new_session=True))
 print("started", os.getpid(), *start_children(), flush=True)
@@ -92,8 +92,8 @@ def test_the_guard_is_no_child_and_ends_with_a_process_that_has_no_subprocesses(
     source = """if True:
         import os
         from zmesh.base.system import process_parents
-        from zmesh.tools.subprocesses import start_guard
-        start_guard()
+        from zmesh.tools.subprocesses import start_subprocess_guard
+        start_subprocess_guard()
         print(list(process_parents().values()).count(os.getpid()))
     """
     # The guard shares the standard error, so this also waits for the guard.

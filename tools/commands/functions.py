@@ -259,15 +259,14 @@ async def _spawn(
         yield Report("", warnings, beside_output=True, is_for_logs=True)
 
     job = await jobs.spawn(name, arguments_json(arguments), job_id=job_id, **options)
-    # ``found`` is the job's status at the time of the spawn.
-    state = job.found.state.value
+    state = job.status_at_lookup.state.value
     yield Report("job_spawned", [job.id], {"function": name, "id": job.id, "is_new": job.is_new, "state": state})
     if not job.is_new:
         yield Report("", [f"a job with this id already exists, and is {state}"], beside_output=True)
-    elif job.found.start_ms > job.found.created_ms:
-        yield Report("", [f"the job starts at {clock_time(job.found.start_ms)}"], beside_output=True)
+    elif job.status_at_lookup.start_ms > job.status_at_lookup.created_ms:
+        yield Report("", [f"the job starts at {clock_time(job.status_at_lookup.start_ms)}"], beside_output=True)
     elif options["start_at"] is not None:
-        line = f"the start time {clock_time(job.found.start_ms)} has passed, so the job starts now"
+        line = f"the start time {clock_time(job.status_at_lookup.start_ms)} has passed, so the job starts now"
         yield Report("", [line], beside_output=True, is_for_logs=True)
 
 

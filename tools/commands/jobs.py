@@ -4,7 +4,7 @@ A job is a stored call that survives crashes. Each run of its function is an *at
 a *step*. A job is *asking* while it waits for a user's answer to its *question*. Its *obstacle* is the reason why it
 cannot continue. The commands use ``ClientJobs``, as the gateway does, and only parse arguments and format the results.
 
-A ``ClientJob`` is a handle to one job, and its ``found`` is the status at the time of the lookup. In a status,
+A ``ClientJob`` is a handle to one job. In a status,
 ``starts`` is the number of attempts so far.
 """
 
@@ -266,7 +266,7 @@ def _progress(status: JobStatus) -> str:
 )
 async def show(context: CommandContext, job_id: str, function: str | None) -> Reports:
     job = await _find_job(context, job_id, function, any_prefix=True)
-    status = job.found
+    status = job.status_at_lookup
     steps = await job.steps()
     data: bytes | None
     if status.state == "done":
@@ -474,7 +474,7 @@ async def answer(
         raise UsageError("--early needs --question ID, with the id that the job passes to input()")
     check_job_files(files)
     job = await _find_job(context, job_id, function)
-    status = job.found
+    status = job.status_at_lookup
     if early and question != status.question_id:
         # The job has not asked yet, so the answer's type is unknown. Words of the form NAME=VALUE suggest an object.
         schema: Schema = {"type": "object"} if parse_assignment(words[0]).name else {}

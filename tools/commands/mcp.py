@@ -157,13 +157,15 @@ async def _serve(
     from zmesh.gateway.mcp.assistant import Assistant
 
     assistant = Assistant(name, has_builtin_tools=has_builtin_tools)
-    serving = assistant.tasks.spawn(_serve_standard_streams(assistant, functions), "the assistant's standard streams")
+    serving = assistant.task_runner.spawn(
+        _serve_standard_streams(assistant, functions), "the assistant's standard streams"
+    )
     try:
         config = await asyncio.to_thread(_config, settings, name)
-        assistant.tasks.spawn(_join(assistant, config, groups), "joining the mesh")
+        assistant.task_runner.spawn(_join(assistant, config, groups), "joining the mesh")
         await serving
     finally:
-        await assistant.tasks.close()
+        await assistant.task_runner.close()
 
 
 async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[str]) -> None:
@@ -178,7 +180,7 @@ async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[st
             await assistant.join_groups(groups, may_wait=True)
             await asyncio.Event().wait()  # Stay in the mesh until this task is cancelled.
     except Exception as error:  # noqa: BLE001  # any error is reported to the assistant
-        assistant.fail(error)
+        assistant.set_join_error(error)
         logging.getLogger("zmesh.mcp").error("could not join the mesh: %s", error)
 
 
@@ -193,7 +195,7 @@ async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> No
         if loop.time() > ends_at:
             # Report the conflict once, and keep waiting.
             ends_at = inf
-            assistant.fail(
+            assistant.set_join_error(
                 UsageError(
                     f"another process on this machine is already named {config.node_id}: stop it, or give this "
                     "assistant another name with --as NAME"
@@ -247,7 +249,7 @@ class StdioServer:
         if not line.strip():
             return
         try:
-            received = jsonrpc.read(line)
+            received = jsonrpc.parse_messages(line)
         except jsonrpc.RpcError as error:
             self._write(error.response())
             return
@@ -281,7 +283,7 @@ class StdioServer:
             self._open[request_id].cancel()
 
     def _start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
-        task = self._assistant.tasks.spawn(work)
+        task = self._assistant.task_runner.spawn(work)
         self._unfinished[task] = None
         task.add_done_callback(self._unfinished.pop)
         return task
@@ -292,9 +294,9 @@ class StdioServer:
 
     async def _notify_changes(self) -> None:
         """Send changes of the tool list. Clients that begin with ``initialize`` get them without subscribing."""
-        from zmesh.gateway.mcp import jsonrpc
+        from zmesh.gateway.mcp import methods
 
-        async for change in jsonrpc.changes(self._assistant, self._functions):
+        async for change in methods.watch_tool_list(self._assistant, self._functions):
             self._write(change)
 
     def _forget(self, request_id: object, task: asyncio.Task[None]) -> None:
@@ -303,9 +305,9 @@ class StdioServer:
             del self._open[request_id]
 
     async def _answer(self, message: Message, emit: Notify) -> None:
-        from zmesh.gateway.mcp import jsonrpc
+        from zmesh.gateway.mcp import methods
 
-        response = await jsonrpc.respond(self._assistant, message, self._write, functions=self._functions)
+        response = await methods.respond(self._assistant, message, self._write, functions=self._functions)
         if message["params"].get("name") == "read":
             self._last_read = message
         emit(response)

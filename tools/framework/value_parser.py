@@ -13,8 +13,8 @@ These are the forms of a word:
     text=@notes.txt    the contents of a file
     @arguments.json    a file with a JSON object of arguments, or else with a positional value
 
-``parse_assignment`` splits one word, ``arguments_of`` assigns the words to parameters, and ``_from_text`` converts each
-value. Every schema is treated as a union, whose *members* are its alternatives. A plain type has one member.
+``parse_assignment`` splits one word, ``arguments_of`` assigns the words to parameters, and ``_convert_text`` converts
+each value. Every schema is treated as a union, whose *members* are its alternatives. A plain type has one member.
 
 ``files`` maps the path of each ``@FILE`` to its contents. ``linked`` resolves the ``$ref`` entries of a schema.
 """
@@ -51,7 +51,7 @@ from zmesh.tools.framework.options import check_utf_8, duration
 Schema = dict[str, Any]
 
 # The groups are the name, the colon of ":=", and the value.
-_NAMED: Final = re.compile(r"([^\W\d][\w.-]*)(:?)=(.*)", re.DOTALL)
+_NAMED_VALUE: Final = re.compile(r"([^\W\d][\w.-]*)(:?)=(.*)", re.DOTALL)
 _BOOLEANS: Final = dict.fromkeys(("true", "yes", "y", "on", "1"), True) | dict.fromkeys(
     ("false", "no", "n", "off", "0"), False
 )
@@ -71,7 +71,7 @@ _TIME_CLASSES: Final[Mapping[str, type[date | time]]] = {"date-time": datetime, 
 # Matches the "9:" of "9:30", which ISO 8601 writes as "09:".
 _ONE_DIGIT_HOUR: Final = re.compile(r"(?<![^ T])\d:")
 # Matches a duration in hours, minutes and seconds, such as "1:30:00".
-_CLOCK: Final = re.compile(r"(\d+):(\d\d):(\d\d(?:\.\d+)?)")
+_CLOCK_DURATION: Final = re.compile(r"(\d+):(\d\d):(\d\d(?:\.\d+)?)")
 _LINE_END: Final = re.compile(r"\r\n?|\n")
 # Matches text that only begins like a JSON array, such as "[INFO] started".
 _BRACKETED_PREFIX: Final = re.compile(r"""\[[^][{"'\r\n]*\]\s*+(?!//|/\*|#)\S""")
@@ -92,7 +92,7 @@ class Assignment(msgspec.Struct, frozen=True):
 
 def parse_assignment(word: str) -> Assignment:
     """Parse one word of the command line. Raises ``UsageError``."""
-    named = _NAMED.fullmatch(word)
+    named = _NAMED_VALUE.fullmatch(word)
     name, colon, text = named.groups() if named else ("", "", word)
     if text.startswith("@@"):
         # A doubled @ stands for a literal one.
@@ -111,9 +111,9 @@ def arguments_of(
     """The arguments, ready for JSON. Positional values fill the unnamed parameters. Raises ``UsageError``."""
     schema = linked(schema)
     parameters = list(schema.get("properties", ()))
-    by_name = _group_by_path(function, parameters, assignments)
+    words_by_path = _group_by_path(function, parameters, assignments)
     positional = [assignment for assignment in assignments if not assignment.name]
-    named_parameters = {path.partition(".")[0] for path in by_name}
+    named_parameters = {path.partition(".")[0] for path in words_by_path}
     unassigned = [name for name in parameters if name not in named_parameters]
 
     from_file: dict[str, Any] = {}
@@ -131,10 +131,10 @@ def arguments_of(
             f"{function}: too many arguments at {surplus!r:.60}: it takes {', '.join(parameters) or 'none'}; "
             "quote values that contain spaces"
         )
-    by_name |= {name: [assignment] for name, assignment in zip(unassigned, positional, strict=False)}
+    words_by_path |= {name: [assignment] for name, assignment in zip(unassigned, positional, strict=False)}
 
     from_words: dict[str, Any] = {}
-    for path, given in by_name.items():
+    for path, given in words_by_path.items():
         try:
             _set_at_path(from_words, path.split("."), _parameter_value(_schema_at(schema, path), given, files))
         except ValueError as error:
@@ -219,11 +219,11 @@ def _arguments_in_first_value(
     first = positional[0]
     _refuse_malformed_arguments(function, schema, parameter, first, files)
     if len(positional) == 1 and first.is_file:
-        return _argument_file(function, schema, parameter, first.text, files)
+        return _read_argument_file(function, schema, parameter, first.text, files)
     return {}
 
 
-def _argument_file(
+def _read_argument_file(
     function: str, schema: Schema, parameter: str, file: str, files: Mapping[str, bytes]
 ) -> dict[str, Any]:
     """Read a positional ``@FILE`` as a JSON object of arguments.
@@ -235,7 +235,7 @@ def _argument_file(
         fields = parse_json(_decode_file(files[file], file))
     except (ValueError, RecursionError, msgspec.DecodeError):
         return {}
-    if not isinstance(fields, dict) or _is_object_for(schema["properties"][parameter], fields):
+    if not isinstance(fields, dict) or _allows_keys_of(schema["properties"][parameter], fields):
         return {}
     unknown = [name for name in fields if name not in parameters]
     if not unknown:
@@ -263,7 +263,7 @@ def _refuse_malformed_arguments(
     except (msgspec.DecodeError, RecursionError) as error:
         # The text may also be the parameter's own value, written as a Python dict.
         target = schema["properties"][parameter]
-        if _is_object_for(target, _python_literal(text)):
+        if _allows_keys_of(target, _python_literal(text)):
             return
         source = "standard input" if given.text == "-" else f"{given.text!r:.200}"
         problem = _syntax_problem(error, text)
@@ -288,7 +288,7 @@ def _advice_for_text(parameter: str, schema: Schema, given: Assignment) -> str:
     takes_object = any(member.get("type") in (None, "object") for member in alternatives(schema))
     if takes_object:
         # Naming the parameter would not help, because its value is parsed as JSON too.
-        return f" ({_AS_STRING_ADVICE})" if _takes_text(schema) else ""
+        return f" ({_AS_STRING_ADVICE})" if _allows_free_text(schema) else ""
     value = f"@{given.text}" if given.is_file else "TEXT"
     return f" (to pass it as the text of `{parameter}`, write {parameter}={value})"
 
@@ -316,7 +316,7 @@ def _assignment_value(schema: Schema, given: Assignment, files: Mapping[str, byt
         return base64.b64encode(data).decode()
     text = _decode_file(data, given.text) if given.is_file else given.text
     if not given.is_json:
-        return _from_text(schema, text)
+        return _convert_text(schema, text)
     try:
         return parse_json(text)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -332,19 +332,19 @@ def _decode_file(data: bytes, file: str) -> str:
         raise ValueError(f"byte {error.start + 1} of {file!r} is not UTF-8: save the file as UTF-8") from None
 
 
-def _from_text(schema: Schema, text: str) -> Any:
+def _convert_text(schema: Schema, text: str) -> Any:
     """Convert a word by the first member of the schema's union that it fits. Otherwise it stays a string.
 
     If the union allows a string, the other members are matched strictly. So ``yes`` is True for ``bool``, but stays a
     string for ``bool | str``.
     """
     members = alternatives(schema)
-    allows_string = _takes_text(schema)
+    allows_string = _allows_free_text(schema)
     for member in members:
-        if _choices(member):
+        if _enum_values(member):
             value = _parse_choice(member, text)
         elif allows_string:
-            value = _parse_strictly(member, text)
+            value = _parse_exact_json(member, text)
         else:
             value = _parse_leniently(member, text)
         if value is not _NO_MATCH:
@@ -354,7 +354,7 @@ def _from_text(schema: Schema, text: str) -> Any:
 
 def _parse_choice(schema: Schema, text: str) -> Any:
     """Match a word with one of an enumeration's values, ignoring case if that leaves only one match."""
-    choices = _choices(schema)
+    choices = _enum_values(schema)
     if text in choices:
         return text
     word = text.strip().casefold()
@@ -362,7 +362,7 @@ def _parse_choice(schema: Schema, text: str) -> Any:
     return alike[0] if len(alike) == 1 else _NO_MATCH
 
 
-def _parse_strictly(schema: Schema, text: str) -> Any:
+def _parse_exact_json(schema: Schema, text: str) -> Any:
     """Convert a word for a union with ``str``, but only if it is exactly how JSON writes the value: 7, but not 007."""
     kind = schema.get("type")
     if kind in ("string", "null"):
@@ -397,8 +397,8 @@ def _parse_leniently(schema: Schema, text: str) -> Any:
     if kind in ("integer", "number"):
         number = parse_number(word)
         return _NO_MATCH if number is None else number
-    if _is_structure(schema, word):
-        return _parse_structure(text)
+    if _is_meant_as_json(schema, word):
+        return _parse_json_or_python(text)
     if kind == "array" and word.lower() not in ("null", "none"):
         return _parse_list(schema, word)
     return _NO_MATCH
@@ -414,7 +414,7 @@ def _normalized_time(members: Sequence[Schema], text: str) -> str:
         if time_format in _TIME_CLASSES and not word.isdigit():
             return _TIME_CLASSES[time_format].fromisoformat(_ONE_DIGIT_HOUR.sub(r"0\g<0>", word)).isoformat()
         if time_format == "duration":
-            if clock := _CLOCK.fullmatch(word):
+            if clock := _CLOCK_DURATION.fullmatch(word):
                 word = clock.expand(r"\1h\2m\3s")
             return str(msgspec.to_builtins(duration(word)))
     return text
@@ -423,15 +423,15 @@ def _normalized_time(members: Sequence[Schema], text: str) -> str:
 # -- lists and objects -------------------------------------------------------------------------------------------------
 
 
-def _is_structure(schema: Schema, word: str) -> bool:
+def _is_meant_as_json(schema: Schema, word: str) -> bool:
     """Whether the word is meant as JSON, even if it is invalid, and not as lines of text."""
     body = LEADING_COMMENTS.sub("", word, count=1)
     if schema.get("type") != "array":
         return body.startswith("{")
-    return body.startswith("[") and not (_has_strings(schema) and _BRACKETED_PREFIX.match(body))
+    return body.startswith("[") and not (_has_text_items(schema) and _BRACKETED_PREFIX.match(body))
 
 
-def _parse_structure(text: str) -> Any:
+def _parse_json_or_python(text: str) -> Any:
     """Parse a list or an object, written as JSON or as a Python literal."""
     # JSON allows only a few kinds of whitespace, so turn leading whitespace into plain spaces. The line breaks stay,
     # so that an error names the right line.
@@ -469,11 +469,11 @@ def _parse_list(schema: Schema, word: str) -> list[Any]:
     parts = [line for line in lines if line.strip()]
     if len(parts) == 1 and not word.startswith("{") and not _is_sentence(schema, word):
         parts = word.split(",")
-    return [_from_text(_item_schema(schema, index), part) for index, part in enumerate(parts)]
+    return [_convert_text(_item_schema(schema, index), part) for index, part in enumerate(parts)]
 
 
 def _is_sentence(array: Schema, word: str) -> bool:
-    return _has_strings(array) and " " in word
+    return _has_text_items(array) and " " in word
 
 
 # -- reading schemas ---------------------------------------------------------------------------------------------------
@@ -507,7 +507,7 @@ def _item_schema(array: Schema, index: int) -> Schema:
     return fixed[index] if index < len(fixed) else _subschema(array, "items")
 
 
-def _choices(schema: Schema) -> Sequence[Any]:
+def _enum_values(schema: Schema) -> Sequence[Any]:
     """Return the values of an enumeration or a constant. Other schemas have none."""
     return [schema["const"]] if "const" in schema else schema.get("enum", ())
 
@@ -517,15 +517,15 @@ def _allows_type(member: Schema, json_type: str) -> bool:
     return "type" not in member or member["type"] == json_type
 
 
-def _takes_text(schema: Schema) -> bool:
-    return any(_allows_type(member, "string") and not _choices(member) for member in alternatives(schema))
+def _allows_free_text(schema: Schema) -> bool:
+    return any(_allows_type(member, "string") and not _enum_values(member) for member in alternatives(schema))
 
 
 def is_bytes(schema: Schema) -> bool:
     return schema.get("contentEncoding") == "base64"
 
 
-def _is_object_for(schema: Schema, value: object) -> bool:
+def _allows_keys_of(schema: Schema, value: object) -> bool:
     """Whether a value is an object whose keys the schema allows. A dict allows all keys, and a class its fields."""
     if not isinstance(value, dict):
         return False
@@ -533,9 +533,9 @@ def _is_object_for(schema: Schema, value: object) -> bool:
     return any("properties" not in member or value.keys() <= member["properties"].keys() for member in objects)
 
 
-def _has_strings(array: Schema) -> bool:
+def _has_text_items(array: Schema) -> bool:
     return any(
-        member.get("type") == "string" and not _choices(member) for member in alternatives(_item_schema(array, 0))
+        member.get("type") == "string" and not _enum_values(member) for member in alternatives(_item_schema(array, 0))
     )
 
 

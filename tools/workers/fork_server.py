@@ -1,5 +1,8 @@
 """The fork server: a process that has imported zmesh, and forks a worker for each socket that the supervisor sends.
 
+That socket is the worker's *channel* to the supervisor. The fork server keeps a copy, on which it reports the worker's
+exit code, because only a parent can learn that code.
+
 The supervisor cannot fork, because it has threads and open connections. ``multiprocessing`` has a fork server too, but
 its children would import ``__main__`` again, and would change the start method of the user's own processes.
 """
@@ -14,12 +17,13 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Iterator
 from typing import Final
 
 from zmesh.base.interpreter.patches import stabilize_set_literals
 from zmesh.base.system import adopt_orphans, wait_for_input
-from zmesh.tools.hash_seed import HashSeed
-from zmesh.tools.subprocesses import limit_wait_for_pools, start_guard
+from zmesh.tools.hash_seed import remove_seed_from_environment
+from zmesh.tools.subprocesses import limit_wait_for_pools, start_subprocess_guard
 
 # When the supervisor has gone, its workers get this long to stop before they are killed.
 ORPHAN_TIMEOUT_S: Final = 5.0
@@ -37,41 +41,54 @@ PRELOADED: Final = (
 
 
 def main(descriptor: int) -> int:
-    """Serve the supervisor on this socket. Returns the exit code, both in the fork server and in each worker."""
-    # A terminal or systemd signals all processes at once, and only the supervisor reacts. SIG_IGN would be inherited by
-    # the programs that a worker starts.
-    for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGCHLD):
-        signal.signal(signum, _ignore)
-    # The constructor removes Python's hash seed from the environment, so that other programs do not inherit it.
-    HashSeed()
-    adopt_orphans()
-    _preload()
-    # Give set literals the same order in all workers, whether their module is compiled or loaded from the cache.
-    stabilize_set_literals()
+    """Run the fork server on this socket to the supervisor, and return the exit code.
+
+    Like ``os.fork``, this function returns in several processes: in the fork server, and in each worker.
+    """
+    _prepare_server()
     with socket.socket(fileno=descriptor) as supervisor:
-        channel = _serve(supervisor)
+        channel = _fork_on_request(supervisor)
     if channel is None:
         return 0
 
     # The rest runs only in a newly forked worker.
     from zmesh.tools.workers import worker
 
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    sys.argv[:] = ["zmesh-node"]
-    # The *guard* is a process that ends this worker's subprocesses after the worker has exited.
-    start_guard()
+    _prepare_worker()
     code = worker.main(channel)
     # At exit, Python would wait without a limit for the user's ``multiprocessing`` children.
     limit_wait_for_pools(code)
     return code
 
 
-def _ignore(*_: object) -> None:
+def _prepare_server() -> None:
+    # A terminal or systemd signals all processes at once, and only the supervisor should react. Use an empty handler,
+    # because the programs that a worker starts would inherit SIG_IGN.
+    for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
+        signal.signal(signum, _do_nothing)
+    # A signal reaches ``_child_exit_socket`` only if it has a handler.
+    signal.signal(signal.SIGCHLD, _do_nothing)
+    remove_seed_from_environment()
+    # Become the parent of any subprocess that outlives its worker.
+    adopt_orphans()
+    _preload()
+    # A job may resume on any worker, so a set literal must have the same order in all of them.
+    stabilize_set_literals()
+
+
+def _prepare_worker() -> None:
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    sys.argv[:] = ["zmesh-node"]
+    start_subprocess_guard()
+
+
+def _do_nothing(*_: object) -> None:
     pass
 
 
 def _preload() -> None:
+    """Import zmesh once, so that the workers start quickly and share its memory."""
     gc.disable()
     for name in PRELOADED:
         importlib.import_module(name)
@@ -82,64 +99,81 @@ def _preload() -> None:
     gc.enable()
 
 
-def _serve(supervisor: socket.socket) -> socket.socket | None:
-    """Fork a worker for each request.
+def _fork_on_request(supervisor: socket.socket) -> socket.socket | None:
+    """Fork a worker for each channel that the supervisor sends, and report the workers' exits.
 
     In a new worker, this function returns the worker's channel. In the fork server, it returns None when the supervisor
     has gone.
     """
-    # Each worker's channel, by its process id.
-    channels: dict[int, socket.socket] = {}
-    # SIGCHLD writes to this socket pair, so that the exit of a worker ends the wait below.
-    wakeup, wakeup_writer = socket.socketpair()
-    with wakeup, wakeup_writer:
-        wakeup_writer.setblocking(False)
-        signal.set_wakeup_fd(wakeup_writer.fileno(), warn_on_full_buffer=False)
-        try:
+    channels_by_pid: dict[int, socket.socket] = {}
+    try:
+        with _child_exit_socket() as child_exits:
             while True:
-                readable = wait_for_input((supervisor.fileno(), wakeup.fileno()))
-                if wakeup.fileno() in readable:
-                    wakeup.recv(4096)
-                    _report_exits(channels)
+                readable = wait_for_input((supervisor.fileno(), child_exits.fileno()))
+                if child_exits.fileno() in readable:
+                    child_exits.recv(4096)
+                    _report_exits(channels_by_pid)
                 if supervisor.fileno() not in readable:
                     continue
-                _, descriptors, _, _ = socket.recv_fds(supervisor, bufsize=1, maxfds=1)
-                if not descriptors:
-                    _end_orphans(channels)
+
+                channel = _receive_channel(supervisor)
+                if channel is None:
+                    _wait_or_kill_workers(channels_by_pid)
                     return None
-                channel = socket.socket(fileno=descriptors[0])
-                channel.set_inheritable(False)
                 pid = os.fork()
                 if pid == 0:
                     return channel
-                channels[pid] = channel
+                channels_by_pid[pid] = channel
+    finally:
+        # This also runs in a new worker, which must not keep the other workers' channels open.
+        for other in channels_by_pid.values():
+            other.close()
+
+
+@contextlib.contextmanager
+def _child_exit_socket() -> Iterator[socket.socket]:
+    """Provide a socket that becomes readable at each signal, including the SIGCHLD of a child's exit."""
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        writer.setblocking(False)
+        signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+        try:
+            yield reader
         finally:
             signal.set_wakeup_fd(-1)
-            for other in channels.values():
-                other.close()
 
 
-def _report_exits(channels: dict[int, socket.socket]) -> None:
+def _receive_channel(supervisor: socket.socket) -> socket.socket | None:
+    """Receive the channel for a new worker. Return None if the supervisor has gone."""
+    _, descriptors, _, _ = socket.recv_fds(supervisor, bufsize=1, maxfds=1)
+    if not descriptors:
+        return None
+    channel = socket.socket(fileno=descriptors[0])
+    channel.set_inheritable(False)
+    return channel
+
+
+def _report_exits(channels_by_pid: dict[int, socket.socket]) -> None:
     """Reap the children that have exited, and send each worker's exit code to the supervisor on its channel."""
     from zmesh.tools.workers.channel import Exited, encode
 
-    while channels:
+    while channels_by_pid:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == 0:
             return
-        # Other children are guard processes, and adopted orphans of the user's code.
-        if pid not in channels:
+        # Any other child is a subprocess that has outlived its parent.
+        if pid not in channels_by_pid:
             continue
-        with channels.pop(pid) as channel, contextlib.suppress(OSError):
+        with channels_by_pid.pop(pid) as channel, contextlib.suppress(OSError):
             # Each message is one line. The newline ends any line that the worker left unfinished when it died.
             channel.sendall(b"\n" + encode(Exited(os.waitstatus_to_exitcode(status))))
 
 
-def _end_orphans(channels: dict[int, socket.socket]) -> None:
+def _wait_or_kill_workers(channels_by_pid: dict[int, socket.socket]) -> None:
     """Kill the workers that do not exit in time. They stop when their channel closes, unless they are blocked."""
     deadline = time.monotonic() + ORPHAN_TIMEOUT_S
-    while channels and time.monotonic() < deadline:
+    while channels_by_pid and time.monotonic() < deadline:
         time.sleep(ORPHAN_POLL_S)
-        _report_exits(channels)
-    for pid in channels:
+        _report_exits(channels_by_pid)
+    for pid in channels_by_pid:
         os.kill(pid, signal.SIGKILL)

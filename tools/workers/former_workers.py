@@ -1,4 +1,4 @@
-"""``FormerWorkers``: delivers the durable messages in the journals of workers that no longer run.
+"""``LeftoverJournals``: delivers the durable messages in the journals of workers that no longer run.
 
 Each worker stores its durable messages in a journal under its own name. That name can fall out of use, for example
 when the node restarts with fewer workers. Only a node with the journal's name can deliver the messages without changing
@@ -19,7 +19,7 @@ from zmesh import AgentNetwork, IncidentKind
 from zmesh.base.sqlite.files import holds_messages
 from zmesh.node.network import node_of
 from zmesh.tools.framework.options import NodeSettings, keystore_of
-from zmesh.tools.framework.terminal import cancelled
+from zmesh.tools.framework.terminal import cancel_and_wait
 from zmesh.tools.hash_seed import seed_of
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S
 from zmesh.tools.workers.channel import Join, Load
@@ -33,7 +33,7 @@ OVERDUE_S: Final = 15.0  # A journal that is not empty after this long is report
 RETRY_S: Final = 30.0
 
 
-class FormerWorkers:
+class LeftoverJournals:
     """Runs a delivery process for each unused worker name of this node whose journal has messages."""
 
     def __init__(self, network: AgentNetwork, settings: NodeSettings, is_used: Callable[[str], bool]) -> None:
@@ -63,9 +63,9 @@ class FormerWorkers:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self.workers_changed.wait(), CHECK_S if unused else None)
         finally:
-            await asyncio.gather(*map(self.release, list(self._deliveries)))
+            await asyncio.gather(*map(self.free_name, list(self._deliveries)))
 
-    async def release(self, name: str) -> None:
+    async def free_name(self, name: str) -> None:
         """Stop the delivery process with this name, if there is one."""
         if (delivery := self._deliveries.get(name)) is not None:
             if not delivery.cancelling():
@@ -126,7 +126,7 @@ class FormerWorkers:
         finally:
             process.request_stop(skips_grace_period=True)
             await process.kill_after(STOP_TIMEOUT_S)
-            await cancelled(watching)  # This cancels the task, and waits for it.
+            await cancel_and_wait(watching)  # This cancels the task, and waits for it.
             await fork_server.close()
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(pid_file.unlink)

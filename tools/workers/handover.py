@@ -88,7 +88,7 @@ async def perform(handovers: Mapping[str, Handover], order: HandOver) -> dict[st
     return dict(zip(order.remainders, await asyncio.gather(*steps), strict=True))
 
 
-def predecessors(old: Subscriptions, new: Subscriptions) -> dict[str, str]:
+def match_subscribers(old: Subscriptions, new: Subscriptions) -> dict[str, str]:
     """Map the name of each new subscriber to the name of the old one that it replaces, if there is one."""
     matches = {name: name for name in new if name in old and follows_state(old[name]) == follows_state(new[name])}
     _match_renamed(old, new, matches)
@@ -132,7 +132,7 @@ def former_patterns(running: Iterable[Subscriptions], new: Subscriptions) -> dic
     current_groups = {(options.topic, options.queue) for options in new.values()}
     patterns = {}
     for old in running:
-        for new_name, old_name in predecessors(old, new).items():
+        for new_name, old_name in match_subscribers(old, new).items():
             previous = old[old_name]
             is_still_used = (previous.topic, previous.queue) in current_groups
             if _may_replace_group(previous, new[new_name]) and not is_still_used:
@@ -147,7 +147,7 @@ async def hand_over_state(old: Subscribers, new: Subscribers, timeout_s: float) 
     """
     matches = {
         new_name: old_name
-        for new_name, old_name in predecessors(old.subscriptions, new.subscriptions).items()
+        for new_name, old_name in match_subscribers(old.subscriptions, new.subscriptions).items()
         if follows_state(new.subscriptions[new_name])
     }
     if not matches:
@@ -171,7 +171,7 @@ async def hand_over(old: Subscribers, new: Subscribers, settling_s: float, timeo
     ``settling_s`` is the time that publishers need to learn of a changed subscription. ``timeout_s`` is how long the
     old subscribers may take to finish the events that they are handling.
     """
-    matches = predecessors(old.subscriptions, new.subscriptions)
+    matches = match_subscribers(old.subscriptions, new.subscriptions)
     if not matches:
         return
 

@@ -80,7 +80,7 @@ class WorkerWatchdog(HangWatchdog):
         self._send = send
         self._threads = threads
         # The abandoned calls that have kept other work waiting. The set is empty until one has been reported.
-        self.culprits: set[object] = set()
+        self.blocking_calls: set[object] = set()
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
@@ -128,8 +128,8 @@ class WorkerWatchdog(HangWatchdog):
         limit_s = self._timeout_s / 2
         blocking = self._threads.blocking(limit_s)
         # Send nothing if a replacement was already requested, or if no thread is in the way.
-        if self.culprits or not blocking:
-            self.culprits.update(blocking)
+        if self.blocking_calls or not blocking:
+            self.blocking_calls.update(blocking)
             return
 
         def is_blocking(call: object) -> bool:
@@ -143,7 +143,7 @@ class WorkerWatchdog(HangWatchdog):
                     "cancelled"
                 )
                 self._send(encode(Unhealthy(reason, format_stack(stack), may_finish_work=True)))
-                self.culprits = set(blocking)
+                self.blocking_calls = set(blocking)
                 return
 
     def _enforce(self, blocked_s: float) -> None:

@@ -119,7 +119,7 @@ class HangMonitor:
         else:
             self._silent_s = 0.0
         self._last_tick = tick
-        # After several silent intervals, record the tick. ``is_answering`` is then false until the tick changes.
+        # After several silent intervals, record the tick. ``is_loop_responsive`` is then false until the tick changes.
         if self._silent_s >= BLOCKED_CHECKS * self._timers.idle_interval_s:
             self._worker.stalled_tick = tick
         if self._worker.is_stopping:
@@ -135,7 +135,7 @@ class HangMonitor:
         is_stopping_too_long = self._stopping_s >= config.grace_period_s + LATE_STOP_S
         is_late = is_silent_too_long or is_stopping_too_long
         # A timeout of 0 turns hang detection off.
-        if config.hang_timeout_s and is_late and not self._worker.is_answering:
+        if config.hang_timeout_s and is_late and not self._worker.is_loop_responsive:
             self._is_hung.set()
         elif is_spared and spared_until != IN_DEBUGGER:
             # Slow code may keep running. Tell the supervisor when the timeout passes, so that it can add a worker.
@@ -155,7 +155,7 @@ class HangMonitor:
         dump = await self._signal([thread or worker.pid], INTERRUPT_TIMEOUT_S)
         stacks = suspect_stacks(dump, is_thread_known=thread is not None)
         # If it is unclear which thread holds the GIL, rule out the threads that are waiting for the GIL.
-        if len(stacks) > 1 and not worker.is_answering:
+        if len(stacks) > 1 and not worker.is_loop_responsive:
             waiters = await self._gil_waiters(waits_before)
             stacks = suspect_stacks(dump, waiters, is_thread_known=False) or stacks
 

@@ -109,7 +109,7 @@ class WorkerProcess:
         self.loaded: Loaded | None = None
         self.ready: Ready | None = None
         self.failure: FatalError | None = None
-        self.is_drained = False
+        self.has_drained = False
         self.heartbeat_file: int | None = None
         # The last tick of the worker's event loop before it fell silent for several seconds.
         self.stalled_tick: float | None = None
@@ -118,7 +118,7 @@ class WorkerProcess:
         # A retiring worker takes no new work, and finishes its running work without a time limit.
         self.is_retiring = False
         # This flag is set when that work has finished, or when a fault leaves no time for it.
-        self._must_stop = False
+        self._is_retirement_over = False
         self.is_stopping = False
         self._runs_shutdown_code = False
         self.has_exited = False
@@ -132,6 +132,10 @@ class WorkerProcess:
         self._handed_over: dict[HandoverStep, dict[str, Remainder]] = {}
 
     @property
+    def has_run_startup_code(self) -> bool:
+        return self.ready is not None
+
+    @property
     def is_serving(self) -> bool:
         is_ending = self.is_retiring or self.is_stopping or self.has_exited
         return self.ready is not None and not is_ending and self.failure is None
@@ -141,7 +145,7 @@ class WorkerProcess:
         return {} if self.loaded is None else self.loaded.subscriptions
 
     @property
-    def is_answering(self) -> bool:
+    def is_loop_responsive(self) -> bool:
         """False while the worker's event loop has not run since ``HangMonitor`` found it stalled."""
         return self.timestamp(LOOP_OFFSET) != self.stalled_tick
 
@@ -205,14 +209,14 @@ class WorkerProcess:
             case channel.HandedOver(step, remainders):
                 self._handed_over[step] = remainders
             case Drained():
-                self.is_drained = True
+                self.has_drained = True
             case channel.ShutdownCode(is_running):
                 self._runs_shutdown_code = is_running
             case channel.Unhealthy():
                 self.unhealthy = self.unhealthy or message
-                self._must_stop = self._must_stop or not message.may_finish_work
+                self._is_retirement_over = self._is_retirement_over or not message.may_finish_work
             case channel.Retired():
-                self._must_stop = True
+                self._is_retirement_over = True
             case FatalError():
                 self.failure = message
             case Exited(code):
@@ -233,9 +237,9 @@ class WorkerProcess:
                 await self._wait_until(lambda: order.step in self._handed_over)
         return self._handed_over.pop(order.step, {})
 
-    def set_drained(self, *, is_on: bool) -> None:
-        """Turn maintenance mode on or off. ``is_drained`` stays false until the worker reports that it is idle."""
-        self.is_drained = False
+    def set_maintenance(self, *, is_on: bool) -> None:
+        """Turn maintenance mode on or off. ``has_drained`` stays false until the worker reports that it is idle."""
+        self.has_drained = False
         self.send(Drain(is_on))
 
     def retire(self, *, leaves_service: bool, has_successor: bool) -> None:
@@ -250,9 +254,9 @@ class WorkerProcess:
     @property
     def may_finish_work(self) -> bool:
         """Whether an unhealthy worker should still be given time for its running work."""
-        return not (self._must_stop or self.is_stopping or self.has_exited)
+        return not (self._is_retirement_over or self.is_stopping or self.has_exited)
 
-    async def wait_for_work(self, timeout_s: float) -> None:
+    async def wait_for_work_to_finish(self, timeout_s: float) -> None:
         """Wait while ``may_finish_work``, for at most ``timeout_s``."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._wait_until(lambda: not self.may_finish_work), timeout_s)

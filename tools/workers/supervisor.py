@@ -1,13 +1,7 @@
 """``Supervisor``: keeps N workers running, and replaces them when the code changes.
 
 The ``WorkerPool`` starts and stops the processes, and the supervisor decides when. ``pool.spawn`` forks a worker, which
-imports the user's code, and ``pool.start`` lets it join the mesh. The pool lists its workers in several ways:
-
-- ``processes``: all that have not exited.
-- ``current``: the latest worker of each number. Only these are restarted when they exit.
-- ``announced``: those whose agents this node knows, so their start has succeeded. ``serving`` has those that serve now.
-- ``unhealthy``: those that were reported to hang, or to use too much memory.
-- ``replaced``: unhealthy workers that have a successor, and are finishing their work. The oldest comes first.
+imports the user's code, and ``pool.start`` lets it join the mesh.
 """
 
 from __future__ import annotations
@@ -26,11 +20,11 @@ from zmesh.node.network import node_of
 from zmesh.registry.agent_index import RELOADING_KEY
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.options import NodeSettings, keystore_of
-from zmesh.tools.framework.terminal import StopRequest, cancelled, unless
+from zmesh.tools.framework.terminal import StopRequest, cancel_and_wait, run_unless_set
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.workers.channel import Stop, Unhealthy
 from zmesh.tools.workers.fork_server import ORPHAN_POLL_S, ORPHAN_TIMEOUT_S
-from zmesh.tools.workers.former_workers import FormerWorkers
+from zmesh.tools.workers.former_workers import LeftoverJournals
 from zmesh.tools.workers.handover import Subscribers, TemporarySubscribers, hand_over
 from zmesh.tools.workers.names import worker_number
 from zmesh.tools.workers.pool import RELOAD_GRACE_S, WorkerPool
@@ -49,7 +43,7 @@ RETIRE_POLL_S: Final = 1.0
 # the oldest is stopped with the grace period, so that work that never ends cannot fill the machine with processes.
 MAX_REPLACED_PER_WORKER: Final = 3
 # After this many heartbeat intervals, other nodes know what this node knows.
-SETTLING_HEARTBEATS: Final = 2
+PROPAGATION_HEARTBEATS: Final = 2
 
 
 def backoff_s(exits: int) -> float:
@@ -66,7 +60,7 @@ class Supervisor:
     - A worker becomes unhealthy. A successor starts under a free number, and then the worker stops.
     - Slow code blocks all workers. One extra *surge worker* serves new calls meanwhile.
     - SIGHUP or ``--reload`` requests a *deployment*, by setting the event ``stop.restart``. All workers are replaced,
-      one at a time if possible. ``unless(stop.restart, ...)`` gives up a worker's start when such a request arrives,
+      one at a time if possible. A worker's start is given up when such a request arrives,
       because that worker may already have outdated code.
 
     If there is exactly one worker, it hands its subscriptions over to its successor (``handover.py``).
@@ -84,42 +78,42 @@ class Supervisor:
     ) -> None:
         self._network = network
         # All nodes see the metadata of the node's built-in echo agent, so it can tell callers to wait for new workers.
-        self._echo = echo
+        self._echo_agent = echo
         self._settings = settings
         self._log = log
         self._stop = stop
         self._worker_count = settings.workers or 1
         self._incidents = node_of(network).plane.runtime.incidents
         self._supervision_tasks: dict[int, asyncio.Task[None]] = {}
-        self._group = asyncio.TaskGroup()
+        self._task_group = asyncio.TaskGroup()
         # The numbers whose first worker has either started or failed.
-        self._tried: set[int] = set()
-        self.first_round = asyncio.Event()  # Each worker has started, or has failed to.
+        self._attempted_numbers: set[int] = set()
+        self.all_attempted = asyncio.Event()  # Each worker has started, or has failed to.
         self.all_started = asyncio.Event()
         # A deployment holds this lock, and so does the replacement of an unhealthy worker.
-        self._replacing = asyncio.Lock()
+        self._replacement_lock = asyncio.Lock()
         # How many workers in a row have reached the memory limit within ``STABLE_S``.
-        self._early_replacements = 0
+        self._memory_limit_streak = 0
         # Other nodes need this long to learn that a worker has started or stopped.
-        self._settling_s = SETTLING_HEARTBEATS * network.config.effective_timings.heartbeat_interval_s
+        self._propagation_s = PROPAGATION_HEARTBEATS * network.config.effective_timings.heartbeat_interval_s
         # These subscribers collect events while the only worker has stopped, and its successor has not started yet.
         self._temporary_subscribers: TemporarySubscribers | None = None
         # This delivers the durable messages that remain in the journals of worker names that are no longer in use.
-        self._former_workers = FormerWorkers(network, settings, self._needs_name)
-        self.pool = WorkerPool(network, echo, settings, log, stop, self._former_workers, prompt=prompt)
+        self._leftover_journals = LeftoverJournals(network, settings, self._needs_name)
+        self.pool = WorkerPool(network, echo, settings, log, stop, self._leftover_journals, prompt=prompt)
         # This node's own calls and events wait for its first workers, which may be their receivers.
         node_of(network).initial_sync.awaits_workers = True
 
     # -- status --------------------------------------------------------------------------------------------------------
 
-    def is_own(self, node_id: str) -> bool:
+    def is_own_worker(self, node_id: str) -> bool:
         """Whether a node is one of the workers."""
         return worker_number(self._network.node_id, node_id) > 0
 
     def _needs_name(self, name: str) -> bool:
         """Whether a worker has this name, or may get it in a replacement that is under way."""
-        workers = (*self.pool.processes, *self.pool.current.values())
-        return self._replacing.locked() or any(worker.name == name for worker in workers)
+        workers = (*self.pool.processes, *self.pool.latest_by_number.values())
+        return self._replacement_lock.locked() or any(worker.name == name for worker in workers)
 
     def why_not_ready(self) -> str:
         """Return the reason that ``zmesh ready`` shows, or "" if the node is ready.
@@ -128,7 +122,7 @@ class Supervisor:
         """
         serving = self.pool.serving
         if self.all_started.is_set() and serving:
-            return "" if any(worker.is_answering for worker in serving) else "no worker answers: all are blocked"
+            return "" if any(worker.is_loop_responsive for worker in serving) else "no worker answers: all are blocked"
         return f"{len(serving)} of {self._worker_count} workers are serving"
 
     # -- running -------------------------------------------------------------------------------------------------------
@@ -137,30 +131,30 @@ class Supervisor:
         """Supervise until cancelled. Raises ``ConfigurationError`` if the first import of the code fails."""
         await self._wait_for_orphans()
         try:
-            async with self._group:
+            async with self._task_group:
                 if self._settings.reload:
-                    self._group.create_task(self._watch_source())
+                    self._task_group.create_task(self._watch_source())
                     # Let the watch begin before the first import, so that it misses no change.
                     await asyncio.sleep(0)
-                self._group.create_task(self._provide_surge_workers())
+                self._task_group.create_task(self._provide_surge_workers())
                 for number in range(1, self._worker_count + 1):
                     self._supervise(self.pool.spawn(number))
                 # Announce the workers, so that one membership change can admit them all.
                 node_of(self._network).control.expect_joins([worker.name for worker in self.pool.processes])
-                self._group.create_task(self._former_workers.run())
+                self._task_group.create_task(self._leftover_journals.run())
                 while True:
                     await self._stop.restart.wait()
                     self._stop.restart.clear()
-                    async with self._replacing:
+                    async with self._replacement_lock:
                         await self._deploy()
-                    self._group.create_task(self._release_callers())
+                    self._task_group.create_task(self._release_callers())
         except* ConfigurationError as failures:
             raise failures.exceptions[0] from None
 
     async def _wait_for_orphans(self) -> None:
         """Wait until the workers of a killed supervisor have exited, because they keep their names until then."""
         for _ in range(round(ORPHAN_TIMEOUT_S / ORPHAN_POLL_S)):
-            if not any(self.is_own(node.node_id) for node in node_of(self._network).home.local_nodes()):
+            if not any(self.is_own_worker(node.node_id) for node in node_of(self._network).home.local_nodes()):
                 return
             await asyncio.sleep(ORPHAN_POLL_S)
 
@@ -173,8 +167,8 @@ class Supervisor:
     # -- workers that exit ---------------------------------------------------------------------------------------------
 
     def _supervise(self, worker: WorkerProcess, *, is_started: bool = False) -> None:
-        self.pool.current[worker.number] = worker
-        self._supervision_tasks[worker.number] = self._group.create_task(
+        self.pool.latest_by_number[worker.number] = worker
+        self._supervision_tasks[worker.number] = self._task_group.create_task(
             self._keep_running(worker, is_started=is_started)
         )
 
@@ -186,10 +180,7 @@ class Supervisor:
                 if not is_started:
                     await self.pool.start(worker, self._temporary_subscribers)
                 await self._put_in_service(worker)
-                # A worker that survives for ``STABLE_S`` resets the backoff.
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(worker.wait_until_exited(), STABLE_S)
-                if not worker.has_exited:
+                if await self._becomes_stable(worker):
                     exits = 0
                     self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=worker.name)
                     await worker.wait_until_exited()
@@ -199,41 +190,47 @@ class Supervisor:
                 return
             self.pool.print_traceback(worker)
             # Code that could never be imported ends the node, unless ``--reload`` waits for a fix.
-            if not (self.pool.has_loaded or self._settings.reload):
+            if not (self.pool.has_ever_loaded_code or self._settings.reload):
                 raise ConfigurationError(worker.failure.error if worker.failure else f"a worker {worker.exit_reason}")
             # An unhealthy worker was stopped on purpose, so its exit is no crash either.
             if worker not in self.pool.unhealthy:
                 exits += 1
                 self._report_exit(worker, exits)
-                self._note_attempt(worker)
+                self._record_start_attempt(worker)
                 await asyncio.sleep(backoff_s(exits))
             worker = self.pool.spawn(worker.number)
-            self.pool.current[worker.number] = worker
+            self.pool.latest_by_number[worker.number] = worker
             is_started = False
+
+    async def _becomes_stable(self, worker: WorkerProcess) -> bool:
+        """Wait for ``STABLE_S``. Return False as soon as the worker exits."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(worker.wait_until_exited(), STABLE_S)
+        return not worker.has_exited
 
     async def _put_in_service(self, worker: WorkerProcess) -> None:
         """Give a started worker the events that were collected for it, and begin to watch its health."""
-        self._note_attempt(worker)
+        self._record_start_attempt(worker)
         if self._temporary_subscribers is not None:
-            async with self._replacing:
+            async with self._replacement_lock:
                 await self._hand_over(self._temporary_subscribers, worker)
-        self._group.create_task(self._replace_when_unhealthy(worker))
+        self._task_group.create_task(self._replace_when_unhealthy(worker))
 
-    def _note_attempt(self, worker: WorkerProcess) -> None:
+    def _record_start_attempt(self, worker: WorkerProcess) -> None:
         """Record that a worker has started or has failed to, and update the supervisor's readiness."""
-        self._tried.add(worker.number)
-        if len(self._tried) >= self._worker_count:
-            self.first_round.set()
+        self._attempted_numbers.add(worker.number)
+        if len(self._attempted_numbers) >= self._worker_count:
+            self.all_attempted.set()
             node_of(self._network).initial_sync.awaits_workers = False
         if len(self.pool.serving) >= self._worker_count:
             self.all_started.set()
-        self._group.create_task(self._release_callers())
+        self._task_group.create_task(self._release_callers())
 
     async def _stop_supervising(self, number: int) -> WorkerProcess:
         """End the supervision task of a number. Returns its worker, which may still run."""
-        await cancelled(self._supervision_tasks.pop(number))
-        self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=self.pool.current[number].name)
-        return self.pool.current.pop(number)
+        await cancel_and_wait(self._supervision_tasks.pop(number))
+        self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=self.pool.latest_by_number[number].name)
+        return self.pool.latest_by_number.pop(number)
 
     def _report_exit(self, worker: WorkerProcess, exits: int) -> None:
         reason = worker.exit_reason
@@ -264,18 +261,18 @@ class Supervisor:
         exceeds_memory_limit = not unhealthy.stack
         if exceeds_memory_limit:
             await self._back_off_after_memory_limit(lifetime_s=time.monotonic() - began)
-        async with self._replacing:
+        async with self._replacement_lock:
             outgoing = await self._prepare_replacement(worker, unhealthy)
-        await asyncio.sleep(self._settling_s)
+        await asyncio.sleep(self._propagation_s)
         await self._stop_unhealthy(outgoing)
 
     async def _back_off_after_memory_limit(self, lifetime_s: float) -> None:
         """Delay a replacement, because each new worker may exceed the memory limit with its first call."""
         if lifetime_s < STABLE_S:
-            self._early_replacements += 1
+            self._memory_limit_streak += 1
         else:
-            self._early_replacements = 0
-        await asyncio.sleep(backoff_s(self._early_replacements))
+            self._memory_limit_streak = 0
+        await asyncio.sleep(backoff_s(self._memory_limit_streak))
 
     async def _prepare_replacement(self, worker: WorkerProcess, unhealthy: Unhealthy) -> WorkerProcess:
         """Start an unhealthy worker's successor if possible, and return the process to stop.
@@ -284,7 +281,7 @@ class Supervisor:
         """
         can_overlap = await self._can_overlap(worker)
         # A handover waits for the running work. Skip it if that work is allowed to take unlimited time.
-        hands_over = worker is self._only_worker and not unhealthy.may_finish_work
+        hands_over = worker is self._handover_source and not unhealthy.may_finish_work
         predecessor = worker if hands_over else None
         if not can_overlap:
             await self._start_temporary_subscribers(predecessor)
@@ -299,8 +296,10 @@ class Supervisor:
         """Start a worker under a free number, with the subscriptions of ``predecessor``. Returns whether it started."""
         successor = self.pool.spawn(self.pool.free_number())
         with contextlib.suppress(WorkerFailed):
-            await unless(self._stop.restart, self.pool.start(successor, predecessor, is_replacement=True))
-        if successor not in self.pool.announced:
+            await run_unless_set(
+                self._stop.restart, self.pool.start(successor, predecessor, replaces_running_worker=True)
+            )
+        if successor not in self.pool.started:
             # The start has failed, or was given up for a deployment.
             await self.pool.stop_workers([successor])
             return False
@@ -319,13 +318,13 @@ class Supervisor:
         # ``retire`` asks the worker to report the end of its work, which makes ``may_finish_work`` false. The order is
         # repeated, because other workers may start or stop meanwhile.
         while worker.may_finish_work:
-            oldest_beyond_limit = self.pool.replaced[:-max_replaced]
+            oldest_beyond_limit = self.pool.outgoing_workers[:-max_replaced]
             if worker in oldest_beyond_limit:
                 break
-            has_successor = worker in self.pool.replaced
+            has_successor = worker in self.pool.outgoing_workers
             is_last = all(other is worker for other in self.pool.serving)
             worker.retire(leaves_service=has_successor or not is_last, has_successor=has_successor)
-            await worker.wait_for_work(RETIRE_POLL_S)
+            await worker.wait_for_work_to_finish(RETIRE_POLL_S)
         if not worker.is_stopping:
             await self.pool.stop_worker(worker)
 
@@ -342,22 +341,22 @@ class Supervisor:
     async def _provide_surge_workers(self) -> None:
         """Run one extra worker while slow code blocks all others. Replacing those would restart their slow jobs."""
         while True:
-            await self.pool.blocked.wait()
+            await self.pool.worker_blocked.wait()
             workers = self.pool.serving
-            are_all_blocked = bool(workers) and not any(worker.is_answering for worker in workers)
+            are_all_blocked = bool(workers) and not any(worker.is_loop_responsive for worker in workers)
             if are_all_blocked and await self._can_overlap(workers[0]):
                 await self._add_surge_worker()
-            self.pool.blocked.clear()
+            self.pool.worker_blocked.clear()
 
     async def _add_surge_worker(self) -> None:
         """Run a surge worker for as long as it is needed and healthy, and then stop it."""
         surge = self.pool.spawn(self.pool.free_number())
         with contextlib.suppress(WorkerFailed):
-            await unless(self._stop.restart, self._run_surge_worker(surge))
+            await run_unless_set(self._stop.restart, self._run_surge_worker(surge))
         self.pool.print_traceback(surge)
         if surge.unhealthy is not None and surge.unhealthy.may_finish_work:
             self.pool.report_unhealthy(surge, surge.unhealthy)
-            self._group.create_task(self._stop_unhealthy(surge))
+            self._task_group.create_task(self._stop_unhealthy(surge))
         else:
             await self.pool.stop_worker(surge)
 
@@ -365,7 +364,9 @@ class Supervisor:
         """Start the surge worker, and ask it to stop once it is idle and another worker answers again."""
         await self.pool.start(surge)
         while surge.is_serving and surge.unhealthy is None:
-            if surge.is_answering and any(worker.is_answering for worker in self.pool.serving if worker is not surge):
+            if surge.is_loop_responsive and any(
+                worker.is_loop_responsive for worker in self.pool.serving if worker is not surge
+            ):
                 surge.send(Stop(skips_grace_period=False, only_if_idle=True))
             await asyncio.sleep(SURGE_POLL_S)
 
@@ -373,14 +374,16 @@ class Supervisor:
 
     async def _deploy(self) -> None:
         """Replace all workers. If the new code does not start, the remaining old workers stay."""
-        has_fixed_ids = any(worker.loaded and worker.loaded.has_fixed_ids for worker in self.pool.current.values())
+        has_fixed_ids = any(
+            worker.loaded and worker.loaded.has_fixed_ids for worker in self.pool.latest_by_number.values()
+        )
         is_rolling = not (self._settings.reload or has_fixed_ids)
         if not self._settings.reload:
             self._log.event(Report("workers_restarting", ["restarting the workers"]))
         replace_workers = self._replace_one_by_one if is_rolling else self._replace_all
         has_succeeded = await replace_workers()
         if has_succeeded:
-            await self.pool.stop_workers(self.pool.replaced)  # They run the old code too.
+            await self.pool.stop_workers(self.pool.outgoing_workers)  # They run the old code too.
             self._incidents.end(IncidentKind.WORKER_RESTART_FAILED, source=self._network.node_id)
             if is_rolling:
                 self._log.event(Report("workers_restarted", ["all workers have been replaced"]))
@@ -388,41 +391,40 @@ class Supervisor:
     async def _replace_one_by_one(self) -> bool:
         """Start each new worker before an old one stops. Returns whether all were replaced."""
         is_freed_name_needed = False
-        for number in sorted(self.pool.current):
-            loaded = self.pool.current[number].loaded
+        for number in sorted(self.pool.latest_by_number):
+            loaded = self.pool.latest_by_number[number].loaded
             if not await self._replace(number):
                 return False
+            has_message_handlers = loaded is not None and loaded.has_message_handlers
             # Only the last iteration's value counts, because the next new worker reuses each earlier name.
-            is_freed_name_needed = (loaded is not None and loaded.has_message_handlers) or await self._has_journal(
-                number
-            )
+            is_freed_name_needed = has_message_handlers or await self._has_journal(number)
         # The rolling restart has shifted the numbers: workers 1 and 2 have become 3 and 1. Messages may wait for the
         # name that is now unused. If so, replace the worker with the extra number once more, so that the name is in use
         # again.
         extra = self._worker_count + 1
-        if is_freed_name_needed and extra in self.pool.current:
+        if is_freed_name_needed and extra in self.pool.latest_by_number:
             return await self._replace(extra)
         return True
 
     async def _has_journal(self, number: int) -> bool:
         """Whether a journal of durable messages exists under the name of the worker with this number."""
         keystore = keystore_of(self._network.config.with_changes(mesh=self._network.info().mesh))
-        return f"{self.pool.prefix}{number}" in await asyncio.to_thread(keystore.journals)
+        return f"{self.pool.name_prefix}{number}" in await asyncio.to_thread(keystore.journals)
 
     async def _replace(self, number: int) -> bool:
         """Replace one worker. Return False if the new one has failed, or a deployment was requested meanwhile."""
         worker = self.pool.spawn(self.pool.free_number())
-        predecessor = self._temporary_subscribers or self._only_worker
+        predecessor = self._temporary_subscribers or self._handover_source
         try:
-            await unless(self._stop.restart, self.pool.start(worker, predecessor, is_replacement=True))
+            await run_unless_set(self._stop.restart, self.pool.start(worker, predecessor, replaces_running_worker=True))
         except WorkerFailed:
             self._report_failed_deployment(worker)
             return False
-        if worker not in self.pool.announced:
+        if worker not in self.pool.started:
             # The start was given up for the next deployment.
             await self.pool.stop_workers([worker])
             return False
-        await asyncio.gather(asyncio.sleep(self._settling_s), self._hand_over(predecessor, worker))
+        await asyncio.gather(asyncio.sleep(self._propagation_s), self._hand_over(predecessor, worker))
         if not worker.is_serving:
             self._report_failed_deployment(worker)
             return False
@@ -433,22 +435,22 @@ class Supervisor:
     async def _replace_all(self) -> bool:
         """Import the new code, stop the old workers, and only then start the new ones, under the same names."""
         # This key tells the callers on all nodes to wait for the new workers.
-        self._echo.metadata[RELOADING_KEY] = self.pool.prefix
+        self._echo_agent.metadata[RELOADING_KEY] = self.pool.name_prefix
         workers = [self.pool.spawn(number) for number in range(1, self._worker_count + 1)]
         for worker in workers:
             try:
-                is_loaded = await unless(self._stop.restart, worker.wait_until_loaded()) is not None
+                is_loaded = await run_unless_set(self._stop.restart, worker.wait_until_loaded()) is not None
             except WorkerFailed:
                 self._report_failed_deployment(worker)
                 is_loaded = False
             if not is_loaded:
                 await self.pool.stop_workers(workers)
                 return False
-        await self._start_temporary_subscribers(self._only_worker)
-        await self._remove_workers(self.pool.current)
+        await self._start_temporary_subscribers(self._handover_source)
+        await self._remove_workers(self.pool.latest_by_number)
         for worker in workers:
             self._supervise(worker)
-        await unless(self._stop.restart, self._wait_until_known(workers))
+        await run_unless_set(self._stop.restart, self._wait_until_registered(workers))
         return True
 
     async def _remove_workers(self, numbers: Iterable[int]) -> None:
@@ -457,10 +459,10 @@ class Supervisor:
         stop = self.pool.stop_for_reload if self._settings.reload else self.pool.stop_worker
         await asyncio.gather(*(stop(worker) for worker in retired if not worker.has_exited))
 
-    async def _wait_until_known(self, workers: Iterable[WorkerProcess]) -> None:
+    async def _wait_until_registered(self, workers: Iterable[WorkerProcess]) -> None:
         for worker in workers:
             with contextlib.suppress(WorkerFailed):
-                await self.pool.wait_until_announced(worker, must_be_healthy=False)
+                await self.pool.wait_until_registered(worker, must_be_healthy=False)
 
     def _report_failed_deployment(self, worker: WorkerProcess) -> None:
         # The pool skips a traceback that repeats the last one, but each failed deployment must show its own.
@@ -480,19 +482,21 @@ class Supervisor:
 
         The delay lets the callers learn of the new workers first. The key is also removed if those have failed.
         """
-        await asyncio.sleep(self._settling_s)
-        async with self._replacing:
-            if not self._stop.restart.is_set() and self.pool.unhealthy.isdisjoint(self.pool.current.values()):
-                self._echo.metadata.pop(RELOADING_KEY, None)
-        self._former_workers.workers_changed.set()
+        await asyncio.sleep(self._propagation_s)
+        async with self._replacement_lock:
+            if not self._stop.restart.is_set() and self.pool.unhealthy.isdisjoint(self.pool.latest_by_number.values()):
+                self._echo_agent.metadata.pop(RELOADING_KEY, None)
+        self._leftover_journals.workers_changed.set()
 
     @property
-    def _only_worker(self) -> WorkerProcess | None:
+    def _handover_source(self) -> WorkerProcess | None:
         """The worker that should hand over its subscriptions, or None.
 
         There is no handover if several workers are configured, because they do not handle events in a common order.
         """
-        workers = [worker for worker in self.pool.current.values() if worker.is_serving and worker.is_answering]
+        workers = [
+            worker for worker in self.pool.latest_by_number.values() if worker.is_serving and worker.is_loop_responsive
+        ]
         return workers[0] if workers and self._worker_count == 1 else None
 
     async def _start_temporary_subscribers(self, old: WorkerProcess | None) -> None:
@@ -506,7 +510,7 @@ class Supervisor:
         """Move the subscriptions of ``old``, if any, to ``new``. Temporary subscribers are closed once relieved."""
         if old is not None:
             timeout_s = RELOAD_GRACE_S if self._settings.reload else self._network.config.grace_period_s
-            await hand_over(old, new, self._settling_s, timeout_s)
+            await hand_over(old, new, self._propagation_s, timeout_s)
         if self._temporary_subscribers is not None and old is self._temporary_subscribers and new.is_serving:
             await self._temporary_subscribers.close()
             self._temporary_subscribers = None

@@ -37,7 +37,7 @@ from zmesh.node.network import node_of
 from zmesh.tools.debugging import debugging_at_prompt
 from zmesh.tools.framework.console import Console, ExitCode, exit_code_of
 from zmesh.tools.framework.options import NodeSettings
-from zmesh.tools.framework.terminal import StopRequest, cancelled, printing_above_prompt
+from zmesh.tools.framework.terminal import StopRequest, cancel_and_wait, printing_above_prompt
 from zmesh.tools.node_agents import Application, load_application
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S, finish_running_work, running, served_names, user_traceback
 from zmesh.tools.node_log import NodeLog
@@ -65,7 +65,7 @@ from zmesh.topics.decorator import subscriber_options_of
 from zmesh.topics.handover import Handover
 
 # How long a replacement waits for the other nodes to answer. A stalled node must not stop a deployment.
-GREETING_TIMEOUT_S: Final = 5.0
+PING_TIMEOUT_S: Final = 5.0
 # ``drain`` needs a timeout, so it is repeated with this one until the work is done.
 DRAIN_STEP_S: Final = 3600.0
 # The interval is short, so that a busy worker finds a moment without running work.
@@ -188,8 +188,7 @@ class WorkerNode:
     have a task that follows its queue, so a slow order never delays ``Stop``.
 
     ``stop.set()`` begins a graceful shutdown, and ``stop.hurry()`` one without a grace period.
-    ``stop.unless_set(work)`` awaits the work, but cancels it and returns None at a shutdown. ``cancelled(task)``
-    cancels a task, and awaits its end.
+    ``stop.unless_set(work)`` awaits the work, but cancels it and returns None at a shutdown.
     """
 
     def __init__(
@@ -207,16 +206,16 @@ class WorkerNode:
         self._application = application
         self._log = log
         self._stop = stop
-        self._joins: asyncio.Queue[Join] = asyncio.Queue()
-        self._drains: asyncio.Queue[Drain] = asyncio.Queue()
-        self._retirements: asyncio.Queue[Retire] = asyncio.Queue()
+        self._join_orders: asyncio.Queue[Join] = asyncio.Queue()
+        self._drain_orders: asyncio.Queue[Drain] = asyncio.Queue()
+        self._retire_orders: asyncio.Queue[Retire] = asyncio.Queue()
         self._handover_orders: asyncio.Queue[HandOver] = asyncio.Queue()
         self._handovers = {
             definition.name: definition.handover
             for definition in application.definitions
             if definition.handover is not None
         }
-        self._has_left_service = False
+        self._refuses_new_work = False
 
     async def run(self, supervisor: socket.socket) -> None:
         """Serve until the supervisor says so, or is gone. Raises ``NetworkError``."""
@@ -226,12 +225,12 @@ class WorkerNode:
         reader, writer = await asyncio.open_unix_connection(sock=supervisor, limit=channel.MAX_LINE_BYTES)
         reading = asyncio.ensure_future(self._read_orders(reader))
         try:
-            join = await self._stop.unless_set(self._joins.get())
+            join = await self._stop.unless_set(self._join_orders.get())
             if join is not None:
                 await self._join_and_serve(join, writer)
         finally:
             await self._network.leave_network()
-            await cancelled(reading)
+            await cancel_and_wait(reading)
             direct_descriptors.discard(descriptor)
             writer.close()
 
@@ -239,13 +238,13 @@ class WorkerNode:
         async for message in channel.messages(reader):
             match message:
                 case Join():
-                    self._joins.put_nowait(message)
+                    self._join_orders.put_nowait(message)
                 case HandOver():
                     self._handover_orders.put_nowait(message)
                 case Drain():
-                    self._drains.put_nowait(message)
+                    self._drain_orders.put_nowait(message)
                 case Retire():
-                    self._retirements.put_nowait(message)
+                    self._retire_orders.put_nowait(message)
                 case Stop(skips_grace_period=True):
                     self._stop.hurry()
                 case Stop() if not self._stop.is_set:
@@ -281,42 +280,45 @@ class WorkerNode:
         network = self._network
         if join.is_drained:
             network.set_maintenance(True)
+        self._prepare_handovers(join)
+        watchdog = WorkerWatchdog(network, self._heartbeat_file, self._settings, threads, writer.write)
+        serving = running(network, self._application, self._stop, watchdog)
+        async with _logging_incidents(network, self._log), serving as agents:
+            if self._stop.is_set:
+                return
+            handing_over = asyncio.ensure_future(self._follow_handover_orders(writer))
+            if join.is_replacement:
+                await self._stop.unless_set(self._ping_other_nodes())
+            agent_ids = tuple(agent.agent_id for agent in agents)
+            writer.write(channel.encode(Ready(network.info().incarnation, agent_ids, tuple(served_names(agents)))))
+            retiring = asyncio.ensure_future(self._follow_retire_orders(agents, threads, watchdog, writer))
+            try:
+                await self._stop.unless_set(self._follow_drain_orders(writer, is_on=join.is_drained))
+            finally:
+                await cancel_and_wait(retiring)
+                await cancel_and_wait(handing_over)
+            await finish_running_work(network, self._stop)
+            # Leaving the ``serving`` block runs the user's shutdown code.
+            _report_shutdown_code(writer, is_running=True)
+        _report_shutdown_code(writer, is_running=False)
+
+    def _prepare_handovers(self, join: Join) -> None:
         # These subscribers replace those of an old worker, and handle no events until the handover. A durable one also
         # learns its previous topic pattern, if that has changed.
         for name in join.successors:
             self._handovers[name].has_predecessor = True
         for name, pattern in join.former_patterns.items():
             self._handovers[name].former_pattern = pattern
-        watchdog = WorkerWatchdog(network, self._heartbeat_file, self._settings, threads, writer.write)
-        serving = running(network, self._application, self._stop, watchdog)
-        async with _logging_incidents(network, self._log), serving as agents:
-            if self._stop.is_set:
-                return
-            handing_over = asyncio.ensure_future(self._follow_handovers(writer))
-            if join.is_replacement:
-                await self._stop.unless_set(self._greet_other_nodes())
-            agent_ids = tuple(agent.agent_id for agent in agents)
-            writer.write(channel.encode(Ready(network.info().incarnation, agent_ids, tuple(served_names(agents)))))
-            retiring = asyncio.ensure_future(self._retire(agents, threads, watchdog, writer))
-            try:
-                await self._stop.unless_set(self._follow_drains(writer, is_on=join.is_drained))
-            finally:
-                await cancelled(retiring)
-                await cancelled(handing_over)
-            await finish_running_work(network, self._stop)
-            # Leaving the ``serving`` block runs the user's shutdown code.
-            _report_shutdown_code(writer, is_running=True)
-        _report_shutdown_code(writer, is_running=False)
 
-    async def _greet_other_nodes(self) -> None:
+    async def _ping_other_nodes(self) -> None:
         """Ping all other nodes. A node that has answered knows this worker, and can call it when the old one stops."""
         network = self._network
         await network.wait_for_news()  # Wait until the registry lists the other nodes.
         others = [node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client)]
-        pings = (network.ping(node.node_id, GREETING_TIMEOUT_S) for node in others)
+        pings = (network.ping(node.node_id, PING_TIMEOUT_S) for node in others)
         await asyncio.gather(*pings, return_exceptions=True)
 
-    async def _follow_handovers(self, writer: asyncio.StreamWriter) -> None:
+    async def _follow_handover_orders(self, writer: asyncio.StreamWriter) -> None:
         try:
             while True:
                 order = await self._handover_orders.get()
@@ -330,16 +332,16 @@ class WorkerNode:
             for handover in self._handovers.values():
                 handover.resume([])
 
-    async def _follow_drains(self, writer: asyncio.StreamWriter, *, is_on: bool) -> None:
+    async def _follow_drain_orders(self, writer: asyncio.StreamWriter, *, is_on: bool) -> None:
         """Enter and leave maintenance mode as ordered. Each new order cancels a drain that is still in progress."""
         while True:
             draining = asyncio.ensure_future(self._drain(writer)) if is_on else None
             try:
-                is_on = (await self._drains.get()).is_on
+                is_on = (await self._drain_orders.get()).is_on
             finally:
                 if draining is not None:
-                    await cancelled(draining)
-            self._network.set_maintenance(is_on or self._has_left_service)
+                    await cancel_and_wait(draining)
+            self._network.set_maintenance(is_on or self._refuses_new_work)
 
     async def _drain(self, writer: asyncio.StreamWriter) -> None:
         # The result of ``drain`` is true if work is still unfinished at its timeout.
@@ -347,7 +349,7 @@ class WorkerNode:
             pass
         writer.write(channel.encode(Drained()))
 
-    async def _retire(
+    async def _follow_retire_orders(
         self, agents: Sequence[Agent], threads: AbandonedThreads, watchdog: WorkerWatchdog, writer: asyncio.StreamWriter
     ) -> None:
         """Follow the orders to retire, and tell the supervisor when the running work has finished.
@@ -355,24 +357,24 @@ class WorkerNode:
         With ``leaves_service``, the worker takes no new work. With ``has_successor``, nothing waits for this worker's
         exit, so it can wait for its abandoned threads too. A later order replaces the current one.
         """
-        order = await self._retirements.get()
+        order = await self._retire_orders.get()
         grace_ends = time.monotonic() + self._network.config.grace_period_s
         if order.has_successor:
             await self._unsubscribe(agents)
         while True:
-            if order.leaves_service and not self._has_left_service:
-                self._has_left_service = True
+            if order.leaves_service and not self._refuses_new_work:
+                self._refuses_new_work = True
                 await node_of(self._network).retire()
-            # An abandoned thread may still do useful work, so it has no time limit. The exceptions are the watchdog's
-            # ``culprits``, which have kept other work waiting. They get only the grace period.
+            # An abandoned thread may still do useful work, so it has no time limit. But one that has kept other work
+            # waiting gets only the grace period.
             awaited = threads.running() if order.has_successor else set()
             if time.monotonic() >= grace_ends:
-                awaited -= watchdog.culprits
+                awaited -= watchdog.blocking_calls
             if not (awaited or threads.has_live_work()):
                 break
             await asyncio.sleep(RETIRE_POLL_S)
-            if not self._retirements.empty():
-                order = self._retirements.get_nowait()
+            if not self._retire_orders.empty():
+                order = self._retire_orders.get_nowait()
         writer.write(channel.encode(Retired()))
 
     async def _unsubscribe(self, agents: Sequence[Agent]) -> None:
@@ -400,7 +402,7 @@ async def _logging_incidents(network: AgentNetwork, log: NodeLog) -> AsyncIterat
     try:
         yield
     finally:
-        await cancelled(forwarding)
+        await cancel_and_wait(forwarding)
 
 
 @contextlib.contextmanager

@@ -20,7 +20,7 @@ T = TypeVar("T")
 # A value is shown down to this depth. Each level takes one of the 1,000 nested calls that Python allows.
 MAX_LEVELS: Final = 500
 TOO_DEEP: Final = "nested too deeply"
-# ``outline`` ignores longer input. It needs about 50 ms for this many characters.
+# ``salvage_fields`` ignores longer input. It needs about 50 ms for this many characters.
 MAX_OUTLINE_CHARS: Final = 256 * 1024
 
 # A token is a string, an opening bracket, a closing bracket, or the text between those.
@@ -47,7 +47,7 @@ def for_json(value: object) -> Any:
     return msgspec.to_builtins(top[0])
 
 
-def outline(text: str | bytes) -> dict[str, Any]:
+def salvage_fields(text: str | bytes) -> dict[str, Any]:
     """The top-level fields of a JSON object that cannot be decoded, with None for nested lists and objects.
 
     This recovers the ``id`` of a request, so that the error reaches the call that waits for it. The result is empty if

@@ -75,12 +75,12 @@ def decoded(raw: Raw) -> Any:
     return decode_json(msgspec.json.decode, bytes(raw))
 
 
-def fields_of(raw: Raw, names: Iterable[str]) -> dict[str, Raw]:
-    """Return only the named fields of an object, unlike ``members_of``. The result is empty if ``raw`` is no object."""
+def pick_fields(raw: Raw, names: Iterable[str]) -> dict[str, Raw]:
+    """Return only the named fields of an object. The result is empty if ``raw`` is no object."""
     return _fields(raw, tuple(names), forbid_unknown=False) if is_object(raw) else {}
 
 
-def members_of(raw: Raw, expected: Iterable[str], *, forbid_unknown: bool = True) -> dict[str, Raw]:
+def split_object(raw: Raw, expected: Iterable[str], *, forbid_unknown: bool = True) -> dict[str, Raw]:
     """Return all fields of a JSON object, with their values still encoded.
 
     An object above ``MAX_DECODED_BYTES`` could have millions of fields, so only the ``expected`` ones are read from it.

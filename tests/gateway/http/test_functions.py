@@ -22,7 +22,8 @@ from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, in_loop, node_of
 from zmesh.gateway.mcp.assistant import Assistant
 from zmesh.gateway.mcp.function_tools import MAX_COLLECTED_BYTES
-from zmesh.gateway.mcp.jsonrpc import LISTEN, SUBSCRIPTION, TOOL_POLL_S
+from zmesh.gateway.mcp.jsonrpc import LISTEN, SUBSCRIPTION_KEY
+from zmesh.gateway.mcp.methods import TOOL_POLL_S
 from zmesh.tools.commands.mcp import SHUTDOWN_GRACE_S, StdioServer
 
 EVENTS = {"Accept": "text/event-stream"}
@@ -380,7 +381,11 @@ async def test_assistants_hear_when_their_tools_change(desk):
     assert CHANGED not in repr(written)
     await desk.network.serve(label)
     assert (await earlier.event())[1]["method"] == CHANGED
-    assert (await current.event())[1] == {"jsonrpc": "2.0", "method": CHANGED, "params": {"_meta": {SUBSCRIPTION: 3}}}
+    assert (await current.event())[1] == {
+        "jsonrpc": "2.0",
+        "method": CHANGED,
+        "params": {"_meta": {SUBSCRIPTION_KEY: 3}},
+    }
     await asyncio.sleep(2 * TOOL_POLL_S)
     assert repr(written).count(CHANGED) == 2
     async with asyncio.timeout(SHUTDOWN_GRACE_S / 2):  # nobody waits for these at the end

@@ -21,7 +21,7 @@ async def assistant_at(desk):
 async def test_name_that_matches_no_function_is_logged_once(desk, caplog):
     assistant = await assistant_at(desk)
     for _ in range(2):
-        assert [tool["name"] for tool in await assistant.described(["doble", "double", "d*", "dou>"])] == [
+        assert [tool["name"] for tool in await assistant.list_tools(["doble", "double", "d*", "dou>"])] == [
             "double",
             "job",
         ]
@@ -34,8 +34,8 @@ async def test_name_that_matches_no_function_is_logged_once(desk, caplog):
 @at_desk
 async def test_changing_patterns_cannot_flood_the_log(desk, caplog):
     assistant = await assistant_at(desk)
-    await assistant.described([f"tool{number}" for number in range(MAX_PATTERNS)])
-    await assistant.described(["another"])
+    await assistant.list_tools([f"tool{number}" for number in range(MAX_PATTERNS)])
+    await assistant.list_tools(["another"])
     assert caplog.text.count("gets no tool for") == MAX_PATTERNS
 
 

@@ -22,7 +22,13 @@ from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh.frontend.authorization import ClientRights, Frontend
 from zmesh.gateway.mcp.assistant import MAX_LISTED, Assistant
 from zmesh.gateway.mcp.inbox import CLIENT_TIMEOUT_S, MAX_HELD, MAX_HELD_BYTES, MAX_MESSAGES
-from zmesh.gateway.mcp.jsonrpc import CAPABILITIES, CURRENT, MAX_BATCH_MESSAGES, SUPPORTED, VERSION
+from zmesh.gateway.mcp.jsonrpc import (
+    CAPABILITIES_KEY,
+    CURRENT_VERSION,
+    MAX_BATCH_MESSAGES,
+    SUPPORTED_VERSIONS,
+    VERSION_KEY,
+)
 from zmesh.gateway.mcp.tool_parameters import MAX_WAIT_S
 from zmesh.gateway.services.gateway import TOKEN_CHECK_S
 from zmesh.tools.commands.mcp import StdioServer
@@ -229,7 +235,7 @@ async def test_an_assistant_hears_the_groups_that_each_request_names(tmp_path: P
         (b"[]", {}, 400, -32600),
         (b'{"id": [1], "method": "ping"}', {}, 400, -32600),
         (b'{"id": 1, "method": "tools/call", "params": {"name": "who", "arguments": [1]}}', {}, 200, -32602),
-        (b'{"id": 1, "method": "ping", "params": {"_meta": {"%b": "1999"}}}' % VERSION.encode(), {}, 200, -32022),
+        (b'{"id": 1, "method": "ping", "params": {"_meta": {"%b": "1999"}}}' % VERSION_KEY.encode(), {}, 200, -32022),
         (b'{"id": 1, "method": "shout"}', {}, 200, -32601),
         (b'{"id": 1, "method": "ping"}', {"MCP-Protocol-Version": "1999-01-01"}, 400, -32022),
         (b'{"id": 1, "method": "ping"}', {"MCP-Protocol-Version": "2026-07-28", "Mcp-Method": "x"}, 400, -32020),
@@ -274,7 +280,7 @@ async def test_only_a_request_that_was_read_can_be_answered(tmp_path: Path) -> N
 # -- in simulated time -------------------------------------------------------------------------------------------------
 
 
-META = {VERSION: CURRENT, CAPABILITIES: {}}
+META = {VERSION_KEY: CURRENT_VERSION, CAPABILITIES_KEY: {}}
 
 
 def call_of(tool, **arguments):
@@ -387,7 +393,7 @@ async def test_a_request_is_cancelled_only_with_its_own_token_and_session(desk):
 )
 @at_desk
 async def test_the_headers_by_which_a_proxy_decides_must_match_the_message(desk, changed, status):
-    headers = {"MCP-Protocol-Version": CURRENT, "Mcp-Method": "tools/call", "Mcp-Name": "keys"} | changed
+    headers = {"MCP-Protocol-Version": CURRENT_VERSION, "Mcp-Method": "tools/call", "Mcp-Name": "keys"} | changed
     assert (await desk.call("POST", "/mcp", desk.token(), call_of("keys"), **headers))[0] == status
 
 
@@ -506,21 +512,24 @@ async def exchange(desk, message, version=None):
 async def test_each_version_gets_its_own_fields_and_methods(desk):
     assert (await exchange(desk, {"id": 1, "method": "ping"}, "2025-11-25"))[1]["result"] == {}
     assert list((await exchange(desk, {"id": 1, "method": "tools/list"}))[1]["result"]) == ["tools"]
-    _, found = await exchange(desk, {"id": 1, "method": "server/discover", "params": {"_meta": META}}, CURRENT)
-    assert (found["result"]["resultType"], found["result"]["supportedVersions"]) == ("complete", list(SUPPORTED))
+    _, found = await exchange(desk, {"id": 1, "method": "server/discover", "params": {"_meta": META}}, CURRENT_VERSION)
+    assert (found["result"]["resultType"], found["result"]["supportedVersions"]) == (
+        "complete",
+        list(SUPPORTED_VERSIONS),
+    )
     for method, params, version, status, code in (
-        ("ping", {"_meta": META}, CURRENT, 404, -32601),
-        ("initialize", {"_meta": META}, CURRENT, 404, -32601),
-        ("shout", {"_meta": META}, CURRENT, 404, -32601),
-        ("tools/list", {}, CURRENT, 400, -32602),
-        ("tools/list", {"_meta": {VERSION: CURRENT}}, CURRENT, 400, -32602),
-        ("tools/list", {"_meta": META | {VERSION: "1999"}}, CURRENT, 400, -32020),
-        ("tools/call", {"_meta": META, "name": "fly"}, CURRENT, 200, -32602),
-        ("tools/list", {"_meta": META | {VERSION: "1999"}}, "1999", 400, -32022),
+        ("ping", {"_meta": META}, CURRENT_VERSION, 404, -32601),
+        ("initialize", {"_meta": META}, CURRENT_VERSION, 404, -32601),
+        ("shout", {"_meta": META}, CURRENT_VERSION, 404, -32601),
+        ("tools/list", {}, CURRENT_VERSION, 400, -32602),
+        ("tools/list", {"_meta": {VERSION_KEY: CURRENT_VERSION}}, CURRENT_VERSION, 400, -32602),
+        ("tools/list", {"_meta": META | {VERSION_KEY: "1999"}}, CURRENT_VERSION, 400, -32020),
+        ("tools/call", {"_meta": META, "name": "fly"}, CURRENT_VERSION, 200, -32602),
+        ("tools/list", {"_meta": META | {VERSION_KEY: "1999"}}, "1999", 400, -32022),
     ):
         came, refusal = await exchange(desk, {"id": 5, "method": method, "params": params}, version)
         assert (came, refusal["id"], refusal["error"]["code"]) == (status, 5, code)
-    assert refusal["error"]["data"]["supported"] == list(SUPPORTED)
+    assert refusal["error"]["data"]["supported"] == list(SUPPORTED_VERSIONS)
 
 
 BATCH = [

@@ -21,12 +21,19 @@ from tests.gateway.support.simulated import at_desk
 from tests.tools.programs import PATIENCE_S, command, config_of, environment
 from zmesh.functions.jobs.retention import RETENTION_MS
 from zmesh.gateway.limits import Limits
-from zmesh.gateway.mcp.jsonrpc import CAPABILITIES, CURRENT, INVALID_PARAMS, MISSING_CAPABILITY, TASKS, VERSION
+from zmesh.gateway.mcp.jsonrpc import (
+    CAPABILITIES_KEY,
+    CURRENT_VERSION,
+    INVALID_PARAMS,
+    MISSING_CAPABILITY,
+    TASKS_EXTENSION,
+    VERSION_KEY,
+)
 from zmesh.gateway.server import ServerSettings, serving
 
 
 def with_tasks(method, **params):
-    meta = {VERSION: CURRENT, CAPABILITIES: {"extensions": {TASKS: {}}}}
+    meta = {VERSION_KEY: CURRENT_VERSION, CAPABILITIES_KEY: {"extensions": {TASKS_EXTENSION: {}}}}
     return json.dumps({"id": 1, "method": method, "params": {"_meta": meta, **params}}).encode()
 
 
@@ -125,7 +132,7 @@ async def test_tasks_are_only_for_their_token_and_for_clients_that_declare_them(
     task_id = await started(desk, token, "report", topic="tides")
     for method in ("tasks/get", "tasks/update", "tasks/cancel"):
         assert await asked(desk, other, method, taskId=task_id, inputResponses={}) == INVALID_PARAMS
-        plain = {VERSION: CURRENT, CAPABILITIES: {}}
+        plain = {VERSION_KEY: CURRENT_VERSION, CAPABILITIES_KEY: {}}
         assert await asked(desk, token, method, taskId=task_id, _meta=plain) == MISSING_CAPABILITY
     assert "has no job" in await use_tool(desk, other, "job", job=task_id, cancel=True)
     assert (await use_tool(desk, other, "job"))["result"] == []
@@ -150,7 +157,7 @@ class TaskParams(RequestParams):
 class Tasks(ClientExtension):
     """The official client leaves this extension to its users. This one says yes to each question."""
 
-    identifier = TASKS
+    identifier = TASKS_EXTENSION
 
     def claims(self):
         return [ResultClaim(result_type="task", model=Task, resolve=self._resolve)]

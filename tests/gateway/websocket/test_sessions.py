@@ -106,7 +106,10 @@ async def test_a_connection_without_a_hello_is_closed(desk):
         socket, began = await SimulatedSocket(desk).accepted(), now()
         if said:
             await socket.send(said)
-        assert (json.loads(await socket.recv())["error"], await socket.closed_with()) == (error, websocket.CLOSE_WRONG)
+        assert (json.loads(await socket.recv())["error"], await socket.closed_with()) == (
+            error,
+            websocket.CLOSE_CLIENT_ERROR,
+        )
         assert now() - began == pytest.approx(after_s, abs=MOMENT_S)
 
 
@@ -117,7 +120,7 @@ async def test_an_agent_leaves_with_its_client(desk):
     await leaving.socket.close()
     await breaking.send(op="hello")  # against the protocol
     await asyncio.sleep(MOMENT_S)
-    assert await end_of(breaking) == ("UsageError", websocket.CLOSE_WRONG)
+    assert await end_of(breaking) == ("UsageError", websocket.CLOSE_CLIENT_ERROR)
     assert desk.network.registry.agents("page") == []
     assert desk.sender_names() == ["token-1"]  # the one that all callers with this token share
 

@@ -356,7 +356,7 @@ async def test_who_has_shown_no_token_takes_little_memory(tmp_path: Path) -> Non
         async with connect(f"{url.replace('http', 'ws')}/v1/socket") as stranger:
             sending = asyncio.create_task(stranger.send(parts()))
             await asyncio.wait_for(stranger.wait_closed(), PATIENCE_S)
-            assert stranger.close_code != websocket.CLOSE_WRONG, "it was only closed for its silence"
+            assert stranger.close_code != websocket.CLOSE_CLIENT_ERROR, "it was only closed for its silence"
             sending.cancel()
             await asyncio.gather(sending, return_exceptions=True)
         async with await Client(url).begin(token=new_token(network)) as client:

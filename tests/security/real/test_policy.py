@@ -459,7 +459,7 @@ async def test_the_strong_store_refuses_what_a_node_asks_against_its_own_policy(
 async def test_the_commands_for_shared_state_ask_only_for_what_they_need(home: Path) -> None:
     from tests.gateway.support.gateways import new_token, shown
     from zmesh.gateway.mcp.assistant import Assistant
-    from zmesh.gateway.mcp.jsonrpc import ToolRequest
+    from zmesh.gateway.mcp.toolbox import ToolRequest
     from zmesh.gateway.raw_json import raw_of
     from zmesh.gateway.server import ServerSettings, serving
 

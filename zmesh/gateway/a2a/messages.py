@@ -9,7 +9,7 @@ normally the only required one that has no value yet. A file goes to a parameter
 class with the fields ``media_type`` and ``raw`` or ``url``, and optionally ``filename``.
 
 Schemas are read with two helpers: ``linked`` resolves each ``$ref``, and ``alternatives`` lists the members of a union.
-A client's JSON stays encoded, as ``Raw``. ``fields_of`` and ``members_of`` split an object without decoding its values.
+A client's JSON stays encoded, as ``Raw``.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ import msgspec
 from msgspec import Raw
 
 from zmesh import FunctionInfo, InvalidArguments
-from zmesh.frontend.json_input import decode_json, outline
+from zmesh.frontend.json_input import decode_json, salvage_fields
 from zmesh.frontend.schemas import alternatives, linked
 from zmesh.gateway.coercion import accepts_string, coerce_text, json_or_string
 from zmesh.gateway.raw_json import (
     EMPTY_OBJECT,
     compact,
     decoded,
-    fields_of,
     is_array,
     is_null,
     is_object,
     items_of,
-    members_of,
+    pick_fields,
     raw_of,
+    split_object,
     validated,
 )
 from zmesh.state.protocol.chunks import checked_size
@@ -145,12 +145,12 @@ class RpcRequest:
         self._parse_error = ""
         self._params = EMPTY_OBJECT
         try:
-            fields = fields_of(validated(body), ("jsonrpc", "id", "method", "params"))
+            fields = pick_fields(validated(body), ("jsonrpc", "id", "method", "params"))
             self._params = fields.pop("params", EMPTY_OBJECT)
             self._fields: Json = {name: decoded(value) for name, value in fields.items()}
         except msgspec.DecodeError as error:
             # Salvage the top-level fields, which may include the id.
-            self._fields = outline(body)
+            self._fields = salvage_fields(body)
             self._parse_error = str(error)
         found = self._fields.get("id")
         if type(found) is float and found.is_integer():
@@ -191,7 +191,7 @@ def _known_fields(raw: Raw, kind: type[A2AParams]) -> object:
     names = dict(zip(kind.__struct_fields__, camel_case, strict=True))
     names |= {name: name for name in camel_case}
     found: Json = {}
-    for spelling, value in fields_of(raw, names).items():
+    for spelling, value in pick_fields(raw, names).items():
         name = names[spelling]
         if name == "data":
             found[name] = value
@@ -286,9 +286,9 @@ def _as_named_arguments(value: Raw, info: FunctionInfo, assigned: Json) -> Json:
     name = _implied_parameter(info, assigned)
     try:
         if is_object(value):
-            is_bare_value = name is not None and _takes_object(parameters[name]) and not fields_of(value, [name])
+            is_bare_value = name is not None and _takes_object(parameters[name]) and not pick_fields(value, [name])
             if not is_bare_value:
-                return members_of(value, parameters)
+                return split_object(value, parameters)
     except msgspec.DecodeError as error:
         raise InvalidArguments(f"{info.name}: {error!s:.200}") from None
     if name is None:

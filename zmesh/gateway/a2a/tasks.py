@@ -119,7 +119,6 @@ class FunctionTasks:
 
     def __init__(self, rights: ClientRights, function: str) -> None:
         self.function = function
-        # This returns ``ClientJob`` handles, whose ``found`` is the job's status when it was looked up or started.
         self._jobs = ClientJobs(rights, own_only=True)
 
     async def start(self, message: ClientMessage, info: FunctionInfo) -> JobTask:
@@ -143,16 +142,16 @@ class FunctionTasks:
                 # The id is taken, so this message was sent before. A retry gets the existing task. But a client that
                 # has answered or cancelled that task wants a new one, so the loop tries the next id.
                 if not await _has_client_acted_on(job):
-                    return JobTask(job, job.found, is_repeated=True)
+                    return JobTask(job, job.status_at_lookup, is_repeated=True)
         except InvalidArguments as error:
             raise with_schema(error, info.arguments) from None
         # Begin with the initial status, even if the job has already advanced, so that its stream always has the same
         # events.
-        return JobTask(job, JobStatus(id=job.id, tags=tags, changed_ms=job.found.created_ms))
+        return JobTask(job, JobStatus(id=job.id, tags=tags, changed_ms=job.status_at_lookup.created_ms))
 
     async def answer(self, message: ClientMessage) -> JobTask:
         job = await self._jobs.job(message.task_id, self.function)
-        status = job.found
+        status = job.status_at_lookup
         if message.context_id not in ("", _context_of(status)):
             raise A2AError(
                 A2AErrorCode.INVALID_PARAMS,
@@ -172,7 +171,7 @@ class FunctionTasks:
 
     async def get(self, task_id: str) -> Json:
         job = await self._jobs.job(task_id, self.function)
-        return await JobTask(job, job.found).described()
+        return await JobTask(job, job.status_at_lookup).described()
 
     async def cancel(self, task_id: str) -> Json:
         job = await self._jobs.job(task_id, self.function)
@@ -183,11 +182,11 @@ class FunctionTasks:
 
     async def subscribe(self, task_id: str) -> Events:
         job = await self._jobs.job(task_id, self.function)
-        if job.found.has_ended:
+        if job.status_at_lookup.has_ended:
             raise A2AError(
                 A2AErrorCode.UNSUPPORTED_OPERATION, "the task has already finished: GetTask shows its outcome"
             )
-        return JobTask(job, job.found).events()
+        return JobTask(job, job.status_at_lookup).events()
 
     async def page(self, task_filter: TaskFilter) -> Json:
         """One page of ``ListTasks``. The tasks that have changed last come first."""
@@ -276,7 +275,7 @@ async def _has_client_acted_on(job: ClientJob) -> bool:
 
     The same message is then no retry, and starts a new task.
     """
-    return job.found.state is JobState.CANCELLED or any(step.kind == "input" for step in await job.steps())
+    return job.status_at_lookup.state is JobState.CANCELLED or any(step.kind == "input" for step in await job.steps())
 
 
 def _as_working(status: JobStatus) -> JobStatus:

@@ -1,7 +1,7 @@
 """The HTTP API of jobs, below ``/v1/jobs``.
 
 Each handler parses its request, and calls ``ClientJobs``, which checks the rights. A lookup gives a ``ClientJob``
-handle, whose attribute ``found`` is the job's status at the time of the lookup. The handlers' docstrings appear in the
+handle. The handlers' docstrings appear in the
 OpenAPI document.
 """
 
@@ -157,7 +157,7 @@ async def jobs(request: Request, params: JobsParams) -> Response:
         if params.since is not None or params.until is not None or params.id_prefix:
             raise UsageError("id selects one job, so it cannot be combined with since, until or id_prefix")
         try:
-            status = (await _jobs(request).job(params.id, params.function)).found
+            status = (await _jobs(request).job(params.id, params.function)).status_at_lookup
         except UnknownJob:
             return json_response([])
         return json_response([status] if params.state in (None, status.state) else [])
@@ -223,7 +223,7 @@ async def spawn(request: Request, params: SpawnParams) -> Response:
         start_at=_parse_time("start_at", params.start_at),
         time_limit_s=params.time_limit_s,
     )
-    response = json_response(Spawned(job.function, job.id, job.is_new, job.found.state), 202)
+    response = json_response(Spawned(job.function, job.id, job.is_new, job.status_at_lookup.state), 202)
     path = "/".join(quote(each, safe=":") for each in (job.function, job.id))
     response.headers["Location"] = f"{quote(request.scope.get('root_path', ''))}/v1/jobs/{path}"
     return response
@@ -232,7 +232,7 @@ async def spawn(request: Request, params: SpawnParams) -> Response:
 @operation("GET", "/v1/jobs/{function}/{id}", NoParams, JobStatus)
 async def job(request: Request, _: NoParams) -> Response:
     """The status of a job: its state, progress, question or error."""
-    return json_response((await _job(request)).found)
+    return json_response((await _job(request)).status_at_lookup)
 
 
 @operation("GET", "/v1/jobs/{function}/{id}/events", NoParams, {"status": JobStatus})
@@ -287,7 +287,7 @@ async def job_result(request: Request, params: ResultParams) -> Response:
     """Wait for the result of a job. If you disconnect, or the timeout expires, the job continues."""
     handle = await _job(request)
     timeout_s = params.timeout_s or gateway_of(request).network.config.request_timeout_s
-    status = handle.found
+    status = handle.status_at_lookup
     # The timeout is for the job to end. It does not limit reading a result that already exists.
     wait_s = None if status.has_ended else timeout_s
     try:

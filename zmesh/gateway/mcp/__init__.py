@@ -5,7 +5,9 @@ and reads messages, and uses shared state. MCP is JSON-RPC over one of two trans
 input and output (``zmesh mcp``). That command must answer before the slow import of the library has finished, so only
 ``endpoint.py`` may import the library when it is loaded.
 
-- ``jsonrpc.py``: parses and dispatches requests, for all supported versions of MCP.
+- ``jsonrpc.py``: parses and validates requests, for all supported versions of MCP.
+- ``methods.py``: serves those requests.
+- ``toolbox.py``: the interface by which the tools are listed and called.
 - ``assistant.py``: the assistant's agent, and the built-in tools.
 - ``inbox.py``: the messages that wait for the assistant.
 - ``tool_parameters.py``: the schemas of the built-in tools, and the checks of their arguments.

@@ -47,8 +47,9 @@ from zmesh.gateway.mcp.function_tools import (
 )
 from zmesh.gateway.mcp.inbox import AssistantInbox, described_message, message_content
 from zmesh.gateway.mcp.job_tools import AssistantJobs
-from zmesh.gateway.mcp.jsonrpc import INVALID_PARAMS, RpcError, ToolRequest, ToolResult, as_text
+from zmesh.gateway.mcp.jsonrpc import INVALID_PARAMS, RpcError
 from zmesh.gateway.mcp.tool_parameters import MAX_WAIT_S, ToolMethod, checked_arguments, tool_description
+from zmesh.gateway.mcp.toolbox import ToolRequest, ToolResult, as_text
 from zmesh.gateway.raw_json import EMPTY_OBJECT
 from zmesh.gateway.services.functions import (
     capability_destination,
@@ -72,11 +73,11 @@ FIRST_ID = 1_000_000_000
 ID_COUNT = 1_000_000_000
 DEFAULT_TIMEOUT_S: Final = 60.0
 # The tool ``who`` adds this note if the node has no peers.
-ALONE: Final = "no other machine was found: run 'zmesh-node' on this machine to see how to join a mesh"
+NO_PEERS_NOTE: Final = "no other machine was found: run 'zmesh-node' on this machine to see how to join a mesh"
 # A list in a result is cut to this many items.
 MAX_LISTED: Final = 200
 # The tool ``read`` adds this note if it returns messages a second time.
-REPEATED: Final = (
+REPEATED_NOTE: Final = (
     "the messages in 'repeated' were already returned by your last 'read', but are repeated in case that result did "
     "not reach you. Ignore those whose numbers you have already seen. Pass 'seen' to get each message once"
 )
@@ -108,7 +109,8 @@ class Assistant:
     """One AI assistant in the mesh: its agent, its inbox, and its tools. Implements ``Toolbox``.
 
     Each method with ``@tool`` is a tool, whose name, parameters and docstring the model reads. An ``Assistant`` exists
-    before the mesh is joined, so that it can list its tools at once. Calls of tools wait for ``register`` or ``fail``.
+    before the mesh is joined, so that it can list its tools at once. Calls of tools wait for ``register`` or
+    ``set_join_error``.
     """
 
     def __init__(self, name: str, *, has_builtin_tools: bool = True) -> None:
@@ -116,44 +118,44 @@ class Assistant:
         self.has_builtin_tools = has_builtin_tools
         self._builtin_names = list(TOOLS) if has_builtin_tools else ["job"]
         self.inbox = AssistantInbox()
-        self.tasks = Tasks(IncidentLog(self._report))
+        self.task_runner = Tasks(IncidentLog(self._report_incident))
         self._name = name
         # This maps a tool's name to its function's name, where the two differed in the last list of tools.
-        self._renamed: dict[str, str] = {}
+        self._function_by_tool_name: dict[str, str] = {}
         # These patterns have already been logged as matching no function.
         self._unmatched_patterns: set[str] = set()
         self._registered: tuple[ClientRights, ClientSubscriptions] | None = None
-        # ``register`` resolves this future, and ``fail`` gives it an error, which ``result()`` raises in each tool.
+        # ``register`` resolves this future, and ``set_join_error`` gives it an error, which each tool raises.
         # Either can follow the other. A future has only one outcome, so the later one replaces the future.
-        self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
+        self._agent_future: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
 
     # -- listing the tools ---------------------------------------------------------------------------------------------
 
-    async def described(self, functions: Sequence[str] = ()) -> Sequence[dict[str, object]]:
+    async def list_tools(self, functions: Sequence[str] = ()) -> Sequence[dict[str, object]]:
         """List the tools in the format of ``tools/list``. ``functions`` selects the function tools."""
         if not functions:
             return [tool_description(name, *TOOLS[name]) for name in TOOLS]
 
         await self.wait_until_registered()
         # If joining has failed, the built-in tools are still listed, and each of them reports the error when called.
-        found = {} if self._agent.exception() else await self._function_tools(functions)
+        found = {} if self._agent_future.exception() else await self._fetch_function_tools(functions)
         if self.has_builtin_tools:
             # The function tools replace these two.
             builtin_names = [name for name in TOOLS if name not in ("describe", "call")]
         else:
             # Raise a failure to join here, because there is no tool that could report it.
-            self._agent.result()
+            self._agent_future.result()
             starts_jobs = any(info.durable for info in found.values())
             builtin_names = ["job"] if starts_jobs else []
         builtin_tools = [tool_description(name, *TOOLS[name]) for name in builtin_names]
         return [*itertools.starmap(described_tool, found.items()), *builtin_tools]
 
-    async def _function_tools(self, functions: Sequence[str]) -> dict[str, FunctionInfo]:
+    async def _fetch_function_tools(self, functions: Sequence[str]) -> dict[str, FunctionInfo]:
         self._rights.check_valid()
         available = await functions_for(self._rights)
         self._report_unmatched(functions, [info.name for info in available])
         found = as_tools(available, functions, self._builtin_names)
-        self._renamed = {name: info.name for name, info in found.items() if name != info.name}
+        self._function_by_tool_name = {name: info.name for name, info in found.items() if name != info.name}
         return found
 
     def _report_unmatched(self, patterns: Sequence[str], names: Sequence[str]) -> None:
@@ -175,18 +177,18 @@ class Assistant:
 
     # -- running a tool ------------------------------------------------------------------------------------------------
 
-    async def _tools_for(self, call: ToolRequest) -> dict[str, FunctionInfo]:
+    async def _look_up_function_tool(self, call: ToolRequest) -> dict[str, FunctionInfo]:
         """Look up the function that a call names. If it is not found directly, fetch all functions that are tools."""
         from zmesh.node.network import node_of  # 'zmesh --help' does not import the library
 
-        name = self._renamed.get(call.name, call.name)
+        name = self._function_by_tool_name.get(call.name, call.name)
         await node_of(self._rights.network).initial_sync.wait_for_reload(Capability(name))
         if name and self._rights.may("ask", name) and function_at(self._rights.network, Capability(name)):
             with contextlib.suppress(UnknownFunction):
                 found = as_tools([await function_named(self._rights, name)], call.functions, self._builtin_names)
                 if call.name in found:
                     return found
-        return await self._function_tools(call.functions)
+        return await self._fetch_function_tools(call.functions)
 
     async def run(self, call: ToolRequest) -> ToolResult:
         """Run a tool once the mesh is joined. Raises ``NetworkError``, ``RpcError``."""
@@ -208,7 +210,7 @@ class Assistant:
             shown = {"result": result}
         shown |= self._notices()
         if method is Assistant.who and self._rights.network.is_alone:
-            shown["note"] = ALONE
+            shown["note"] = NO_PEERS_NOTE
         return ToolResult([as_text(shown)])
 
     async def _run_function(self, call: ToolRequest) -> ToolResult:
@@ -216,13 +218,15 @@ class Assistant:
         if not call.functions:
             raise self._unknown_tool(call.name, {})
         async with self._authorized(call):
-            found = await self._tools_for(call)
+            found = await self._look_up_function_tool(call)
             info = found.get(call.name)
             if info is not None:
                 self._rights.check("ask", info.name)
                 if info.durable:
                     return self._with_notices(await AssistantJobs(self._rights).start(info, call.arguments, call))
-                result = await result_of(self._rights, self._agent.result(), info, call.arguments, call, MAX_WAIT_S)
+                result = await result_of(
+                    self._rights, self._agent_future.result(), info, call.arguments, call, MAX_WAIT_S
+                )
                 content = structured(info, result)
                 return self._with_notices(ToolResult([as_text(content)], content))
         raise self._unknown_tool(call.name, found)
@@ -239,18 +243,18 @@ class Assistant:
         notices = self._notices()
         return msgspec.structs.replace(result, texts=[*result.texts, as_text(notices)]) if notices else result
 
-    async def serve_task(self, call: ToolRequest) -> dict[str, object]:
+    async def serve_mcp_task(self, call: ToolRequest) -> dict[str, object]:
         """Serve a request such as ``tasks/get``. MCP calls a job a *task*. Raises ``NetworkError``, ``RpcError``."""
         async with self._authorized(call):
-            return await AssistantJobs(self._rights).serve_task(call.name, call.message["params"])
+            return await AssistantJobs(self._rights).serve_mcp_task(call.name, call.message["params"])
 
     @contextlib.asynccontextmanager
     async def _authorized(self, call: ToolRequest) -> AsyncIterator[None]:
         """Wait until the mesh is joined, and run the block with the assistant's rights and in the call's trace."""
-        if not self._agent.done():
+        if not self._agent_future.done():
             call.progress(0.0, "joining the mesh")
         await self.wait_until_registered()
-        self._agent.result()
+        self._agent_future.result()
         _current_call.set(call)
         with AuthorizedRequest(self._rights), self._rights.network.continue_trace(call.trace_headers):
             self._rights.check_valid()
@@ -264,7 +268,7 @@ class Assistant:
             shown["paused"] = paused
         return shown
 
-    def _report(self, incident: Incident) -> None:
+    def _report_incident(self, incident: Incident) -> None:
         if self._registered is None:
             logging.getLogger("zmesh.mcp").error("%s", incident.reason)
         else:
@@ -289,7 +293,7 @@ class Assistant:
             agent_id, capabilities, self._handle_message, metadata, overflow=Overflow.FAIL
         )
         subscriptions = ClientSubscriptions(
-            rights, agent, self.tasks, lambda _: self.inbox.retain(self._subscriptions.may_receive)
+            rights, agent, self.task_runner, lambda _: self.inbox.retain(self._subscriptions.may_receive)
         )
         self._registered = rights, subscriptions
         if capabilities:
@@ -298,9 +302,9 @@ class Assistant:
         elif self.has_builtin_tools:
             subscriptions.offer_when_allowed(self._name)
         agent.on_missed(lambda missed: self.inbox.buffer.miss(missed.count))
-        if self._agent.done():  # An earlier attempt has failed.
-            self._agent = asyncio.get_running_loop().create_future()
-        self._agent.set_result(agent)
+        if self._agent_future.done():  # An earlier attempt has failed.
+            self._agent_future = asyncio.get_running_loop().create_future()
+        self._agent_future.set_result(agent)
         return agent
 
     def _handle_message(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
@@ -309,7 +313,7 @@ class Assistant:
                 raise HandledElsewhere("this assistant only calls functions, and reads no messages")
             return None
         if self._subscriptions.may_receive(message.group):
-            return self.inbox.take(message)
+            return self.inbox.receive(message)
         if message.to_agent is not None:
             raise GroupPaused(message.group)
         return None
@@ -319,8 +323,8 @@ class Assistant:
         self._subscriptions.close()
 
     async def wait_until_registered(self) -> None:
-        """Wait until the assistant has joined the mesh, or ``fail`` has reported an error."""
-        await asyncio.wait((self._agent,))
+        """Wait until the assistant has joined the mesh, or ``set_join_error`` has reported an error."""
+        await asyncio.wait((self._agent_future,))
 
     async def join_groups(self, groups: Iterable[str], *, may_wait: bool = False) -> None:
         """Join groups, whose messages the assistant then reads too. Raises ``Refused``, ``UsageError``.
@@ -337,16 +341,16 @@ class Assistant:
                 self._rights.record_refusal(refusal)
                 self._subscriptions.join_when_allowed(SubscribeOptions(group), refusal)
 
-    def fail(self, error: Exception) -> None:
+    def set_join_error(self, error: Exception) -> None:
         """Report to the tools that the mesh, or one of its groups, could not be joined."""
-        if self._agent.done():
-            self._agent = asyncio.get_running_loop().create_future()
-        self._agent.set_exception(error)
-        self._agent.exception()  # This marks the error as seen, because there may be no tool that waits for it.
+        if self._agent_future.done():
+            self._agent_future = asyncio.get_running_loop().create_future()
+        self._agent_future.set_exception(error)
+        self._agent_future.exception()  # This marks the error as seen, because there may be no tool that waits for it.
 
     @property
     def _network_and_agent(self) -> tuple[AgentNetwork, Agent]:
-        return self._rights.network, self._agent.result()
+        return self._rights.network, self._agent_future.result()
 
     @property
     def _rights(self) -> ClientRights:
@@ -364,7 +368,7 @@ class Assistant:
             raise UsageError("this server has not joined the mesh yet")
         return self._registered
 
-    def _destination(self, to: str) -> int | Capability:
+    def _checked_destination(self, to: str) -> int | Capability:
         """The destination of a message. Raises ``Refused``, ``UsageError``."""
         found = destination(to)
         if isinstance(found, int):
@@ -409,7 +413,7 @@ class Assistant:
         given = arguments or EMPTY_OBJECT
         if info.durable:
             return await AssistantJobs(self._rights).start(info, given, _current_call.get())
-        result = await result_of(self._rights, self._agent.result(), info, given, _current_call.get(), limit_s)
+        result = await result_of(self._rights, self._agent_future.result(), info, given, _current_call.get(), limit_s)
         return _ToolFields({"result": result})
 
     @tool
@@ -426,16 +430,18 @@ class Assistant:
         """
         jobs = AssistantJobs(self._rights)
         if job:
-            return _ToolFields(await jobs.use(job, min(wait_s, MAX_WAIT_S), answer, question_id, cancel=cancel))
+            return _ToolFields(
+                await jobs.run_job_tool(job, min(wait_s, MAX_WAIT_S), answer, question_id, cancel=cancel)
+            )
         if cancel or answer is not None:
             raise UsageError("specify the job to answer or cancel: without arguments, this tool lists your jobs")
-        return await jobs.newest()
+        return await jobs.list_newest()
 
     @tool
     async def ask(self, to: str, text: str, timeout_s: float = DEFAULT_TIMEOUT_S) -> object:
         """Ask an agent, and wait for its answer."""
         _, own_agent = self._network_and_agent
-        found = self._destination(to)
+        found = self._checked_destination(to)
         on_progress = progress_to(_current_call.get(), itertools.count(1))
         with suggesting_names(self._rights, found):
             answer = await own_agent.request(
@@ -454,7 +460,7 @@ class Assistant:
         waits on your node. It arrives only when that agent and your node are in the mesh at the same time.
         """
         network, own_agent = self._network_and_agent
-        target = self._destination(to)
+        target = self._checked_destination(to)
         await network.wait_for_news()
         if isinstance(target, Capability) and not network.registry.agents(capability=to):
             raise UnknownAgent(
@@ -495,7 +501,7 @@ class Assistant:
         new, repeated = await self.inbox.read(_current_call.get(), min(wait_s, MAX_WAIT_S), seen)
         fields: dict[str, object] = {"result": list(map(described_message, new))}
         if repeated:
-            fields |= {"repeated": list(map(described_message, repeated)), "note": REPEATED}
+            fields |= {"repeated": list(map(described_message, repeated)), "note": REPEATED_NOTE}
         missed = self.inbox.buffer.take_missed() if new else 0
         if missed:
             fields["missed_messages"] = missed

@@ -4,9 +4,8 @@ Each assistant has its own token, and its agent has the token's name. The agent 
 Messages therefore wait for it, and it needs no session. Each message is a separate POST. The answer of a tool is sent
 as server-sent events.
 
-Several versions of MCP are served. The ``CURRENT`` one has no handshake: each request names its version, under the
-metadata key ``VERSION``. The earlier versions, ``WITH_INITIALIZE``, begin with an ``initialize`` request. The oldest of
-those, ``WITH_BATCHES``, also allow several messages in one POST.
+The current version of MCP has no handshake: each request names its version. Legacy versions begin with an
+``initialize`` request, and the oldest of them also allow several messages in one POST.
 """
 
 from __future__ import annotations
@@ -32,29 +31,28 @@ from zmesh.gateway.http.sse import EVENTS, KEEPALIVE_S, EventResponse, Events, e
 from zmesh.gateway.mcp.assistant import Assistant
 from zmesh.gateway.mcp.function_tools import parse_patterns
 from zmesh.gateway.mcp.jsonrpc import (
-    CURRENT,
+    CURRENT_VERSION,
+    LEGACY_VERSIONS,
     LISTEN,
     TASK_METHODS,
     UNKNOWN_METHOD,
-    VERSION,
-    WITH_BATCHES,
-    WITH_INITIALIZE,
+    VERSION_KEY,
+    VERSIONS_WITH_BATCHES,
     Message,
     ParsedMessages,
     RpcError,
-    changes,
-    check,
     meta_of,
-    read,
-    respond,
+    parse_messages,
+    validate_request,
 )
+from zmesh.gateway.mcp.methods import respond, watch_tool_list
 from zmesh.gateway.services.gateway import Gateway
 
 # This header only distinguishes the requests of programs that share a token.
-SESSION: Final = "mcp-session-id"
+SESSION_HEADER: Final = "mcp-session-id"
 WRONG_HEADER: Final = -32020  # This JSON-RPC error code means that a header contradicts the body.
 # A request without a version header is assumed to use the newest version that has batches.
-DEFAULT_VERSION: Final = WITH_BATCHES[0]
+DEFAULT_VERSION: Final = VERSIONS_WITH_BATCHES[0]
 
 # A request is identified by its token's name, its session and its id.
 RequestKey = tuple[str, str, object]
@@ -66,11 +64,11 @@ class AssistantTable:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         # This maps a token's name to its caller, its assistant and that assistant's agent.
-        self._known: dict[str, tuple[Caller, Assistant, Agent]] = {}
+        self._by_token_name: dict[str, tuple[Caller, Assistant, Agent]] = {}
         self._registering = asyncio.Lock()
-        self._open: dict[RequestKey, asyncio.Task[None]] = {}
+        self._running_requests: dict[RequestKey, asyncio.Task[None]] = {}
 
-    async def of(self, caller: Caller, groups: list[str]) -> Assistant:
+    async def assistant_for(self, caller: Caller, groups: list[str]) -> Assistant:
         """The assistant with this token, which also joins these groups. Raises ``NetworkError``."""
         async with self._registering:
             assistant = await self._find_or_register(caller)
@@ -78,8 +76,8 @@ class AssistantTable:
             return assistant
 
     async def _find_or_register(self, caller: Caller) -> Assistant:
-        if caller.name in self._known:
-            owner, assistant, agent = self._known[caller.name]
+        if caller.name in self._by_token_name:
+            owner, assistant, agent = self._by_token_name[caller.name]
             if owner.has_same_token(caller) and self._gateway.is_registered(agent):
                 return assistant
             # A new token has the same name, or the node has rejoined the mesh. The old agent may be closed already.
@@ -89,23 +87,23 @@ class AssistantTable:
         assistant = Assistant(caller.name)
         caller = caller.across_renewals()
         agent = await assistant.register(caller.network, caller)
-        self._known[caller.name] = caller, assistant, agent
+        self._by_token_name[caller.name] = caller, assistant, agent
         self._gateway.close_when_token_ends(caller, agent, assistant.close)
         return assistant
 
     def track(self, key: RequestKey, task: asyncio.Task[None]) -> None:
         """Remember the task that serves a request, until it ends or a later request has the same id."""
-        self._open[key] = task
+        self._running_requests[key] = task
         task.add_done_callback(partial(self._forget, key))
 
     def _forget(self, key: RequestKey, task: asyncio.Task[None]) -> None:
-        if self._open.get(key) is task:
-            del self._open[key]
+        if self._running_requests.get(key) is task:
+            del self._running_requests[key]
 
     def cancel(self, key: RequestKey) -> None:
         """Cancel a request that the assistant has abandoned."""
-        if key in self._open:
-            self._open[key].cancel()
+        if key in self._running_requests:
+            self._running_requests[key].cancel()
 
 
 class PendingResponses:
@@ -120,7 +118,7 @@ class PendingResponses:
         self._outgoing: asyncio.Queue[dict[str, object] | None] = asyncio.Queue()
         for error in received.errors:
             self._outgoing.put_nowait(error)
-        self.tasks = [assistant.tasks.spawn(self._serve(message)) for message in received.requests]
+        self.tasks = [assistant.task_runner.spawn(self._serve(message)) for message in received.requests]
         for task in self.tasks:
             task.add_done_callback(lambda _: self._outgoing.put_nowait(None))
         self._running_count = len(self.tasks)
@@ -179,11 +177,11 @@ async def receive(request: Request) -> Response:
     """Handle a message of an assistant, or a batch."""
     version = request.headers.get("mcp-protocol-version", DEFAULT_VERSION)
     try:
-        received = read(await read_body(request), version)
+        received = parse_messages(await read_body(request), version)
     except RpcError as error:
         return json_response(error.response(), 400)
     # Versions without ``initialize`` have no batches, so there is exactly one request.
-    if version not in WITH_INITIALIZE and received.requests:
+    if version not in LEGACY_VERSIONS and received.requests:
         try:
             _check_headers(request, received.requests[0], version)
         except RpcError as error:
@@ -192,7 +190,7 @@ async def receive(request: Request) -> Response:
 
     caller = caller_of(request)
     assistants = _assistants_of(request)
-    session = request.headers.get(SESSION, "")
+    session = request.headers.get(SESSION_HEADER, "")
     for cancelled_id in received.cancelled:
         assistants.cancel((caller.name, session, cancelled_id))
     if not received.requests:
@@ -202,13 +200,13 @@ async def receive(request: Request) -> Response:
     for _ in received.requests[1:]:
         gateway_of(request).load.count(caller.name)
     functions = _functions_of(request)
-    assistant = await assistants.of(caller, request.query_params.getlist("group"))
+    assistant = await assistants.assistant_for(caller, request.query_params.getlist("group"))
     pending = PendingResponses(assistant, received, version, functions)
     for message, task in zip(received.requests, pending.tasks, strict=True):
         assistants.track((caller.name, session, message["id"]), task)
 
     methods = [message["method"] for message in received.requests]
-    listens_for_changes = version == CURRENT and LISTEN in methods
+    listens_for_changes = version == CURRENT_VERSION and LISTEN in methods
     if functions and listens_for_changes:
         # This request stays open, so it must not keep the gateway from closing.
         _cancel_when_closing(gateway_of(request), pending.tasks[0])
@@ -228,7 +226,7 @@ async def _respond(
         await pending.close()
     response = _to_response(responses, version, is_batch=is_batch)
     if "initialize" in methods:
-        response.headers[SESSION] = secrets.token_hex(16)
+        response.headers[SESSION_HEADER] = secrets.token_hex(16)
     return response
 
 
@@ -252,16 +250,16 @@ async def notify(request: Request) -> Response:
     Only tools that are functions can change, so a client without such tools gets status 405.
     """
     functions = _functions_of(request)
-    if not functions or request.headers.get("mcp-protocol-version") == CURRENT:
+    if not functions or request.headers.get("mcp-protocol-version") == CURRENT_VERSION:
         refusal = json_response(
             {"error": "MethodNotAllowed", "text": f"{request.url.path} takes POST, not {request.method}"}, 405
         )
         refusal.headers["Allow"] = "POST"
         return refusal
-    assistant = await _assistants_of(request).of(caller_of(request), [])
+    assistant = await _assistants_of(request).assistant_for(caller_of(request), [])
 
     async def notifications() -> Events:
-        async for change in changes(assistant, functions):
+        async for change in watch_tool_list(assistant, functions):
             yield "message", change
 
     return await event_stream(request, notifications())
@@ -272,27 +270,27 @@ def _to_response(responses: list[dict[str, object]], version: str, *, is_batch: 
     if not responses:
         return Response(status_code=202) if is_batch else json_response({})
     error = responses[0].get("error")
-    is_unknown = version == CURRENT and isinstance(error, dict) and error["code"] == UNKNOWN_METHOD
+    is_unknown = version == CURRENT_VERSION and isinstance(error, dict) and error["code"] == UNKNOWN_METHOD
     return json_response(responses if is_batch else responses[0], 404 if is_unknown else 200)
 
 
 def _check_headers(request: Request, message: Message, version: str) -> None:
     """Raise ``RpcError`` if the request is invalid, or if the headers, which proxies rely on, contradict it."""
-    expected = {"mcp-protocol-version": meta_of(message).get(VERSION, version), "mcp-method": message["method"]}
+    expected = {"mcp-protocol-version": meta_of(message).get(VERSION_KEY, version), "mcp-method": message["method"]}
     if message["method"] == "tools/call":
         expected["mcp-name"] = message["params"].get("name")
     elif message["method"] in TASK_METHODS:
         expected["mcp-name"] = message["params"].get("taskId", "")
     for header, value in expected.items():
-        if _decoded(request.headers.get(header, "")) != value:
+        if _decode_header(request.headers.get(header, "")) != value:
             raise RpcError(WRONG_HEADER, f"the header {header} does not match the message in the request body")
         # The version header comes first. Stop after it for an unknown version, whose other headers may differ.
-        if version != CURRENT:
+        if version != CURRENT_VERSION:
             break
-    check(message, version)
+    validate_request(message, version)
 
 
-def _decoded(value: str) -> str:
+def _decode_header(value: str) -> str:
     """Decode a header value, which is in base64 if it is not ASCII."""
     if not (value.startswith("=?base64?") and value.endswith("?=")):
         return value

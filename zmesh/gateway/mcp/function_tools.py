@@ -21,7 +21,7 @@ import msgspec
 from zmesh.errors import InvalidArguments, NetworkError, Refused, UsageError
 from zmesh.frontend.authorization import ClientRights
 from zmesh.frontend.schemas import split_definitions
-from zmesh.gateway.mcp.jsonrpc import ToolRequest
+from zmesh.gateway.mcp.toolbox import ToolRequest
 from zmesh.gateway.raw_json import compact
 from zmesh.gateway.services.functions import call_function, capability_destination, problem_of, suggesting_names
 

@@ -16,7 +16,8 @@ from zmesh.base.model import (
 )
 from zmesh.errors import HandledElsewhere, UsageError
 from zmesh.frontend.events import BufferedMessage, EventBuffer, message_numbers
-from zmesh.gateway.mcp.jsonrpc import Message, ToolRequest
+from zmesh.gateway.mcp.jsonrpc import Message
+from zmesh.gateway.mcp.toolbox import ToolRequest
 from zmesh.gateway.services.subscriptions import GroupPaused
 from zmesh.gateway.services.values import encoding_of, value_fields
 
@@ -67,7 +68,7 @@ class AssistantInbox:
         self._last_batch: list[BufferedMessage] = []
         self._may_have_lost_batch = False
 
-    def take(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
+    def receive(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
         """Handle a message to the assistant's agent. Raises ``InboxFull``."""
         # A *direct* message is addressed to this agent, whereas one to a group has no ``to_agent``.
         if message.to_agent is not None and not message.is_durable:
@@ -128,7 +129,7 @@ class AssistantInbox:
             entry.is_read = True
         repeated = self._last_batch  # This lacks the messages that ``retain`` has dropped meanwhile.
         self._last_batch = [*repeated[-MAX_REPEATED:], *new]
-        self._may_have_lost_batch = asyncio.get_running_loop().time() - call.began >= CLIENT_TIMEOUT_S
+        self._may_have_lost_batch = asyncio.get_running_loop().time() - call.waiting_since >= CLIENT_TIMEOUT_S
         return new, repeated
 
     def _unread_entries(self) -> list[BufferedMessage]:

@@ -5,8 +5,7 @@ it polls. When the job asks a question, that client gets a *form* to show to its
 
 ``zmesh mcp`` imports this module before the library is loaded, so states are compared as strings.
 
-``job.found`` is a job's status at the time when it was looked up or started. ``Raw`` is undecoded JSON, and ``linked``
-resolves the ``$ref`` entries of a JSON schema.
+``Raw`` is undecoded JSON, and ``linked`` resolves the ``$ref`` entries of a JSON schema.
 """
 
 from __future__ import annotations
@@ -25,15 +24,18 @@ from zmesh.frontend.authorization import ClientRights
 from zmesh.frontend.schemas import alternatives, linked
 from zmesh.gateway.coercion import accepts_only_strings, coerce_text
 from zmesh.gateway.mcp.function_tools import MAX_SHOWN_CHARS, explain_failure
-from zmesh.gateway.mcp.jsonrpc import (
-    INVALID_PARAMS,
-    RpcError,
-    ToolRequest,
-    ToolResult,
-    as_text,
-    tool_outcome,
+from zmesh.gateway.mcp.jsonrpc import INVALID_PARAMS, RpcError
+from zmesh.gateway.mcp.toolbox import ToolRequest, ToolResult, as_text, result_fields
+from zmesh.gateway.raw_json import (
+    EMPTY_OBJECT,
+    compact,
+    decoded,
+    is_object,
+    is_string,
+    pick_fields,
+    raw_of,
+    split_object,
 )
-from zmesh.gateway.raw_json import EMPTY_OBJECT, compact, decoded, fields_of, is_object, is_string, members_of, raw_of
 from zmesh.gateway.services.functions import compact_json
 from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 
@@ -48,18 +50,18 @@ KEPT_MS: Final = 7 * 24 * 3600 * 1000
 MAX_LISTED_JOBS: Final = 20
 MAX_DIAGNOSIS_CHARS: Final = 2000
 # These two notes tell the assistant what to do next.
-FOLLOW: Final = (
+FOLLOW_NOTE: Final = (
     "the job continues in the background: call the tool 'job' with this id and wait_s to get its result or its question"
 )
-ANSWER: Final = (
+ANSWER_NOTE: Final = (
     "to answer, call the tool 'job' with 'answer' and 'question_id'. If the decision is your user's, ask them first"
 )
 # A form has only this field, unless the question asks for a class whose fields are all simple.
-FIELD: Final = "answer"
+ANSWER_FIELD: Final = "answer"
 
 # A failed job is a "completed" task with an error as its result. MCP keeps "failed" for errors of the protocol.
 _TASK_STATES: Final = {"asking": "input_required", "done": "completed", "failed": "completed", "cancelled": "cancelled"}
-_SIMPLE: Final = ("string", "number", "integer", "boolean")
+_FORM_TYPES: Final = ("string", "number", "integer", "boolean")
 _FORM_KEYS: Final = ("type", "title", "description", "default", "enum", "minimum", "maximum", "minLength", "maxLength")
 
 Json = dict[str, Any]
@@ -106,47 +108,46 @@ class AssistantJobs:
             job = await self._jobs.spawn(info.name, compact(arguments))
         except InvalidArguments as error:
             raise UsageError(explain_failure(info, error)) from None
-        if call.takes_tasks:
+        if call.accepts_mcp_task:
             # A new task always starts as "working". The client gets any question or result from ``tasks/get``.
-            return ToolResult([], task=_task(job.found) | {"status": "working"})
-        fields = _summary(job.found) | {"note": FOLLOW}
+            return ToolResult([], task=_task_fields(job.status_at_lookup) | {"status": "working"})
+        fields = _summary(job.status_at_lookup) | {"note": FOLLOW_NOTE}
         return ToolResult([as_text(fields)], fields)
 
     # -- the tool ------------------------------------------------------------------------------------------------------
 
-    async def newest(self) -> list[Json]:
+    async def list_newest(self) -> list[Json]:
         return [_summary(status) for status in await self._jobs.list(limit=MAX_LISTED_JOBS)]
 
-    async def use(
+    async def run_job_tool(
         self, job_id: str, wait_s: float, answer: str | Raw | None, question_id: str, *, cancel: bool
     ) -> Json:
         """Answer or cancel a job, wait for it, and describe it."""
         if cancel and answer is not None:
             raise UsageError("'answer' and 'cancel' cannot be combined: either answer a job or cancel it")
         job = await self._jobs.job(job_id)
-        # This is the id of the question that this call answers, if any.
-        answered = ""
+        answered_question_id = ""
         if cancel:
             await job.cancel()
         elif answer is not None:
-            answered = question_id or job.found.question_id
-            await _answer(job, _value_of(answer, job.found.schema), answered)
-        status = await job.status() if cancel or answer is not None else job.found
+            answered_question_id = question_id or job.status_at_lookup.question_id
+            await _submit_answer(job, _value_of(answer, job.status_at_lookup.schema), answered_question_id)
+        status = await job.status() if cancel or answer is not None else job.status_at_lookup
 
         # Wait until the job ends, asks a new question, or becomes blocked.
         was_blocked = status.state == "blocked"
-        if not _needs_client(status, answered) and wait_s:
+        if not _has_ended_or_asks(status, answered_question_id) and wait_s:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s), contextlib.aclosing(job.watch()) as statuses:
                     async for status in statuses:
                         is_newly_blocked = status.state == "blocked" and not was_blocked
-                        if _needs_client(status, answered) or is_newly_blocked:
+                        if _has_ended_or_asks(status, answered_question_id) or is_newly_blocked:
                             break
-        return await _tool_fields(job, status, answered)
+        return await _tool_fields(job, status, answered_question_id)
 
     # -- tasks ---------------------------------------------------------------------------------------------------------
 
-    async def serve_task(self, method: str, params: Json) -> Json:
+    async def serve_mcp_task(self, method: str, params: Json) -> Json:
         """The result of ``tasks/get``, ``tasks/update`` or ``tasks/cancel``. Raises ``RpcError`` too."""
         task_id = params.get("taskId")
         if not isinstance(task_id, str):
@@ -154,17 +155,17 @@ class AssistantJobs:
         try:
             job = await self._jobs.job(task_id)
             if method == "tasks/get":
-                return await _detailed(job)
+                return await _task_with_details(job)
             if method == "tasks/cancel":
                 await job.cancel()
             else:
-                await _update(job, params.get("inputResponses", Raw()))
+                await _apply_form_response(job, params.get("inputResponses", Raw()))
         except (UnknownJob, UsageError, msgspec.DecodeError) as error:
             raise RpcError(INVALID_PARAMS, str(error)) from None
         return {}
 
 
-async def _tool_fields(job: ClientJob, status: JobStatus, answered: str) -> Json:
+async def _tool_fields(job: ClientJob, status: JobStatus, answered_question_id: str) -> Json:
     """Describe a job for the tool ``job``, with its result, the cause of its failure, or its open question."""
     if status.state == "done":
         return _summary(status) | {"result": compact_json(await job.result_json())}
@@ -172,14 +173,14 @@ async def _tool_fields(job: ClientJob, status: JobStatus, answered: str) -> Json
         return _summary(status) | await _diagnosis(job)
     if status.state != "asking":
         return _summary(status)
-    if is_answered(status, answered):
+    if is_answered(status, answered_question_id):
         return _summary(msgspec.structs.replace(status, state=zmesh.JobState.RUNNING))
-    return _summary(status) | {"question_id": status.question_id, "schema": status.schema, "note": ANSWER}
+    return _summary(status) | {"question_id": status.question_id, "schema": status.schema, "note": ANSWER_NOTE}
 
 
-def _needs_client(status: JobStatus, answered: str) -> bool:
-    """Whether the job has ended, or has an open question. ``answered`` is the id of a question just answered."""
-    return status.has_ended or (status.state == "asking" and not is_answered(status, answered))
+def _has_ended_or_asks(status: JobStatus, answered_question_id: str) -> bool:
+    """Whether the job has ended, or has an open question."""
+    return status.has_ended or (status.state == "asking" and not is_answered(status, answered_question_id))
 
 
 def _summary(status: JobStatus) -> Json:
@@ -216,17 +217,17 @@ def _value_of(answer: str | Raw, schema: Json | None) -> Raw:
     return raw_of(compact(answer).decode()) if accepts_only_strings(wanted) else answer
 
 
-async def _answer(job: ClientJob, value: Raw, question_id: str) -> None:
+async def _submit_answer(job: ClientJob, value: Raw, question_id: str) -> None:
     try:
         await job.answer_json(compact(value), question_id=question_id or None)
     except InvalidArguments as error:
-        schema = msgspec.json.encode(job.found.schema).decode()
+        schema = msgspec.json.encode(job.status_at_lookup.schema).decode()
         raise UsageError(
             f"{error}\nThe question remains open. The answer must match {schema:.{MAX_SHOWN_CHARS}}"
         ) from None
 
 
-def _task(status: JobStatus) -> Json:
+def _task_fields(status: JobStatus) -> Json:
     """Describe a job as an MCP task."""
     fields = {
         "taskId": status.id,
@@ -242,20 +243,20 @@ def _task(status: JobStatus) -> Json:
     return fields
 
 
-async def _detailed(job: ClientJob) -> Json:
+async def _task_with_details(job: ClientJob) -> Json:
     """Describe a job as a task, with its open question or its result.
 
     An error of the function is a tool's result, as in a call. MCP keeps "failed" for errors of the protocol.
     """
-    status = job.found
-    task = _task(status)
+    status = job.status_at_lookup
+    task = _task_fields(status)
     if status.state == "asking":
         asked = {"mode": "form", "message": status_text(status), "requestedSchema": _form(status.schema)}
-        return task | {"inputRequests": {_request_key(status): {"method": "elicitation/create", "params": asked}}}
+        return task | {"inputRequests": {_question_key(status): {"method": "elicitation/create", "params": asked}}}
     if status.state not in ("done", "failed"):
         return task
     result = await _result_of(job) if status.state == "done" else ToolResult([status_text(status)], is_error=True)
-    return task | {"result": {"resultType": "complete", **tool_outcome(result)}}
+    return task | {"result": {"resultType": "complete", **result_fields(result)}}
 
 
 async def _result_of(job: ClientJob) -> ToolResult:
@@ -267,7 +268,7 @@ async def _result_of(job: ClientJob) -> ToolResult:
     return ToolResult([as_text(fields)], fields)
 
 
-def _request_key(status: JobStatus) -> str:
+def _question_key(status: JobStatus) -> str:
     """The key of the open question. Clients answer each key once, so a question that is asked again gets a new one."""
     # Workers of earlier versions do not number their questions. For those, the length of ``complaint``, the error about
     # the last answer, serves as a number that changes when an answer is rejected.
@@ -277,35 +278,35 @@ def _request_key(status: JobStatus) -> str:
 
 def _response_to(status: JobStatus, responses: Raw) -> Raw | None:
     """The response to the open question. After an invalid answer, a correction may still have the earlier key."""
-    found = members_of(responses, [_request_key(status)], forbid_unknown=False)
-    keys = [_request_key(status), status.question_id]
+    found = split_object(responses, [_question_key(status)], forbid_unknown=False)
+    keys = [_question_key(status), status.question_id]
     if status.complaint:
         keys += [key for key in found if key.rpartition(".")[0] == status.question_id]
     return next((found[key] for key in keys if key in found), None)
 
 
-async def _update(job: ClientJob, responses: Raw) -> None:
+async def _apply_form_response(job: ClientJob, responses: Raw) -> None:
     """Apply the response to the job's open question.
 
     Responses to other questions are ignored, and so is a form that the user has only closed.
     """
     if not is_object(responses):
         raise UsageError("tasks/update needs inputResponses, an object with the keys of inputRequests")
-    status = job.found
+    status = job.status_at_lookup
     response = _response_to(status, responses) if status.state == "asking" else None
     if response is None:
         return
-    fields = fields_of(response, ("action", "content"))
+    fields = pick_fields(response, ("action", "content"))
     action = decoded(fields["action"]) if "action" in fields else None
     content = fields.get("content", EMPTY_OBJECT)
     # In MCP, "decline" is the user's refusal, whereas "cancel" only means that the form was closed.
     if action == "decline":
         await job.cancel()
     elif action == "accept":
-        value = _filled_in(content if is_object(content) else EMPTY_OBJECT, linked(status.schema or {}))
+        value = _answer_from_form(content if is_object(content) else EMPTY_OBJECT, linked(status.schema or {}))
         # Another client may have answered the question first.
         with contextlib.suppress(WrongJobState):
-            await _answer(job, value, status.question_id)
+            await _submit_answer(job, value, status.question_id)
     elif action != "cancel":
         raise UsageError("a response to an input request must have an action: accept, decline or cancel")
 
@@ -320,27 +321,27 @@ def _form(schema: Json | None) -> Json:
     if fields is not None:
         return {"type": "object", "properties": fields, "required": wanted.get("required", [])}
     as_json = {"type": "string", "description": f"JSON that matches {msgspec.json.encode(schema).decode()}"}
-    return {"type": "object", "properties": {FIELD: _field(wanted) or as_json}, "required": [FIELD]}
+    return {"type": "object", "properties": {ANSWER_FIELD: _form_field(wanted) or as_json}, "required": [ANSWER_FIELD]}
 
 
-def _filled_in(content: Raw, schema: Json) -> Raw:
+def _answer_from_form(content: Raw, schema: Json) -> Raw:
     """Convert the content of a submitted ``_form`` to the answer's value."""
     if _simple_fields(schema) is not None:
         return content
-    value = fields_of(content, [FIELD]).get(FIELD)
+    value = pick_fields(content, [ANSWER_FIELD]).get(ANSWER_FIELD)
     if value is None:
-        raise UsageError(f"the content needs the field {FIELD!r}, as the requestedSchema says")
+        raise UsageError(f"the content needs the field {ANSWER_FIELD!r}, as the requestedSchema says")
     return coerce_text(decoded(value), schema) if is_string(value) else value
 
 
 def _simple_fields(schema: Json) -> Json | None:
     """The fields of a class, if a form can have them all."""
     properties = schema.get("properties")
-    fields = {name: _field(each) for name, each in properties.items()} if isinstance(properties, dict) else {}
+    fields = {name: _form_field(each) for name, each in properties.items()} if isinstance(properties, dict) else {}
     return fields if fields and all(fields.values()) else None
 
 
-def _field(schema: object) -> Json | None:
+def _form_field(schema: object) -> Json | None:
     """Convert a schema to one field of a form. Returns None if a form cannot express it."""
     choices = [each for each in alternatives(schema) if each.get("type") != "null"]
     if len(choices) != 1:
@@ -358,4 +359,4 @@ def _field(schema: object) -> Json | None:
     if not (isinstance(names, list) and all(isinstance(name, str) for name in names)):
         return None
     field = {"type": "string"} | {key: value for key, value in field.items() if value is not None}
-    return field if field["type"] in _SIMPLE else None
+    return field if field["type"] in _FORM_TYPES else None

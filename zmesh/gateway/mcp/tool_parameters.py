@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Raw
 
 from zmesh.errors import UsageError
-from zmesh.gateway.raw_json import decoded, is_null, is_object, is_string, members_of, validated
+from zmesh.gateway.raw_json import decoded, is_null, is_object, is_string, split_object, validated
 
 # Each tool is implemented by such a method, which the functions below get as ``run``.
 ToolMethod = Callable[..., Awaitable[object]]
@@ -97,7 +97,7 @@ def checked_arguments(name: str, run: ToolMethod, given: Raw) -> dict[str, Any]:
     """
     parameters = _parameters(run)
     try:
-        members = members_of(given, parameters)
+        members = split_object(given, parameters)
     except msgspec.DecodeError as error:
         raise UsageError(f"{name}: {error!s:.200}; it takes {', '.join(parameters) or 'no arguments'}") from None
     # Null stands for an omitted argument. An unknown name is an error even then.

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from zmesh import Job, JobAttempt, JobCounts, JobOutput, JobSchedule, JobState, JobStatus, JobStep
 
 # This is the right that makes a client an operator, in the form of arguments for ``rights.may``.
-OPERATE: Final = ("administer", "the mesh")
+ADMINISTER_MESH: Final = ("administer", "the mesh")
 # This wildcard pattern matches every name.
 _ALL_FUNCTIONS: Final = ">"
 _GENERATED_ID: Final = re.compile("[0-9a-f]{32}")
@@ -95,7 +95,7 @@ class ClientJobs:
         """
         self.rights.check(ASK, function)
         await self._check_options(function, options)
-        if options.get("time_limit_s") is not None and not self.rights.may(*OPERATE):
+        if options.get("time_limit_s") is not None and not self.rights.may(*ADMINISTER_MESH):
             # This tag tells the worker to enforce the function's time limit, even if the client asked for more time.
             # ``_check_options`` is not enough, because it can only learn the limit from workers that are running now.
             tags = {**(tags or {}), CAPPED_TAG: "true"}
@@ -123,17 +123,19 @@ class ClientJobs:
         """Refuse a raised priority or an extended time limit, unless the client has the ``administer`` right."""
         priority = options.get("priority")
         if priority is not None and priority > MessagePriority.NORMAL:
-            self._check_override(f"the priority {priority.name.lower()} is above normal")
+            self._require_operator_for(f"the priority {priority.name.lower()} is above normal")
         wanted_s = options.get("time_limit_s")
         if wanted_s is not None:
             for info in await self.rights.network.functions(function):
                 limit_s = info.job_options.get("time_limit_s")
                 if isinstance(limit_s, int | float) and wanted_s > limit_s:
-                    self._check_override(f"time_limit_s={wanted_s:g} is above the {limit_s:g} s that {function} allows")
+                    self._require_operator_for(
+                        f"time_limit_s={wanted_s:g} is above the {limit_s:g} s that {function} allows"
+                    )
 
-    def _check_override(self, excess: str) -> None:
+    def _require_operator_for(self, excess: str) -> None:
         try:
-            self.rights.check(*OPERATE)
+            self.rights.check(*ADMINISTER_MESH)
         except Refused as error:
             error.args = (f"{excess}, and {error}. Lower or omit the option, or use a token that may 'administer'",)
             raise
@@ -157,14 +159,14 @@ class ClientJobs:
         match: ClientJob | None = None
         for candidate_id in dict.fromkeys(ids):
             job = await self._look_up(candidate_id, function)
-            if job is not None and self._is_visible(job.found):
+            if job is not None and self._is_visible(job.status_at_lookup):
                 match = job
                 # The caller's own job takes precedence over another job with the same id.
-                if job.found.owner == self.owner:
+                if job.status_at_lookup.owner == self.owner:
                     break
         if match is None:
-            raise self._unknown(job_id, function)
-        self.check(match.found)
+            raise self._unknown_job_error(job_id, function)
+        self.check(match.status_at_lookup)
         return match
 
     async def _look_up(self, job_id: str, function: str | None) -> ClientJob | None:
@@ -202,7 +204,7 @@ class ClientJobs:
         """
         read_page = partial(self.rights.network.jobs.list, function, id_prefix=id_prefix, limit=limit, **filters)
         if self._is_operator():
-            self.rights.check(*OPERATE)
+            self.rights.check(*ADMINISTER_MESH)
             return await read_page(before=before)
         if function is not None:
             self.rights.check(ASK, function)
@@ -219,12 +221,12 @@ class ClientJobs:
 
     async def counts(self) -> Sequence[JobCounts]:
         """Return the job counts of all functions. Only operators may read them."""
-        self.rights.check(*OPERATE)
+        self.rights.check(*ADMINISTER_MESH)
         return await self.rights.network.jobs.counts()
 
     async def schedules(self) -> Sequence[JobSchedule]:
         """Return the cron schedules. Only operators may read them, because no client owns a scheduled job."""
-        self.rights.check(*OPERATE)
+        self.rights.check(*ADMINISTER_MESH)
         return await self.rights.network.jobs.schedules()
 
     async def change_all(
@@ -235,7 +237,7 @@ class ClientJobs:
         # None selects the jobs of all owners.
         owner = None if self._is_operator() else self.owner
         if owner is None:
-            self.rights.check(*OPERATE)
+            self.rights.check(*ADMINISTER_MESH)
         change = partial(jobs.retry_all if action == "retry" else jobs.cancel_all, owner=owner, **filters)
         if function is None:
             # Some filters require a function name, and the client gave none. This dry run raises an error for such
@@ -263,7 +265,7 @@ class ClientJobs:
             another's job     administer                    ask and administer
         """
         if not self._is_visible(status):
-            raise self._unknown(status.id, status.function)
+            raise self._unknown_job_error(status.id, status.function)
         # Check only the rights that the table requires, so that losing the other one does not interrupt the request.
         is_own = status.owner == self.owner
         if full_access or not self._is_operator():
@@ -275,14 +277,14 @@ class ClientJobs:
         if relies_on_ask:
             self.rights.check(ASK, status.function)
         if relies_on_administer:
-            self.rights.check(*OPERATE)
+            self.rights.check(*ADMINISTER_MESH)
         self.rights.check_valid()
 
     def may_see_function(self, function: str) -> bool:
         return self._is_operator() or self.rights.may(ASK, function)
 
     def _is_operator(self) -> bool:
-        return not self._own_only and self.rights.may(*OPERATE)
+        return not self._own_only and self.rights.may(*ADMINISTER_MESH)
 
     def _is_visible(self, status: JobStatus) -> bool:
         return status.owner == self.owner or self._is_operator()
@@ -294,7 +296,7 @@ class ClientJobs:
     def _prefixed_id(self, job_id: str) -> str:
         return job_id if self._has_own_prefix(job_id) else f"{self.owner}:{job_id}"
 
-    def _unknown(self, job_id: str, function: str | None) -> UnknownJob:
+    def _unknown_job_error(self, job_id: str, function: str | None) -> UnknownJob:
         """Return the error for a job that does not exist, or that belongs to somebody else."""
         of_function = "" if function is None else f" of {function!r:.200}"
         sees_all_jobs = self._is_operator() or not self.owner
@@ -311,14 +313,14 @@ class ClientJob:
     output or attempts checks them again before it returns that data.
     """
 
-    def __init__(self, jobs: ClientJobs, job: Job[object], found: JobStatus) -> None:
+    def __init__(self, jobs: ClientJobs, job: Job[object], status: JobStatus) -> None:
         self._jobs = jobs
         self._job = job
         self.function = job.function
         self.id = job.id
         self.is_new = job.is_new
         # This is the job's status at the time when it was found or started.
-        self.found = found
+        self.status_at_lookup = status
 
     async def status(self) -> JobStatus:
         status = await self._job.status()
@@ -347,9 +349,9 @@ class ClientJob:
         function.
         """
         steps = await self._job.steps()
-        self._jobs.check(self.found)
+        self._jobs.check(self.status_at_lookup)
         rights = self._jobs.rights
-        if rights.may(ASK, self.function) and (rights.may(*OPERATE) or rights.may(ASK, _ALL_FUNCTIONS)):
+        if rights.may(ASK, self.function) and (rights.may(*ADMINISTER_MESH) or rights.may(ASK, _ALL_FUNCTIONS)):
             return steps
         return [replace(step, result="") for step in steps]
 
@@ -384,7 +386,7 @@ class ClientJob:
     async def children(self) -> Sequence[JobStatus]:
         """Return the child jobs whose functions the caller is allowed to call. An operator gets all child jobs."""
         children = await self._job.children()
-        self._jobs.check(self.found)
+        self._jobs.check(self.status_at_lookup)
         return [child for child in children if self._jobs.may_see_function(child.function)]
 
     async def answer_json(self, data: bytes, question_id: str | None = None, *, early: bool = False) -> None:
@@ -396,7 +398,7 @@ class ClientJob:
         With ``children``, also cancel its child jobs. The caller must be allowed to call their functions.
         """
         # The children of a successful job are never cancelled, so they need no check.
-        if children and self.found.state != "done":
+        if children and self.status_at_lookup.state != "done":
             await self._check_descendants()
         return await self._require_full_access().cancel(children=children)
 
@@ -423,10 +425,10 @@ class ClientJob:
         Resuming may repeat a side effect, so even the job's owner needs the ``administer`` right.
         """
         job = self._require_full_access()
-        self._jobs.rights.check(*OPERATE)
+        self._jobs.rights.check(*ADMINISTER_MESH)
         await job.unblock()
 
     def _require_full_access(self) -> Job[object]:
         """Check that the client may change the job and read its data, and return the underlying handle."""
-        self._jobs.check(self.found, full_access=True)
+        self._jobs.check(self.status_at_lookup, full_access=True)
         return self._job

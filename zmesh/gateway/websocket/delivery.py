@@ -42,7 +42,7 @@ class WorkTable:
     """The messages and function calls that a client has yet to answer.
 
     Each is a ``ClientWork``. A handler adds one, sends the message to the client, awaits the outcome, and removes the
-    work again. The outcome arrives as ops of the client, which the session passes to the ``take_*`` methods.
+    work again. The outcome arrives as ops of the client, which the session passes to the ``receive_*`` methods.
 
     The gateway chooses the ids of the works, independently of the ids of the client's own ops.
     """
@@ -53,8 +53,7 @@ class WorkTable:
         self._tasks = tasks
         self._works: dict[int, ClientWork] = {}
         self._last_id = 0
-        # This maps each function that the client serves to the ids of its running calls.
-        self._functions: dict[ExternalFunction, set[int]] = {}
+        self._call_ids_by_function: dict[ExternalFunction, set[int]] = {}
 
     def add(self, work: ClientWork) -> int:
         """Register a message that the client must answer, and return its id. The caller must ``remove`` it later."""
@@ -62,44 +61,44 @@ class WorkTable:
         self._works[self._last_id] = work
         return self._last_id
 
-    def remove(self, number: int) -> None:
+    def remove(self, work_id: int) -> None:
         """Forget a message whose handler has ended. If the client has not answered it, cancel the client's work."""
-        work = self._works.pop(number)
+        work = self._works.pop(work_id)
         # This has no effect if the client has answered, or if the handler was cancelled while it awaited the answer.
-        work.ended.cancel()
+        work.outcome.cancel()
         # The requester has given up, so tell the client to stop.
-        if work.ended.cancelled():
-            self._buffer.emit(op.CancelOp(number))
+        if work.outcome.cancelled():
+            self._buffer.emit(op.CancelOp(work_id))
 
-    def take_answer(self, ended: op.AnswerOp | op.DoneOp | op.EndOp) -> None:
+    def receive_answer(self, final_op: op.AnswerOp | op.DoneOp | op.EndOp) -> None:
         """Handle the client's final op for a message: its answer, its acknowledgement, or the end of its stream."""
-        work = self._works.get(ended.id)
+        work = self._works.get(final_op.id)
         # The work is gone if the requester has given up.
         if work is None:
             return
         answer = None
-        if isinstance(ended, op.AnswerOp):
-            answer = check_content(ended.text, ended.data)
-            work.encoding = encoding_in(ended, answer)
+        if isinstance(final_op, op.AnswerOp):
+            answer = check_content(final_op.text, final_op.data)
+            work.encoding = encoding_in(final_op, answer)
             # A Python requester that has sent MessagePack expects it back, so the client's text is converted.
-            if work.packs_text and ended.data is None:
-                answer = pack_text(ended.text, work.encoding)
+            if work.packs_text and final_op.data is None:
+                answer = pack_text(final_op.text, work.encoding)
                 work.encoding = Encoding.PACKED
         work.end(answer)
 
-    def take_item(self, item: op.ItemOp) -> None:
+    def receive_item(self, item: op.ItemOp) -> None:
         work = self._works.get(item.id)
         if work is not None:
             payload = check_content(item.text, item.data)
             work.add(pack_text(item.text, Encoding.JSON) if work.packs_text and item.data is None else payload)
 
-    def take_error(self, failed: op.ErrorOp) -> None:
+    def receive_error(self, failed: op.ErrorOp) -> None:
         # Ids begin at 1, so an error without an id matches no work.
         self.abort(failed.id or 0, f"{failed.error}: {failed.text}" if failed.text else failed.error)
 
-    def abort(self, number: int, reason: str) -> None:
+    def abort(self, work_id: int, reason: str) -> None:
         """Make the handler that waits for this work raise ``ClientError``."""
-        work = self._works.get(number)
+        work = self._works.get(work_id)
         if work is not None:
             work.end(error=ClientError(reason))
 
@@ -107,7 +106,7 @@ class WorkTable:
         for work in list(self._works.values()):
             work.end(error=ClientGone(GONE))
 
-    def take_progress(self, progress: op.ProgressOp) -> None:
+    def receive_progress(self, progress: op.ProgressOp) -> None:
         work = self._works.get(progress.id)
         if work is not None:
             self._tasks.spawn(self._forward_progress(work.message, progress))
@@ -122,26 +121,31 @@ class WorkTable:
 
     async def serve(self, request: op.ServeOp) -> Reply:
         """Serve a function of the client in the mesh, until the client cancels the op."""
-        calls: set[int] = set()
-        invoke = partial(self._invoke, request, calls)
+        call_ids: set[int] = set()
+        invoke = partial(self._invoke, request, call_ids)
         function = ExternalFunction(
             self._caller, request.name, request.function, invoke, self._tasks, self._buffer.emit_refusal
         )
-        self._functions[function] = calls
+        self._call_ids_by_function[function] = call_ids
         try:
             self._buffer.emit(op.ServingOp(request.id))
             return await asyncio.Future[Reply]()  # Only cancellation ends this op.
         finally:
-            self._abort_calls(self._functions.pop(function))
+            self._abort_calls(self._call_ids_by_function.pop(function))
             function.close()
 
     async def _invoke(
-        self, served: op.ServeOp, calls: set[int], message: AgentMessage, arguments: bytes, on_end: Callable[[], None]
+        self,
+        served: op.ServeOp,
+        call_ids: set[int],
+        message: AgentMessage,
+        arguments: bytes,
+        on_end: Callable[[], None],
     ) -> AsyncGenerator[bytes]:
-        """Send one call to the client, and yield its results. ``calls`` has the ids of the function's running calls."""
+        """Send one call to the client, and yield its results. ``call_ids`` has the function's running calls."""
         work = ClientWork(message)
-        number = self.add(work)
-        calls.add(number)
+        work_id = self.add(work)
+        call_ids.add(work_id)
         try:
             if len(arguments) > op.MAX_PAYLOAD_BYTES:
                 raise InvalidArguments(
@@ -150,10 +154,10 @@ class WorkTable:
                 )
             await self._buffer.wait_for_room()
             # The call may have been aborted during the wait.
-            if not work.ended.done():
+            if not work.outcome.done():
                 text, data = content_of(arguments)
                 call = op.MessageOp(
-                    id=number,
+                    id=work_id,
                     from_agent=str(message.from_agent),
                     node=message.sender_node or self._caller.network.node_id,
                     kind="stream" if served.function.stream else "request",
@@ -164,29 +168,29 @@ class WorkTable:
                 )
                 self._buffer.emit(call)
             if not served.function.stream:
-                yield await work.ended or b""
+                yield await work.outcome or b""
                 return
-            async with aclosing(work.items(lambda count: self._buffer.emit(op.TakenOp(number, count)))) as items:
+            async with aclosing(work.items(lambda count: self._buffer.emit(op.TakenOp(work_id, count)))) as items:
                 async for item in items:
                     yield item
         finally:
-            calls.remove(number)
-            self.remove(number)
+            call_ids.remove(work_id)
+            self.remove(work_id)
             on_end()
 
-    def _abort_calls(self, calls: set[int]) -> None:
-        for number in sorted(calls):
-            self._works[number].end(error=ExternalWorkerLost())
-            self._buffer.emit(op.CancelOp(number))
+    def _abort_calls(self, call_ids: set[int]) -> None:
+        for work_id in sorted(call_ids):
+            self._works[work_id].end(error=ExternalWorkerLost())
+            self._buffer.emit(op.CancelOp(work_id))
 
     def withdraw_functions(self) -> None:
         """Stop serving the functions of a disconnected client until it returns, and fail their running calls."""
-        for function, calls in self._functions.items():
+        for function, call_ids in self._call_ids_by_function.items():
             function.set_away(is_away=True)
-            self._abort_calls(calls)
+            self._abort_calls(call_ids)
 
     def restore_functions(self) -> None:
-        for function in self._functions:
+        for function in self._call_ids_by_function:
             function.set_away(is_away=False)
 
 
@@ -216,7 +220,7 @@ class ClientReceiver:
         self._tasks = tasks
         self._sender = sender
         self._works = works
-        self._published = published
+        self._op_cache = published
         self.backlog = EventBacklog(buffer, pool, self._encode)
 
     async def register_agent(
@@ -274,10 +278,10 @@ class ClientReceiver:
         """Pass a message on to the client. One without ``to_agent`` was published or broadcast, and needs no answer."""
         if message.to_agent is None:
             return self._deliver_published(message) if self._may_receive(message) else None
-        return self._items_of_client(message) if message.is_stream else self._deliver(message)
+        return self._deliver_stream_request(message) if message.is_stream else self._deliver_and_await_answer(message)
 
     def _handle_durable(self, pattern: str, message: AgentMessage) -> Awaitable[AgentMessage] | None:
-        return self._deliver(message, pattern) if is_event(message, pattern) else None
+        return self._deliver_and_await_answer(message, pattern) if is_event(message, pattern) else None
 
     def _may_receive(self, message: AgentMessage) -> bool:
         return self.subscriptions is None or self.subscriptions.may_receive(message.group)
@@ -304,10 +308,10 @@ class ClientReceiver:
 
         if is_newest:
             if not has_reserve:
-                return self._deliver_later(message)
+                return self._deliver_when_room(message)
             line = self._encode(message, is_newest=True)
             self._buffer.add(line)
-            return self._buffer.acknowledged(line)
+            return self._buffer.wait_until_acknowledged(line)
 
         # An urgent message may pass the backlog, unless an earlier urgent one waits there.
         is_urgent = message.priority >= MessagePriority.HIGH
@@ -319,7 +323,7 @@ class ClientReceiver:
             self._buffer.add(self._encode(message))
         return None
 
-    async def _deliver_later(self, message: AgentMessage) -> None:
+    async def _deliver_when_room(self, message: AgentMessage) -> None:
         with suppress(ClientGone):
             await self._buffer.wait_for_room()
             if not self._may_receive(message):
@@ -329,14 +333,14 @@ class ClientReceiver:
                 await delivery
 
     def _encode(self, message: AgentMessage, *, is_newest: bool = False) -> op.Line:
-        return self._published.line(self._buffer.codec, message, is_newest=is_newest, with_details=self.wants_details)
+        return self._op_cache.line(self._buffer.codec, message, is_newest=is_newest, with_details=self.wants_details)
 
     def prune_backlog(self) -> None:
         """Drop the waiting messages that the client no longer wants, or may no longer receive."""
-        self.backlog.retain(self._wants_all_of)
+        self.backlog.retain(self._keeps_backlog_of)
         self.backlog.drain_soon()
 
-    def _wants_all_of(self, group: str | None) -> bool:
+    def _keeps_backlog_of(self, group: str | None) -> bool:
         subscriptions = self.subscriptions
         if group is None or subscriptions is None:
             return True
@@ -345,24 +349,24 @@ class ClientReceiver:
 
     # -- messages that the client must answer --------------------------------------------------------------------------
 
-    async def _deliver(self, message: AgentMessage, subscription: str = "") -> AgentMessage:
+    async def _deliver_and_await_answer(self, message: AgentMessage, subscription: str = "") -> AgentMessage:
         """Send a message to the client, and return its answer. ``subscription`` is a durable group's pattern."""
         kind = "request" if message.message_type is MessageType.QUERY else "message"
-        number, work = await self._begin_work(message, kind, subscription)
+        work_id, work = await self._begin_work(message, kind, subscription)
         try:
-            return encoded_answer(await work.ended or b"", work.encoding)
+            return encoded_answer(await work.outcome or b"", work.encoding)
         finally:
-            self._works.remove(number)
+            self._works.remove(work_id)
 
-    async def _items_of_client(self, message: AgentMessage) -> AsyncIterator[bytes]:
+    async def _deliver_stream_request(self, message: AgentMessage) -> AsyncIterator[bytes]:
         """Send a request for a stream to the client, and yield the items that it sends back."""
-        number, work = await self._begin_work(message, "stream")
+        work_id, work = await self._begin_work(message, "stream")
         try:
-            async with aclosing(work.items(lambda count: self._buffer.emit(op.TakenOp(number, count)))) as items:
+            async with aclosing(work.items(lambda count: self._buffer.emit(op.TakenOp(work_id, count)))) as items:
                 async for item in items:
                     yield item
         finally:
-            self._works.remove(number)
+            self._works.remove(work_id)
 
     async def _begin_work(self, message: AgentMessage, kind: str, subscription: str = "") -> tuple[int, ClientWork]:
         """Send a message that the client must answer. Returns its id, and the work that receives the answer."""
@@ -374,11 +378,11 @@ class ClientReceiver:
         if has_chosen_id and not self._caller.may(Act.OFFER, self.agent_id):
             raise ClientError(f"the receiver is no longer allowed to offer the agent id {self.agent_id}")
         work = ClientWork(message, packs_text=expects_packed(self._caller.network, message))
-        number = self._works.add(work)
+        work_id = self._works.add(work)
         text, data = content_of(message.payload)
         self._buffer.emit(
             op.MessageOp(
-                id=number,
+                id=work_id,
                 from_agent=str(message.from_agent),
                 node=message.sender_node or self._caller.network.node_id,
                 kind=kind,
@@ -393,4 +397,4 @@ class ClientReceiver:
                 **format_fields(self._buffer.codec, message),
             )
         )
-        return number, work
+        return work_id, work

@@ -68,7 +68,7 @@ CHECK_S: Final = 5.0
 # The node has left the mesh, and may return.
 CLOSE_RESTART: Final = 1012
 # The client has done something wrong, such as violating the protocol. This is the default code.
-CLOSE_WRONG: Final = 4400
+CLOSE_CLIENT_ERROR: Final = 4400
 # The client's token is invalid, expired or revoked.
 CLOSE_TOKEN: Final = 4401
 # The session continues over another connection.
@@ -89,10 +89,10 @@ class ConnectionClosing(Exception):
         self.text = text
 
     @classmethod
-    def because(cls, error: NetworkError) -> ConnectionClosing:
+    def from_error(cls, error: NetworkError) -> ConnectionClosing:
         """The close code and the reason for an error after which the connection cannot continue."""
         codes = {Unauthenticated: CLOSE_TOKEN, Overloaded: CLOSE_FULL, NotJoined: CLOSE_RESTART}
-        return cls(codes.get(type(error), CLOSE_WRONG), api_name_of(error), str(error))
+        return cls(codes.get(type(error), CLOSE_CLIENT_ERROR), api_name_of(error), str(error))
 
 
 class SessionEntry:
@@ -103,7 +103,7 @@ class SessionEntry:
         self.session = session
         self.connection: WebSocketConnection | None = None
         # While the client is disconnected, this timer starts the next step towards the session's end.
-        self.ending: asyncio.TimerHandle | None = None
+        self.expiry_timer: asyncio.TimerHandle | None = None
 
 
 class SessionTable:
@@ -120,7 +120,7 @@ class SessionTable:
         self._gateway = gateway
         self._sessions: dict[str, SessionEntry] = {}
         # These sessions have no connection. The one that has waited longest comes first.
-        self._away: dict[str, SessionEntry] = {}
+        self._disconnected: dict[str, SessionEntry] = {}
         self._published = PublishedOpCache()
         self._closing_sessions: set[asyncio.Task[None]] = set()
         self._check_timer: asyncio.TimerHandle | None = None
@@ -138,26 +138,29 @@ class SessionTable:
         entry = self._sessions.get(hello.session)
         is_resumed = entry is not None and entry.session.codec is connection.codec
         if entry is None or not is_resumed:
-            entry = await self._begin(hello, connection)
+            entry = await self._create_session(hello, connection)
         else:
-            try:
-                entry.session.use_token(hello.token, connection.address)
-                entry.session.resume(hello.received)
-            except NetworkError as error:
-                raise ConnectionClosing.because(error) from None
-            if entry.connection is not None:
-                entry.connection.close_soon(
-                    ConnectionClosing(CLOSE_ELSEWHERE, "Elsewhere", "the session was resumed on a new connection")
-                )
-            if entry.ending is not None:
-                entry.ending.cancel()
-            self._away.pop(entry.name, None)
+            self._resume(entry, hello, connection)
         entry.connection = connection
         if self._check_timer is None:
             self._check_later()
         return entry, is_resumed
 
-    async def _begin(self, hello: HelloOp, connection: WebSocketConnection) -> SessionEntry:
+    def _resume(self, entry: SessionEntry, hello: HelloOp, connection: WebSocketConnection) -> None:
+        try:
+            entry.session.use_token(hello.token, connection.address)
+            entry.session.resume(hello.received)
+        except NetworkError as error:
+            raise ConnectionClosing.from_error(error) from None
+        if entry.connection is not None:
+            entry.connection.close_soon(
+                ConnectionClosing(CLOSE_ELSEWHERE, "Elsewhere", "the session was resumed on a new connection")
+            )
+        if entry.expiry_timer is not None:
+            entry.expiry_timer.cancel()
+        self._disconnected.pop(entry.name, None)
+
+    async def _create_session(self, hello: HelloOp, connection: WebSocketConnection) -> SessionEntry:
         session = None
         try:
             caller = self._gateway.caller(hello.token, Frontend.WEBSOCKET, connection.address)
@@ -170,56 +173,58 @@ class SessionTable:
             )
             session.receiver.wants_details = hello.details
             if hello.agent_id is not None:
-                await self._release_id(str(hello.agent_id), session.caller.name)
+                await self._free_agent_id(str(hello.agent_id), session.caller.name)
             wants_agent = hello.agent or hello.capabilities or hello.agent_id is not None
             if wants_agent:
                 await session.receiver.register_agent(hello.agent_id, hello.capabilities, hello.metadata)
         except NetworkError as error:
             if session is not None:
                 await session.close()
-            raise ConnectionClosing.because(error) from None
+            raise ConnectionClosing.from_error(error) from None
         entry = SessionEntry(secrets.token_urlsafe(18), session)
         self._sessions[entry.name] = entry
         return entry
 
-    async def _release_id(self, agent_id: str, token_name: str) -> None:
+    async def _free_agent_id(self, agent_id: str, token_name: str) -> None:
         """End the disconnected session that has this agent id, because its program has restarted."""
-        for entry in list(self._away.values()):
+        for entry in list(self._disconnected.values()):
             if entry.session.receiver.agent_id == agent_id and entry.session.caller.name == token_name:
                 await asyncio.wait([self._end(entry)])
 
     def _make_room(self) -> None:
         if len(self._sessions) >= MAX_SESSIONS:
-            if not self._away:
+            if not self._disconnected:
                 text = f"this gateway is at its limit of {MAX_SESSIONS} clients: use another node's gateway"
                 raise ConnectionClosing(CLOSE_FULL, "TooManyClients", text)
-            self._end(next(iter(self._away.values())))
+            self._end(next(iter(self._disconnected.values())))
 
-    def leave(self, entry: SessionEntry, connection: WebSocketConnection, *, is_final: bool) -> None:
+    def connection_ended(self, entry: SessionEntry, connection: WebSocketConnection, *, ends_session: bool) -> None:
         """Handle the end of a connection. The session waits for the next one, unless the client has left."""
         if entry.connection is not connection:
             return
         entry.connection = None
-        if is_final:
+        if ends_session:
             self._end(entry)
         else:
-            self._away[entry.name] = entry
-            entry.ending = asyncio.get_running_loop().call_later(FUNCTIONS_AWAY_S, self._withdraw_functions, entry)
+            self._disconnected[entry.name] = entry
+            entry.expiry_timer = asyncio.get_running_loop().call_later(
+                FUNCTIONS_AWAY_S, self._withdraw_functions, entry
+            )
 
     def _withdraw_functions(self, entry: SessionEntry) -> None:
         entry.session.works.withdraw_functions()
-        entry.ending = asyncio.get_running_loop().call_later(AWAY_S - FUNCTIONS_AWAY_S, self._mark_away, entry)
+        entry.expiry_timer = asyncio.get_running_loop().call_later(AWAY_S - FUNCTIONS_AWAY_S, self._mark_away, entry)
 
     def _mark_away(self, entry: SessionEntry) -> None:
         """Handle a client that is disconnected for longer than a short break."""
         entry.session.receiver.set_away(is_away=True)
-        entry.ending = asyncio.get_running_loop().call_later(self.window_s - AWAY_S, self._end, entry)
+        entry.expiry_timer = asyncio.get_running_loop().call_later(self.window_s - AWAY_S, self._end, entry)
 
     def _end(self, entry: SessionEntry) -> asyncio.Task[None]:
-        if entry.ending is not None:
-            entry.ending.cancel()
+        if entry.expiry_timer is not None:
+            entry.expiry_timer.cancel()
         entry.connection = None
-        self._away.pop(entry.name, None)
+        self._disconnected.pop(entry.name, None)
         del self._sessions[entry.name]
         closing = self._gateway.tasks.spawn(entry.session.close())
         self._closing_sessions.add(closing)
@@ -250,12 +255,12 @@ class SessionTable:
             for entry in list(self._sessions.values()):
                 if entry.connection is not None:
                     entry.connection.close_soon(
-                        ConnectionClosing.because(NotJoined("the gateway's node has left the mesh"))
+                        ConnectionClosing.from_error(NotJoined("the gateway's node has left the mesh"))
                     )
                 self._end(entry)
-        waiting = sum(entry.session.buffer.size for entry in self._away.values())
+        waiting = sum(entry.session.buffer.size for entry in self._disconnected.values())
         while waiting > MAX_AWAY_BYTES:
-            longest = next(iter(self._away.values()))
+            longest = next(iter(self._disconnected.values()))
             waiting -= longest.session.buffer.size
             self._end(longest)
 
@@ -274,13 +279,12 @@ class WebSocketConnection:
         self._receive = receive
         self._send = send
         self._reading: asyncio.Task[None] | None = None
-        self._closing: ConnectionClosing | None = None
-        # If this is true, the session ends with this connection.
-        self._is_final = False
+        self._close_reason: ConnectionClosing | None = None
+        self._ends_session = False
 
     def close_soon(self, closing: ConnectionClosing) -> None:
         """Close this connection, and send the client the reason."""
-        self._closing = closing
+        self._close_reason = closing
         if self._reading is not None:
             self._reading.cancel()
 
@@ -292,15 +296,15 @@ class WebSocketConnection:
                 entry, is_resumed = await self._table.open(hello, self)
                 await self._serve(entry, is_resumed=is_resumed)
         except ConnectionClosing as closing:
-            self._closing = closing
+            self._close_reason = closing
         # The client has disconnected.
         except OSError:
             return
-        if self._closing is not None:
+        if self._close_reason is not None:
             # Do not wait long to send the reason, because the client may not be reading.
             with suppress(TimeoutError, OSError):
                 async with asyncio.timeout(CLOSE_TIMEOUT_S):
-                    await self._send_bye(self._closing)
+                    await self._send_bye(self._close_reason)
 
     async def _read_hello(self) -> HelloOp | None:
         """Read the first op. None if the client has disconnected. Raises ``ConnectionClosing``."""
@@ -309,7 +313,9 @@ class WebSocketConnection:
                 event = await self._receive()
         except TimeoutError:
             raise ConnectionClosing(
-                CLOSE_WRONG, "Silence", f"the client sent no 'hello' message within {HELLO_TIMEOUT_S:g} s of connecting"
+                CLOSE_CLIENT_ERROR,
+                "Silence",
+                f"the client sent no 'hello' message within {HELLO_TIMEOUT_S:g} s of connecting",
             ) from None
         if event["type"] != "websocket.receive":
             return None
@@ -317,11 +323,11 @@ class WebSocketConnection:
             hello = self.codec.decode(_content(event))
         except msgspec.DecodeError as error:
             raise ConnectionClosing(
-                CLOSE_WRONG, "UsageError", f"the first message must be a 'hello': {error}"
+                CLOSE_CLIENT_ERROR, "UsageError", f"the first message must be a 'hello': {error}"
             ) from None
         if not isinstance(hello, HelloOp):
             raise ConnectionClosing(
-                CLOSE_WRONG, "UsageError", 'the first message must be a \'hello\', as in {"op": "hello"}'
+                CLOSE_CLIENT_ERROR, "UsageError", 'the first message must be a \'hello\', as in {"op": "hello"}'
             )
         hello.token = hello.token or self._token
         return hello
@@ -331,7 +337,7 @@ class WebSocketConnection:
         try:
             session.caller.check_valid()
         except Unauthenticated as error:
-            self.close_soon(ConnectionClosing.because(error))
+            self.close_soon(ConnectionClosing.from_error(error))
 
     async def _serve(self, entry: SessionEntry, *, is_resumed: bool) -> None:
         """Welcome the client, and serve it. Raises ``ConnectionClosing``, or ``OSError`` if it has disconnected."""
@@ -352,14 +358,14 @@ class WebSocketConnection:
             session.buffer.connect(self._send, session.caller.is_valid)
             self._reading = asyncio.ensure_future(self._read(session))
             # The connection may have been closed while the welcome was being sent.
-            if self._closing is None:
+            if self._close_reason is None:
                 await asyncio.wait((self._reading,))
         finally:
             stop_listening()
             session.buffer.disconnect(self._send)
             if self._reading is not None:
                 self._reading.cancel()
-            self._table.leave(entry, self, is_final=self._is_final)
+            self._table.connection_ended(entry, self, ends_session=self._ends_session)
         if self._reading.done() and not self._reading.cancelled():
             # Raise the error that has ended the reading, if there was one.
             self._reading.result()
@@ -376,14 +382,14 @@ class WebSocketConnection:
                     text = "the client keeps sending requests without reading or acknowledging the responses"
                     raise ConnectionClosing(CLOSE_SLOW, "BufferFull", text)
             except Unauthenticated as error:
-                raise ConnectionClosing.because(error) from None
+                raise ConnectionClosing.from_error(error) from None
             except UsageError as error:
-                self._is_final = True
-                raise ConnectionClosing.because(error) from None
+                self._ends_session = True
+                raise ConnectionClosing.from_error(error) from None
             except ConnectionClosing:
-                self._is_final = True
+                self._ends_session = True
                 raise
-        self._is_final = event.get("code") in FINAL_CLOSE_CODES
+        self._ends_session = event.get("code") in FINAL_CLOSE_CODES
 
     async def _send_bye(self, closing: ConnectionClosing) -> None:
         logger.info("disconnected a WebSocket client: %s", closing.text)

@@ -41,7 +41,7 @@ STREAM_BYTES: Final = 1024 * 1024
 class ResumeBuffer:
     """The ops for a client that it has not acknowledged yet.
 
-    Ops have no sequence numbers: both sides count them. An op is first *waiting*, then *sent*, and is dropped when the
+    Ops have no sequence numbers: both sides count them. An op is first *unsent*, then *sent*, and is dropped when the
     client acknowledges a count that includes it. A new connection names the client's count, and the rest is sent again.
     The buffer's size is also the backpressure signal: see ``is_full`` and ``wait_for_room``.
     """
@@ -50,17 +50,17 @@ class ResumeBuffer:
         self._tasks = tasks
         self.codec = codec
         self._loop = asyncio.get_running_loop()
-        self._waiting: deque[Line] = deque()
+        self._unsent: deque[Line] = deque()
         self._sent: deque[Line] = deque()
         # The gateway's own acknowledgements wait here. They are not counted, and are never sent again.
         self._uncounted: list[Line] = []
-        self._acknowledged = 0
+        self._acknowledged_count = 0
         # These tasks wait for room, or for the acknowledgement of an op.
         self._waiters: list[asyncio.Future[None]] = []
         # The current connection, or None while the client is disconnected.
         self._sender: _Sender | None = None
         self._is_closed = False
-        # The waiting and sent ops have this total length.
+        # The unsent and sent ops have this total length.
         self.size = 0
 
     # -- connections ---------------------------------------------------------------------------------------------------
@@ -75,7 +75,7 @@ class ResumeBuffer:
         self.acknowledge(received)
         # The old connection must not take any more ops.
         self._sender = None
-        self._waiting.extendleft(reversed(self._sent))
+        self._unsent.extendleft(reversed(self._sent))
         self._sent.clear()
         self._uncounted.clear()
 
@@ -91,43 +91,43 @@ class ResumeBuffer:
 
     def _flush_soon(self) -> None:
         sender = self._sender
-        if sender is not None and not sender.is_busy and sender.flushing is None:
-            sender.flushing = self._tasks.spawn(self.flush())
+        if sender is not None and not sender.is_sending and sender.flush_task is None:
+            sender.flush_task = self._tasks.spawn(self.flush())
 
     async def flush(self) -> None:
-        """Send the waiting ops, unless another task is sending them."""
+        """Send the unsent ops, unless another task is sending them."""
         sender = self._sender
-        if sender is None or sender.is_busy:
+        if sender is None or sender.is_sending:
             return
-        sender.is_busy = True
+        sender.is_sending = True
         try:
             # A new connection can replace this one during each send.
             while sender is self._sender:
-                has_ops = self._waiting or self._uncounted
+                has_ops = self._unsent or self._uncounted
                 if not has_ops or not sender.may_send():
                     break
-                lines = self._take()
+                lines = self._take_batch()
                 if lines:
                     await sender.send(self.codec.message(lines))
         except (OSError, RuntimeError):
             # The connection broke or was closed. The task that reads from it handles that.
             pass
         finally:
-            sender.is_busy = False
-            sender.flushing = None
+            sender.is_sending = False
+            sender.flush_task = None
 
-    def _take(self) -> list[Line]:
+    def _take_batch(self) -> list[Line]:
         """The next ops to send; empty if there are none."""
         if self._uncounted:
             uncounted = self._uncounted
             self._uncounted = []
             return uncounted
-        waiting = self._waiting
+        unsent = self._unsent
         sent = self._sent
         lines = []
         size = 0
-        while waiting and size < BATCH_BYTES:
-            line = waiting.popleft()
+        while unsent and size < BATCH_BYTES:
+            line = unsent.popleft()
             sent.append(line)
             lines.append(line)
             size += len(line)
@@ -135,17 +135,17 @@ class ResumeBuffer:
 
     # -- ops -----------------------------------------------------------------------------------------------------------
 
-    def put(self, line: Line) -> None:
+    def add_without_flush(self, line: Line) -> None:
         """Store an op. Unlike ``add``, this schedules no sending, so the caller must ``flush``."""
         self.size += len(line)
-        self._waiting.append(line)
+        self._unsent.append(line)
 
     def add(self, line: Line) -> None:
         """Store an op, and schedule its sending."""
         self.size += len(line)
-        self._waiting.append(line)
+        self._unsent.append(line)
         # If other ops were already waiting, their flush sends this one too.
-        if len(self._waiting) == 1:
+        if len(self._unsent) == 1:
             self._flush_soon()
 
     def emit(self, outgoing: Struct) -> None:
@@ -162,9 +162,9 @@ class ResumeBuffer:
 
     def retain(self, keeps: Callable[[Line], bool]) -> None:
         """Drop the unsent ops that ``keeps`` rejects."""
-        waiting = self._waiting
-        self._waiting = deque(filter(keeps, self._waiting))
-        self.size -= sum(map(len, waiting)) - sum(map(len, self._waiting))
+        unsent = self._unsent
+        self._unsent = deque(filter(keeps, self._unsent))
+        self.size -= sum(map(len, unsent)) - sum(map(len, self._unsent))
         self._wake()
 
     def acknowledge(self, count: int) -> None:
@@ -172,16 +172,16 @@ class ResumeBuffer:
 
         Raises ``UsageError`` if the count has decreased, or exceeds what was sent.
         """
-        new = count - self._acknowledged
+        new = count - self._acknowledged_count
         if not 0 <= new <= len(self._sent):
-            total_sent = self._acknowledged + len(self._sent)
+            total_sent = self._acknowledged_count + len(self._sent)
             raise UsageError(
-                f"cannot acknowledge {count} messages: {self._acknowledged} were already acknowledged, and "
+                f"cannot acknowledge {count} messages: {self._acknowledged_count} were already acknowledged, and "
                 f"{total_sent} were sent"
             )
         for _ in range(new):
             self.size -= len(self._sent.popleft())
-        self._acknowledged = count
+        self._acknowledged_count = count
         if self._waiters and (new or not self.is_full):
             self._wake()
 
@@ -199,9 +199,9 @@ class ResumeBuffer:
             self._waiters.append(waiter)
             await waiter
 
-    async def acknowledged(self, line: Line) -> None:
+    async def wait_until_acknowledged(self, line: Line) -> None:
         """Wait until an op is no longer stored, or the buffer is closed."""
-        while not self._is_closed and any(line is stored for stored in chain(self._sent, self._waiting)):
+        while not self._is_closed and any(line is stored for stored in chain(self._sent, self._unsent)):
             waiter: asyncio.Future[None] = self._loop.create_future()
             self._waiters.append(waiter)
             await waiter
@@ -222,14 +222,14 @@ class ResumeBuffer:
 class _Sender:
     """One connection. Only one task at a time sends over it."""
 
-    __slots__ = ("flushing", "is_busy", "may_send", "send")
+    __slots__ = ("flush_task", "is_sending", "may_send", "send")
 
     def __init__(self, send: Send, may_send: Callable[[], bool]) -> None:
         self.send = send
         self.may_send = may_send
-        self.is_busy = False
+        self.is_sending = False
         # This task is set from when a flush is scheduled until it ends.
-        self.flushing: asyncio.Task[None] | None = None
+        self.flush_task: asyncio.Task[None] | None = None
 
 
 class EventBacklog:
@@ -311,7 +311,7 @@ class StreamWindow:
     """Limits how far the writer of a stream may be ahead of its reader."""
 
     def __init__(self, ahead: int) -> None:
-        self._ahead = ahead
+        self._max_items = ahead
         # These are the sizes of the items that the reader has not used yet, and their sum.
         self._sizes: deque[int] = deque()
         self._size = 0
@@ -321,7 +321,7 @@ class StreamWindow:
     async def add(self, size: int) -> None:
         """Wait until one more item may be sent."""
         # An empty window accepts an item of any size.
-        while len(self._sizes) >= self._ahead or (self._sizes and self._size + size > STREAM_BYTES):
+        while len(self._sizes) >= self._max_items or (self._sizes and self._size + size > STREAM_BYTES):
             self._changed.clear()
             await self._changed.wait()
         self._sizes.append(size)
@@ -340,7 +340,7 @@ class StreamWindow:
 
 
 class ClientWork:
-    """A client's work on one message to its agent. ``ended`` has the answer, ``items`` yields the items of a stream."""
+    """A client's work on one message to its agent. ``outcome`` has the answer, and ``items`` yields a stream."""
 
     def __init__(self, message: AgentMessage, *, packs_text: bool = False) -> None:
         """With ``packs_text``, the requester reads MessagePack, so the client's text must be converted."""
@@ -348,20 +348,20 @@ class ClientWork:
         self.packs_text = packs_text
         # The client's answer has this encoding.
         self.encoding = Encoding.BYTES
-        self.ended: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
         self._items: deque[bytes] = deque()
         self._size = 0
         self._wakeup = asyncio.Event()
-        self.ended.add_done_callback(lambda _: self._wakeup.set())
+        self.outcome.add_done_callback(lambda _: self._wakeup.set())
 
     def end(self, answer: bytes | None = None, error: Exception | None = None) -> None:
         """Store the client's answer or error."""
-        if self.ended.done():
+        if self.outcome.done():
             return
         if error is None:
-            self.ended.set_result(answer)
+            self.outcome.set_result(answer)
         else:
-            self.ended.set_exception(error)
+            self.outcome.set_exception(error)
 
     def add(self, item: bytes) -> None:
         """Store an item from the client. Raises ``UsageError`` if the client does not wait for the reader."""
@@ -384,8 +384,8 @@ class ClientWork:
                 yield item
                 count += 1
                 taken(count)
-            if self.ended.done():
-                self.ended.result()
+            if self.outcome.done():
+                self.outcome.result()
                 return
             self._wakeup.clear()
             await self._wakeup.wait()

@@ -103,7 +103,7 @@ class OpenOps:
                 "more: read faster"
             )
             line = self._buffer.codec.encode(op.ErrorOp("BufferFull", text, op_id))
-        self._buffer.put(line)
+        self._buffer.add_without_flush(line)
 
     def cancel(self, cancel: op.CancelOp) -> None:
         # Remove the task here, because one that is cancelled before it starts never runs its ``finally`` block.

@@ -20,7 +20,7 @@ from msgspec import Struct
 from zmesh import Agent, UsageError
 from zmesh.base.model import now_ms
 from zmesh.frontend.authorization import Caller
-from zmesh.frontend.json_input import outline
+from zmesh.frontend.json_input import salvage_fields
 from zmesh.frontend.state import ClientState, KeyState
 from zmesh.gateway.services.functions import visible_events
 from zmesh.gateway.services.gateway import Gateway
@@ -97,12 +97,12 @@ class ClientSession:
             op.PingOp: self._emit_ack,
             op.CancelOp: self._open_ops.cancel,
             op.TakenOp: self._sender.taken,
-            op.AnswerOp: self.works.take_answer,
-            op.DoneOp: self.works.take_answer,
-            op.EndOp: self.works.take_answer,
-            op.ItemOp: self.works.take_item,
-            op.ErrorOp: self.works.take_error,
-            op.ProgressOp: self.works.take_progress,
+            op.AnswerOp: self.works.receive_answer,
+            op.DoneOp: self.works.receive_answer,
+            op.EndOp: self.works.receive_answer,
+            op.ItemOp: self.works.receive_item,
+            op.ErrorOp: self.works.receive_error,
+            op.ProgressOp: self.works.receive_progress,
         }
         self._stop_listening = caller.listen(self._rights_changed)
 
@@ -306,9 +306,9 @@ def _id_of(line: Line) -> int | None:
     try:
         if isinstance(line, bytes):
             found = msgspec.msgpack.decode(line, type=_Numbered)
-        elif fields := outline(line):
+        elif fields := salvage_fields(line):
             found = msgspec.convert(fields, _Numbered)
-        else:  # The line is too long for ``outline``.
+        else:  # The line is too long for ``salvage_fields``.
             found = msgspec.json.decode(line, type=_Numbered)
     except (msgspec.DecodeError, RecursionError, UnicodeError):
         return None

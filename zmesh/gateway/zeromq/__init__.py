@@ -8,6 +8,7 @@ token. The frontend needs none of the HTTP libraries.
 - ``session.py``: queues and answers the requests of one connection.
 - ``messages.py``: the frames of Majordomo, and the encodings of their bodies.
 - ``operations.py``: function calls and the built-in services.
+- ``arguments.py``: the arguments of those services.
 - ``delivery.py``: subscriptions, and the acknowledgements of their events.
 - ``agents.py``: the agent that a client has registered.
 - ``workers.py``: a Majordomo worker as a function of the mesh.

@@ -21,10 +21,7 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
-
-import msgspec
-from msgspec import Raw, Struct, field
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from zmesh import (
     Agent,
@@ -33,9 +30,6 @@ from zmesh import (
     ConsistencyLevel,
     Encoding,
     HandlerFailed,
-    InvalidArguments,
-    MessagePriority,
-    MessageType,
     NetworkError,
     NotJoined,
     UnknownAgent,
@@ -52,9 +46,28 @@ from zmesh.frontend.topics import clear_retained, prepare_publish, publish_paylo
 from zmesh.gateway.services import agents, functions
 from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.gateway.services.payloads import expects_packed, for_message, for_request, pack_text
-from zmesh.gateway.services.values import encoding_of, value_to_store
+from zmesh.gateway.services.values import value_to_store
 from zmesh.gateway.websocket.messages import agent_row
 from zmesh.gateway.zeromq.agents import RegisterArguments, ZeromqAgent
+from zmesh.gateway.zeromq.arguments import (
+    AckArguments,
+    AddArguments,
+    BroadcastArguments,
+    CallOptionsFrame,
+    ClearRetainedArguments,
+    GetArguments,
+    JobIdArguments,
+    JobResultArguments,
+    KeyArguments,
+    PrefixArguments,
+    PublishArguments,
+    PutArguments,
+    RequestArguments,
+    SendArguments,
+    ServiceArguments,
+    SpawnArguments,
+    WatchArguments,
+)
 from zmesh.gateway.zeromq.delivery import ZeromqSubscription
 from zmesh.gateway.zeromq.messages import (
     MajordomoRequest,
@@ -79,7 +92,7 @@ ABANDON: Final = b"zmesh.abandon"  # This tells the session that the client no l
 SUBSCRIBE: Final = b"zmesh.subscribe"
 REGISTER: Final = b"zmesh.register"
 WATCH: Final = b"zmesh.watch"
-SUBSCRIPTIONS: Final = frozenset({SUBSCRIBE, REGISTER, WATCH})  # These requests never finish.
+ENDLESS_SERVICES: Final = frozenset({SUBSCRIBE, REGISTER, WATCH})
 # These requests are the writes. They run in order within a connection, or within a lane (see ``MajordomoSession``).
 # They still run after the connection has closed.
 WRITES: Final = frozenset(
@@ -97,144 +110,8 @@ WRITES: Final = frozenset(
 # An acknowledgement also runs after its connection has closed. It is not ordered with the writes, because a write may
 # be waiting for that very acknowledgement.
 SURVIVE_CLOSE: Final = WRITES | {ACK}
-MAX_ACK_IDS: Final = 10_000  # This limits how long one acknowledgement blocks the event loop.
 RECONNECT_S: Final = 10.0  # After the frontend's start, the workers and agents of its last run get this long to return.
 LAST_WRITES_S: Final = 5.0  # An agent outlasts its connection by at most this time, to send its last messages.
-
-
-# -- the arguments of the built-in services ----------------------------------------------------------------------------
-#
-# These fields have the same meaning wherever they occur:
-# - ``reply``: if false, a successful request gets no reply.
-# - ``raw``: return the content as opaque ``data``, and not as a decoded ``value``.
-# - ``details``: also return a key's details, such as the values that were written concurrently.
-# - ``seen``: the vector clock of the version that the client has read.
-
-
-class _Arguments(Struct, forbid_unknown_fields=True):
-    """Rejects unknown fields, so that a misspelled one is not ignored."""
-
-
-class _CallOptions(_Arguments):
-    timeout_s: float | None = None
-    idempotent: bool = False
-
-
-class _WithValue(_Arguments, kw_only=True):
-    """A ``value`` in the encoding of the request, or opaque ``data``."""
-
-    value: Raw = Raw()
-    data: bytes | None = None
-
-    def payload(self, encoding: Encoding) -> tuple[bytes, Encoding]:
-        if bool(self.value) == (self.data is not None):
-            raise InvalidArguments("give either 'value', or 'data' for opaque bytes (base64 in JSON)")
-        return (bytes(self.value), encoding) if self.data is None else (self.data, Encoding.BYTES)
-
-    def message_payload(self, encoding: Encoding) -> tuple[bytes, Encoding]:
-        """Like ``payload``, but a MessagePack value is also validated, because it is sent to other nodes."""
-        payload, encoding = self.payload(encoding)
-        if encoding is Encoding.PACKED:
-            return payload, encoding_of(payload, "packed")
-        return payload, encoding
-
-
-class _FromAgent(_WithValue, kw_only=True):
-    from_agent: int | str | None = field(default=None, name="from")
-
-
-class _Broadcast(_FromAgent):
-    message_type: MessageType = MessageType.COMMAND
-    priority: MessagePriority = MessagePriority.NORMAL
-    ttl_ms: int = 0
-    message_id: str | None = None
-    timestamp: int | None = None
-    reply: bool = True
-
-
-class _Send(_Broadcast, kw_only=True):
-    to: int | str
-    choice: Choice | None = None
-    key: str = ""
-    durable: bool = False
-
-
-class _Request(_FromAgent):
-    to: int | str
-    choice: Choice | None = None
-    key: str = ""
-    priority: MessagePriority = MessagePriority.NORMAL
-    timeout_s: float | None = None
-    idempotent: bool = False
-    raw: bool = False
-
-
-class _Publish(_WithValue):
-    topic: str
-    key: str = ""
-    durable: bool = False
-    retain: bool = False
-    ttl_s: float | None = None
-
-
-class _ClearRetained(_Arguments):
-    topic: str
-    key: str = ""
-
-
-class _Ack(_WithValue):
-    id: int | Annotated[list[int], msgspec.Meta(max_length=MAX_ACK_IDS)]
-    error: Annotated[str, msgspec.Meta(max_length=4096)] | None = None
-    reply: bool = True
-
-
-class _Key(_Arguments):
-    key: str
-    consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
-
-
-class _Get(_Key):
-    raw: bool = False
-    details: bool = False
-
-
-class _Watch(_Arguments):
-    prefix: str = ""
-    consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
-    raw: bool = False
-
-
-class _Put(_FromAgent):
-    key: str
-    details: bool = False
-    consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
-    ttl_s: float | None = None
-    seen: dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]] | None = None
-
-
-class _Add(_Arguments):
-    key: str
-    amount: int = 1
-
-
-class _Prefix(_Arguments):
-    prefix: str = ""
-
-
-class _Spawn(_Arguments):
-    function: str
-    arguments: Raw = Raw()
-    id: str | None = None
-    delay_s: float | None = None
-
-
-class _JobId(_Arguments):
-    id: str
-    function: str | None = None
-
-
-class _JobResult(_JobId):
-    timeout_s: float | None = None
 
 
 # -- performing requests -----------------------------------------------------------------------------------------------
@@ -253,7 +130,7 @@ class MajordomoOperations:
     def __init__(self, gateway: Gateway, caller: Caller, last_writes: Callable[[], Awaitable[None]]) -> None:
         """``last_writes`` waits for the requests that still run after the connection has closed."""
         self._wait_for_last_writes = last_writes
-        self._reconnects_until = gateway.started_at + RECONNECT_S
+        self._reconnect_deadline = gateway.started_at + RECONNECT_S
         self._gateway = gateway
         self._network = gateway.network
         self._caller = caller
@@ -262,7 +139,7 @@ class MajordomoOperations:
         self._state = ClientState(caller, keeps_packed=True)
         # This agent sends for a client that has registered none. It is fetched on first use.
         self._token_agent: Agent | None = None
-        self._registered: dict[int, Agent] = {}
+        self._agents_by_id: dict[int, Agent] = {}
         self._subscriptions: dict[MajordomoRequest, ZeromqSubscription] = {}
         # ``zmesh.ack`` finds a message in these buffers by its number.
         self._buffers: list[EventBuffer] = []
@@ -286,7 +163,7 @@ class MajordomoOperations:
                     scope.reschedule(0)
 
     @asynccontextmanager
-    async def _until_replaced(self, receiver: ZeromqAgent | ZeromqSubscription) -> AsyncIterator[None]:
+    async def _suspended_on_takeover(self, receiver: ZeromqAgent | ZeromqSubscription) -> AsyncIterator[None]:
         """Cancel the block if others take over from an unreachable client, and then wait for the client's return."""
         scope = asyncio.timeout(None)
         self._cancel_scopes[scope] = receiver
@@ -323,7 +200,7 @@ class MajordomoOperations:
         if not name.startswith("zmesh."):
             return await self._call(name, request, send_part)
 
-        if request.service in SUBSCRIPTIONS and not request.options:
+        if request.service in ENDLESS_SERVICES and not request.options:
             await self._serve_forever(name, request, send_part)
         raise _service_error(name, request)
 
@@ -335,7 +212,7 @@ class MajordomoOperations:
         if request.service == REGISTER:
             await self._register(decode_map(request.arguments, RegisterArguments, name), encoding, send_part)
         elif request.service == WATCH:
-            await self._watch(decode_map(request.arguments, _Watch, name), encoding, send_part)
+            await self._watch(decode_map(request.arguments, WatchArguments, name), encoding, send_part)
         else:
             await self._subscribe(request, encoding, send_part)
 
@@ -356,20 +233,22 @@ class MajordomoOperations:
         began = monotonic()
         if timeout_s is None or not 0 < timeout_s < inf:
             return timeout_s
-        if began >= self._reconnects_until:
+        if began >= self._reconnect_deadline:
             return timeout_s
         registry = self._network.registry
 
         def is_known() -> bool:
             return registry.home_of(to) is not None if isinstance(to, int) else registry.is_offered(to.name)
 
-        await registry.table.wait_at_most(is_known, min(timeout_s, self._reconnects_until - began), "the call waited")
+        await registry.table.wait_at_most(is_known, min(timeout_s, self._reconnect_deadline - began), "the call waited")
         return max(timeout_s - (monotonic() - began), TIMER_RESOLUTION_S)
 
     async def _call(self, name: str, request: MajordomoRequest, send_part: SendPart) -> bytes:
         """Call a function, and return its result. A stream's items go out as partial replies, and its result is b""."""
         self._caller.check(Act.ASK, name)
-        options = decode_map(request.options, _CallOptions, "the options") if request.options else _CallOptions()
+        options = (
+            decode_map(request.options, CallOptionsFrame, "the options") if request.options else CallOptionsFrame()
+        )
         to = Capability(name, Choice.LEAST_OUTSTANDING)
         timeout_s = await self._wait_for_reconnect(to, options.timeout_s)
         sender = await self._sender()
@@ -392,13 +271,13 @@ class MajordomoOperations:
             with functions.suggesting_names(self._caller, to, options.timeout_s):
                 raise
 
-    async def _confirm_lanes(self, _: _Arguments, __: Encoding) -> None:
+    async def _confirm_lanes(self, _: ServiceArguments, __: Encoding) -> None:
         """Answer ``zmesh.lanes``. The session has already turned lanes on when the request arrived."""
 
-    async def _functions(self, _: _Arguments, __: Encoding) -> object:
+    async def _functions(self, _: ServiceArguments, __: Encoding) -> object:
         return await functions.functions_for(self._caller)
 
-    async def _agents(self, _: _Arguments, __: Encoding) -> object:
+    async def _agents(self, _: ServiceArguments, __: Encoding) -> object:
         listed = self._network.registry.agents()
         return [agent_row(agent) for agent in listed if not functions.is_hidden(self._caller, agent)]
 
@@ -407,57 +286,57 @@ class MajordomoOperations:
     async def _register(self, given: RegisterArguments, encoding: Encoding, send_part: SendPart) -> NoReturn:
         """Serve ``zmesh.register``. If the agent is replaced in an outage, register it again afterwards."""
         while True:
-            own = await ZeromqAgent.register(
+            client_agent = await ZeromqAgent.register(
                 self._caller, given, self._message_numbers, self._gateway.tasks, self._gateway.burst_pool
             )
-            async with self._until_replaced(own):
-                await self._serve_agent(own, encoding, send_part)
+            async with self._suspended_on_takeover(client_agent):
+                await self._serve_agent(client_agent, encoding, send_part)
 
-    async def _serve_agent(self, own: ZeromqAgent, encoding: Encoding, send_part: SendPart) -> NoReturn:
+    async def _serve_agent(self, client_agent: ZeromqAgent, encoding: Encoding, send_part: SendPart) -> NoReturn:
         """Deliver an agent's messages to the client until cancelled, and then close the agent."""
-        self._registered[own.agent.agent_id] = own.agent
-        self._buffers.append(own.buffer)
+        self._agents_by_id[client_agent.agent.agent_id] = client_agent.agent
+        self._buffers.append(client_agent.buffer)
         try:
-            await own.deliver(encoding, send_part)
+            await client_agent.deliver(encoding, send_part)
         finally:
             try:
                 # Take no new work, but keep the agent for the client's last messages and acknowledgements.
-                own.withdraw()
+                client_agent.withdraw()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(LAST_WRITES_S):
                         await self._wait_for_last_writes()
             finally:
-                self._buffers.remove(own.buffer)
-                del self._registered[own.agent.agent_id]
-                await own.close()
+                self._buffers.remove(client_agent.buffer)
+                del self._agents_by_id[client_agent.agent.agent_id]
+                await client_agent.close()
 
-    def _own_agent(self, given: int | str | None) -> Agent | None:
+    def _registered_agent(self, given: int | str | None) -> Agent | None:
         """The registered agent with this id, or by default the connection's first one. Raises ``UnknownAgent``."""
         if given is None:
-            return next(iter(self._registered.values()), None)
-        agent = self._registered.get(agents.parse_agent_id(given))
+            return next(iter(self._agents_by_id.values()), None)
+        agent = self._agents_by_id.get(agents.parse_agent_id(given))
         if agent is None:
             raise UnknownAgent(f"agent {given} is not registered on this connection: send zmesh.register again")
         return agent
 
     async def _sender(self, given: int | str | None = None) -> Agent:
         """Return the agent that sends for the client: one that it has registered, or else that of its token."""
-        if (own := self._own_agent(given)) is not None:
-            return own
+        if (client_agent := self._registered_agent(given)) is not None:
+            return client_agent
         if self._token_agent is None:
             self._token_agent = await self._gateway.agent_of(self._caller)
         return self._token_agent
 
-    async def _send(self, given: _Broadcast, encoding: Encoding) -> object:
+    async def _send(self, given: BroadcastArguments, encoding: Encoding) -> object:
         """Serve both ``zmesh.send`` and ``zmesh.broadcast``. A broadcast has no destination."""
         to = None
         durable = False
-        if isinstance(given, _Send):
+        if isinstance(given, SendArguments):
             to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
             durable = given.durable
         payload, encoding = given.message_payload(encoding)
         # Await ``_sender`` only if no agent is at hand, which saves a coroutine for each message.
-        sender = self._own_agent(given.from_agent) or self._token_agent
+        sender = self._registered_agent(given.from_agent) or self._token_agent
         if sender is None:
             sender = await self._sender()
         try:
@@ -468,7 +347,7 @@ class MajordomoOperations:
                 raise
         return {"message_id": receipt.message_id} if given.reply else None
 
-    async def _request(self, given: _Request, encoding: Encoding) -> object:
+    async def _request(self, given: RequestArguments, encoding: Encoding) -> object:
         to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
         payload, payload_encoding = given.message_payload(encoding)
         sender = await self._sender(given.from_agent)
@@ -491,7 +370,7 @@ class MajordomoOperations:
 
     # -- topics --------------------------------------------------------------------------------------------------------
 
-    async def _publish(self, given: _Publish, encoding: Encoding) -> object:
+    async def _publish(self, given: PublishArguments, encoding: Encoding) -> object:
         await prepare_publish(self._caller, given.topic)
         payload, encoding = given.message_payload(encoding)
         sender = await self._sender()
@@ -500,7 +379,7 @@ class MajordomoOperations:
         receipt = await publish_payload(self._network, sender, given.topic, payload, encoding, given.key, options)
         return {"message_id": receipt.message_id}
 
-    async def _clear_retained(self, given: _ClearRetained, _: Encoding) -> None:
+    async def _clear_retained(self, given: ClearRetainedArguments, _: Encoding) -> None:
         await clear_retained(self._caller, given.topic, given.key)
 
     async def _subscribe(self, request: MajordomoRequest, encoding: Encoding, send_part: SendPart) -> NoReturn:
@@ -513,26 +392,26 @@ class MajordomoOperations:
             subscription = ZeromqSubscription(self._caller, given, self._message_numbers, self._gateway.burst_pool)
             self._subscriptions[request] = subscription
             self._buffers.append(subscription.buffer)
-            async with self._until_replaced(subscription):
+            async with self._suspended_on_takeover(subscription):
                 try:
                     await subscription.run(encoding, send_part)
                 finally:
                     self._buffers.remove(subscription.buffer)
                     del self._subscriptions[request]
 
-    def repeat(self, request: MajordomoRequest) -> None:
+    def handle_repeated(self, request: MajordomoRequest) -> None:
         """Handle a repeated request. By repeating a subscription, a client confirms that it has read all events."""
         if request in self._subscriptions:
             self._subscriptions[request].confirm()
 
     # -- acknowledgements ----------------------------------------------------------------------------------------------
 
-    async def _ack(self, given: _Ack, encoding: Encoding) -> bool:
+    async def _ack(self, given: AckArguments, encoding: Encoding) -> bool:
         numbers = [given.id] if isinstance(given.id, int) else given.id
-        were_open = [self._end_message(number, given, encoding) for number in numbers]
+        were_open = [self._ack_one(number, given, encoding) for number in numbers]
         return all(were_open)
 
-    def _end_message(self, number: int, given: _Ack, encoding: Encoding) -> bool:
+    def _ack_one(self, number: int, given: AckArguments, encoding: Encoding) -> bool:
         """Acknowledge one message. Returns False if no delivered message with this number is still open."""
         for buffer in self._buffers:
             entry = buffer.entries.get(number)
@@ -542,7 +421,7 @@ class MajordomoOperations:
                 return True
         return False
 
-    def _answer_to(self, request: AgentMessage, given: _Ack, encoding: Encoding) -> AgentMessage | None:
+    def _answer_to(self, request: AgentMessage, given: AckArguments, encoding: Encoding) -> AgentMessage | None:
         """Return the reply that an acknowledgement carries for ``request``, or None if it has no value."""
         if not given.value and given.data is None:
             return None
@@ -553,31 +432,30 @@ class MajordomoOperations:
 
     # -- jobs ----------------------------------------------------------------------------------------------------------
 
-    async def _spawn(self, given: _Spawn, _: Encoding) -> object:
+    async def _spawn(self, given: SpawnArguments, _: Encoding) -> object:
         arguments = for_message(bytes(given.arguments))
         job = await self._jobs.spawn(given.function, arguments, job_id=given.id, delay_s=given.delay_s)
         return {"id": job.id, "is_new": job.is_new}
 
-    async def _status(self, given: _JobId, _: Encoding) -> object:
-        # ``found`` is the job's status at the time of the lookup.
-        return (await self._jobs.job(given.id, given.function)).found
+    async def _status(self, given: JobIdArguments, _: Encoding) -> object:
+        return (await self._jobs.job(given.id, given.function)).status_at_lookup
 
-    async def _result(self, given: _JobResult, encoding: Encoding) -> object:
+    async def _result(self, given: JobResultArguments, encoding: Encoding) -> object:
         job = await self._jobs.job(given.id, given.function)
         return content_fields(await job.result_json(given.timeout_s), Encoding.JSON, encoding)
 
-    async def _cancel(self, given: _JobId, _: Encoding) -> object:
+    async def _cancel(self, given: JobIdArguments, _: Encoding) -> object:
         return await (await self._jobs.job(given.id, given.function)).cancel()
 
     # -- shared state --------------------------------------------------------------------------------------------------
 
-    async def _get(self, given: _Get, encoding: Encoding) -> object:
+    async def _get(self, given: GetArguments, encoding: Encoding) -> object:
         found = await self._state.read(given.key, given.consistency, with_conflicts=given.details)
         if found.value is None:
             raise KeyNotFound(f"the key {given.key!r} has no value with {given.consistency.value} consistency")
         return _key_fields(found, encoding, is_raw=given.raw, with_details=given.details)
 
-    async def _watch(self, given: _Watch, encoding: Encoding, send_part: SendPart) -> NoReturn:
+    async def _watch(self, given: WatchArguments, encoding: Encoding, send_part: SendPart) -> NoReturn:
         await send_part(write({"watching": given.prefix}, encoding is Encoding.JSON))
         async with aclosing(self._state.watch_values(given.prefix, given.consistency, with_conflicts=True)) as changes:
             async for found in changes:
@@ -588,9 +466,9 @@ class MajordomoOperations:
                 await send_part(write(item, encoding is Encoding.JSON))
         raise NotJoined("the gateway's node has left the mesh: repeat the request when it has restarted")
 
-    async def _put(self, given: _Put, encoding: Encoding) -> object:
+    async def _put(self, given: PutArguments, encoding: Encoding) -> object:
         data = value_to_store(*given.payload(encoding))
-        writer = self._own_agent(given.from_agent)
+        writer = self._registered_agent(given.from_agent)
         agent_id = 0 if writer is None else writer.agent_id
         # ``seen`` names the version that the client has read. Without it, the write replaces all concurrent values too.
         if given.seen is None and given.consistency is ConsistencyLevel.EVENTUAL:
@@ -605,15 +483,15 @@ class MajordomoOperations:
             return {"seen": {}} | _key_fields(found, encoding, is_raw=given.data is not None)
         return {"seen": written.seen}
 
-    async def _add(self, given: _Add, _: Encoding) -> object:
+    async def _add(self, given: AddArguments, _: Encoding) -> object:
         if given.amount == 0:
             return await self._state.count(given.key)
         return await self._state.add(given.key, given.amount)
 
-    async def _delete(self, given: _Key, _: Encoding) -> None:
+    async def _delete(self, given: KeyArguments, _: Encoding) -> None:
         await self._state.delete(given.key, given.consistency)
 
-    async def _keys(self, given: _Prefix, _: Encoding) -> object:
+    async def _keys(self, given: PrefixArguments, _: Encoding) -> object:
         return await self._state.keys(given.prefix)
 
 
@@ -621,7 +499,7 @@ def _service_error(name: str, request: MajordomoRequest) -> NetworkError:
     """Return the error for a request to "zmesh.*" that no built-in service accepts."""
     if request.options:
         return UsageError(f"{name} takes all its arguments in one frame, as a JSON object or a MessagePack map")
-    known = ", ".join([*sorted(map(bytes.decode, SUBSCRIPTIONS)), *_SERVICES])
+    known = ", ".join([*sorted(map(bytes.decode, ENDLESS_SERVICES)), *_SERVICES])
     return UnknownFunction(f"there is no service {name!r}: use {known}")
 
 
@@ -633,22 +511,22 @@ def _key_fields(found: KeyState, encoding: Encoding, *, is_raw: bool, with_detai
 
 
 _SERVICES: Final[dict[str, tuple[type, Callable[[MajordomoOperations, Any, Encoding], Awaitable[object]]]]] = {
-    "zmesh.functions": (_Arguments, MajordomoOperations._functions),
-    "zmesh.agents": (_Arguments, MajordomoOperations._agents),
-    "zmesh.publish": (_Publish, MajordomoOperations._publish),
-    "zmesh.clear_retained": (_ClearRetained, MajordomoOperations._clear_retained),
-    "zmesh.send": (_Send, MajordomoOperations._send),
-    "zmesh.broadcast": (_Broadcast, MajordomoOperations._send),
-    "zmesh.request": (_Request, MajordomoOperations._request),
-    "zmesh.ack": (_Ack, MajordomoOperations._ack),
-    "zmesh.lanes": (_Arguments, MajordomoOperations._confirm_lanes),
-    "zmesh.spawn": (_Spawn, MajordomoOperations._spawn),
-    "zmesh.status": (_JobId, MajordomoOperations._status),
-    "zmesh.result": (_JobResult, MajordomoOperations._result),
-    "zmesh.cancel": (_JobId, MajordomoOperations._cancel),
-    "zmesh.get": (_Get, MajordomoOperations._get),
-    "zmesh.put": (_Put, MajordomoOperations._put),
-    "zmesh.add": (_Add, MajordomoOperations._add),
-    "zmesh.delete": (_Key, MajordomoOperations._delete),
-    "zmesh.keys": (_Prefix, MajordomoOperations._keys),
+    "zmesh.functions": (ServiceArguments, MajordomoOperations._functions),
+    "zmesh.agents": (ServiceArguments, MajordomoOperations._agents),
+    "zmesh.publish": (PublishArguments, MajordomoOperations._publish),
+    "zmesh.clear_retained": (ClearRetainedArguments, MajordomoOperations._clear_retained),
+    "zmesh.send": (SendArguments, MajordomoOperations._send),
+    "zmesh.broadcast": (BroadcastArguments, MajordomoOperations._send),
+    "zmesh.request": (RequestArguments, MajordomoOperations._request),
+    "zmesh.ack": (AckArguments, MajordomoOperations._ack),
+    "zmesh.lanes": (ServiceArguments, MajordomoOperations._confirm_lanes),
+    "zmesh.spawn": (SpawnArguments, MajordomoOperations._spawn),
+    "zmesh.status": (JobIdArguments, MajordomoOperations._status),
+    "zmesh.result": (JobResultArguments, MajordomoOperations._result),
+    "zmesh.cancel": (JobIdArguments, MajordomoOperations._cancel),
+    "zmesh.get": (GetArguments, MajordomoOperations._get),
+    "zmesh.put": (PutArguments, MajordomoOperations._put),
+    "zmesh.add": (AddArguments, MajordomoOperations._add),
+    "zmesh.delete": (KeyArguments, MajordomoOperations._delete),
+    "zmesh.keys": (PrefixArguments, MajordomoOperations._keys),
 }

@@ -24,7 +24,7 @@ The kind of a request decides where it waits, and what shares its batch:
     call, subscription   ``_queue``             only this request
     acknowledgement      normally no queue      consecutive acknowledgements
     write                ``_queue``             consecutive writes; such batches run one at a time
-    write, with lanes    ``_lane_queue``        the writes of its lane; different lanes run concurrently
+    write, with lanes    ``_write_queue``       the writes of its lane; different lanes run concurrently
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ from zmesh.gateway.zeromq.messages import MajordomoRequest, error_body
 from zmesh.gateway.zeromq.operations import (
     ABANDON,
     ACK,
+    ENDLESS_SERVICES,
     LANES,
-    SUBSCRIPTIONS,
     SURVIVE_CLOSE,
     WRITES,
     MajordomoOperations,
@@ -125,7 +125,7 @@ class MajordomoSession:
         self._used_slots = 0
         self._held_bytes = 0
         # The requests that never finish are remembered, so that their repetitions are recognized.
-        self._subscriptions: set[MajordomoRequest] = set()
+        self._endless_requests: set[MajordomoRequest] = set()
 
         # Maps each task to the service of its batch's first request, and to the batch.
         self._batches: dict[asyncio.Task[None], tuple[bytes, RequestQueue]] = {}
@@ -143,15 +143,15 @@ class MajordomoSession:
         # A lane exists only while it has writes.
         self._lanes: dict[bytes, WriteLane] = {}
         # With lanes, writes wait here for a slot, and not behind the calls in ``_queue``.
-        self._lane_queue: RequestQueue = deque()
+        self._write_queue: RequestQueue = deque()
         # This many writes wait behind the first one of their lane. They use no slot yet.
         self._waiting_in_lanes = 0
 
         # An abandoned request is identified by its envelope: the frames before the protocol header, such as an id.
-        self._abandoned: set[tuple[bytes, ...]] = set()
-        self._abandoned_check: asyncio.Handle | None = None
+        self._abandoned_envelopes: set[tuple[bytes, ...]] = set()
+        self._abandoned_timer: asyncio.Handle | None = None
 
-        self._stop_listening = caller.listen(self._disconnect_if_revoked)
+        self._stop_watching_rights = caller.listen(self._disconnect_if_revoked)
 
     def _disconnect_if_revoked(self) -> None:
         if not self._caller.is_valid():
@@ -179,7 +179,7 @@ class MajordomoSession:
             self._worker.receive(head, body_frames)
             return
 
-        queued_count = len(self._queue) + len(self._lane_queue) + self._waiting_in_lanes
+        queued_count = len(self._queue) + len(self._write_queue) + self._waiting_in_lanes
         if queued_count >= MAX_QUEUED:
             text = "disconnected the ZeroMQ client %r, which has %d unanswered requests: it must wait for its replies"
             logger.warning(text, self._caller.name, MAX_QUEUED)
@@ -201,7 +201,7 @@ class MajordomoSession:
 
     def _reject(self, request: MajordomoRequest, error: NetworkError) -> None:
         """Queue a request that will only be answered with ``error``."""
-        queue = self._lane_queue if self._uses_lanes and request.service in WRITES else self._queue
+        queue = self._write_queue if self._uses_lanes and request.service in WRITES else self._queue
         # The traceback would keep the request's body in memory.
         queue.append((request, error.with_traceback(None)))
         self._start_queued()
@@ -213,12 +213,12 @@ class MajordomoSession:
             raise MessageTooLarge(
                 f"the request has {size_bytes} bytes, but the limit is {MAX_REQUEST_BYTES}: send it in parts"
             )
-        is_subscription = request.service in SUBSCRIPTIONS
-        if is_subscription and request in self._subscriptions:
+        is_endless = request.service in ENDLESS_SERVICES
+        if is_endless and request in self._endless_requests:
             # Clients repeat their subscriptions, because ZeroMQ hides that it has reconnected.
-            self._operations.repeat(request)
+            self._operations.handle_repeated(request)
             return
-        if is_subscription and len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
+        if is_endless and len(self._endless_requests) >= MAX_SUBSCRIPTIONS:
             raise Overloaded(
                 f"a connection can have {MAX_SUBSCRIPTIONS} subscriptions, agents and watches: use wildcards",
                 TOO_MANY_REQUESTS,
@@ -228,8 +228,8 @@ class MajordomoSession:
             self._enqueue_for_lane(request, size_bytes)
             return
         self._hold_bytes(size_bytes)
-        if is_subscription:
-            self._subscriptions.add(request)
+        if is_endless:
+            self._endless_requests.add(request)
         bypasses_queue = request.service == ACK and self._used_slots < MAX_RUNNING + MAX_EXTRA_ACKS
         has_free_slot = self._used_slots < MAX_RUNNING and not self._queue
         if bypasses_queue or has_free_slot:
@@ -243,10 +243,10 @@ class MajordomoSession:
         if self._held_bytes >= MAX_HELD_BYTES:
             self._check_lane_has_room(request.lane)
         self._hold_bytes(size_bytes)
-        if self._used_slots < MAX_RUNNING_WITH_LANES and not self._lane_queue:
+        if self._used_slots < MAX_RUNNING_WITH_LANES and not self._write_queue:
             self._add_to_lane(request, rejection=None)
         else:
-            self._lane_queue.append((request, None))
+            self._write_queue.append((request, None))
 
     # -- memory limits -------------------------------------------------------------------------------------------------
 
@@ -274,8 +274,8 @@ class MajordomoSession:
     # -- starting requests ---------------------------------------------------------------------------------------------
 
     def _start_queued(self) -> None:
-        if self._lane_queue:
-            self._fill_slots_from(self._lane_queue, MAX_RUNNING_WITH_LANES, self._add_to_lane)
+        if self._write_queue:
+            self._fill_slots_from(self._write_queue, MAX_RUNNING_WITH_LANES, self._add_to_lane)
         if self._queue:
             self._fill_slots_from(self._queue, MAX_RUNNING, self._add_to_batch)
 
@@ -338,30 +338,30 @@ class MajordomoSession:
 
     def _abandon(self, envelope: tuple[bytes, ...]) -> None:
         """Note that the client no longer waits for the request with this envelope."""
-        if not self._abandoned:
-            self._abandoned_check = self._loop.call_later(ABANDONED_CHECK_S, self._check_abandoned)
-        self._abandoned.add(envelope)
+        if not self._abandoned_envelopes:
+            self._abandoned_timer = self._loop.call_later(ABANDONED_CHECK_S, self._check_abandoned)
+        self._abandoned_envelopes.add(envelope)
 
     def _check_abandoned(self) -> None:
         """Let the abandoned requests run, until others need their slots or their memory."""
         is_full = self._held_bytes >= MAX_HELD_BYTES or self._waiting_in_lanes >= MAX_QUEUED // 2
-        if is_full or self._queue or self._lane_queue:
+        if is_full or self._queue or self._write_queue:
             self._cancel_abandoned()
-            self._abandoned.clear()
+            self._abandoned_envelopes.clear()
             return
         # Forget the abandoned requests that have finished meanwhile.
-        self._abandoned &= {request.envelope for _, batch in self._batches.values() for request, _ in batch}
-        if self._abandoned:
-            self._abandoned_check = self._loop.call_later(ABANDONED_CHECK_S, self._check_abandoned)
+        self._abandoned_envelopes &= {request.envelope for _, batch in self._batches.values() for request, _ in batch}
+        if self._abandoned_envelopes:
+            self._abandoned_timer = self._loop.call_later(ABANDONED_CHECK_S, self._check_abandoned)
 
     def _cancel_abandoned(self) -> None:
         """Drop the abandoned requests that are waiting, and cancel the running ones, except writes outside a lane."""
         self._remove_abandoned(self._queue)
-        self._remove_abandoned(self._lane_queue)
+        self._remove_abandoned(self._write_queue)
         for task, (_, batch) in self._batches.items():
             if batch and isinstance(batch, WriteLane):
                 self._cancel_abandoned_in_lane(batch, task)
-            elif any(self._may_cancel(request) and request.service not in WRITES for request, _ in batch):
+            elif any(self._should_cancel(request) and request.service not in WRITES for request, _ in batch):
                 task.cancel()
 
     def _cancel_abandoned_in_lane(self, lane: WriteLane, task: asyncio.Task[None]) -> None:
@@ -372,20 +372,24 @@ class MajordomoSession:
         self._waiting_in_lanes -= len(removed)
         lane.size_bytes -= sum(request.size_bytes for request in removed)
 
-        if self._may_cancel(running):
+        if self._should_cancel(running):
             # ``_on_batch_done`` continues the lane in a new task.
             lane.is_first_cancelled = True
             task.cancel()
 
-    def _may_cancel(self, request: MajordomoRequest) -> bool:
-        return request.envelope in self._abandoned and request.service != ACK and request.service not in SUBSCRIPTIONS
+    def _should_cancel(self, request: MajordomoRequest) -> bool:
+        return (
+            request.envelope in self._abandoned_envelopes
+            and request.service != ACK
+            and request.service not in ENDLESS_SERVICES
+        )
 
     def _remove_abandoned(self, waiting: RequestQueue) -> list[MajordomoRequest]:
         """Remove the abandoned requests from a queue, and return them. The others keep their order."""
         removed = []
         for _ in range(len(waiting)):
             request, rejection = waiting.popleft()
-            if self._may_cancel(request):
+            if self._should_cancel(request):
                 self._release_bytes(request.size_bytes)
                 removed.append(request)
             else:
@@ -398,7 +402,7 @@ class MajordomoSession:
         """If the connection has closed, wait for the requests that survive it."""
         while not self._connection.is_open:
             self._flush()
-            tasks = [task for task, (service, _) in self._batches.items() if service not in SUBSCRIPTIONS]
+            tasks = [task for task, (service, _) in self._batches.items() if service not in ENDLESS_SERVICES]
             if not tasks:
                 return
             await asyncio.wait(tasks)
@@ -483,8 +487,8 @@ class MajordomoSession:
         batch.popleft()
         if isinstance(batch, WriteLane):
             self._advance_lane(batch, request)
-        if request.service in SUBSCRIPTIONS:
-            self._subscriptions.discard(request)
+        if request.service in ENDLESS_SERVICES:
+            self._endless_requests.discard(request)
         self._replies.append((frames, size_bytes))
         if not batch:
             self._flush()
@@ -552,17 +556,17 @@ class MajordomoSession:
             was_running = task.cancel()
             if was_running:
                 cancelled.append(batch)
-        failed = [request for batch in (*cancelled, self._queue, self._lane_queue) for request, _ in batch]
+        failed = [request for batch in (*cancelled, self._queue, self._write_queue) for request, _ in batch]
         self._flush()
         for request in failed:
             self._connection.try_send(request.reply(*body))
 
     def close(self) -> None:
         """Handle the end of the connection. Writes still finish, so that a program can publish and exit."""
-        self._stop_listening()
+        self._stop_watching_rights()
         self._worker.close()
-        if self._abandoned_check is not None:
-            self._abandoned_check.cancel()
+        if self._abandoned_timer is not None:
+            self._abandoned_timer.cancel()
         for task, (service, _) in self._batches.items():
             if service not in SURVIVE_CLOSE:
                 task.cancel()
