@@ -61,7 +61,7 @@ def test_a_member_that_was_just_lost_is_not_asked_although_others_name_it_as_lea
 
 
 @pytest.mark.ablation
-@pytest.mark.parametrize("rule", ["DOUBTED_S", "LISTED_S"])
+@pytest.mark.parametrize("rule", ["IGNORE_REDIRECTS_S", "REGISTRY_LAG_S"])
 def test_without_either_rule_the_command_waits_for_the_dead(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, rule, 0.0)
     with pytest.raises(TimeoutError, match="waits for the dead"):

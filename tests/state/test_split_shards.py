@@ -44,7 +44,7 @@ def test_an_addition_and_a_read_cost_the_same_with_many_writers() -> None:
         events = []
         sys.setprofile(lambda _frame, event, _argument: events.append(event))
         try:
-            shard.count(COUNTER, 1)
+            shard.increment(COUNTER, 1)
             total = shard.total(COUNTER)
             (change,) = changes_of({NUMBER: shard.begin_commit()})
             shard.committed()
@@ -72,7 +72,7 @@ def test_the_first_write_converts_a_shard_of_an_earlier_version(tmp_path: Path, 
             if change == "deletion" and not start:
                 shard.delete(COUNTER)
             else:
-                shard.count(COUNTER, 1)
+                shard.increment(COUNTER, 1)
             if change == "failed commit":
                 shard.begin_commit()
                 shard.failed()

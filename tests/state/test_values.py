@@ -62,7 +62,7 @@ class Watched:
 @pytest.mark.computes
 @pytest.mark.parametrize("most", [3, 10_000])
 def test_a_view_has_what_a_reader_of_everything_finds(most: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(crdt, "MAX_FOLLOWED", most)
+    monkeypatch.setattr(crdt, "MAX_TRACKED_CHANGES", most)
     for seed in range(50):
         watched = Watched()
         rng = random.Random(seed)

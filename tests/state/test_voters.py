@@ -16,11 +16,11 @@ from zmesh.state.protocol.raft.messages import Configuration
 from zmesh.state.strong.access_check import needs_of
 from zmesh.state.strong.voters import (
     CHOICE_PREFIX,
-    SHORTLIST,
+    SHORTLIST_SIZE,
     AvailableNode,
     PlannedMembers,
-    VoterPlan,
     VoterPlanner,
+    VoterRecords,
     VoterSettings,
     available_nodes,
     choose_voters,
@@ -57,7 +57,7 @@ class Group:
         self.present = Configuration(tuple(voters.split()))
         self.now = 0.0
         self.planner = VoterPlanner(VoterSettings())
-        self.voter_plan = VoterPlan((), choices)
+        self.voter_records = VoterRecords((), choices)
         self.counts = counts
 
     def after(self, seconds: int, there: str, damaged: Sequence[str] = (), *, are_ready: bool = True) -> str:
@@ -66,7 +66,7 @@ class Group:
         for _ in range(seconds):
             self.now += 1
             ready = dict.fromkeys(self.present.learners, are_ready)
-            if plan := self.planner.plan_next(self.now, self.present, nodes, ready, damaged, self.voter_plan):
+            if plan := self.planner.plan_next(self.now, self.present, nodes, ready, damaged, self.voter_records):
                 assert plan.voters == self.present.voters or set(plan.voters) <= {node.name for node in nodes}
                 self.present = Configuration(*plan)
         return " ".join(sorted(self.present.voters))
@@ -187,7 +187,7 @@ def test_a_reelected_leader_does_not_add_up_separate_outages() -> None:
     group = Group("a b c")
     group.after(5, "a b")
     group.now += 100
-    group.planner.see(group.now, nodes_of("a b c"), group.present.voters)  # as a follower
+    group.planner.update_nodes(group.now, nodes_of("a b c"), group.present.voters)  # as a follower
     assert group.after(59, "a b") == "a b c"
 
 
@@ -304,7 +304,7 @@ def test_a_relayed_node_does_not_replace_a_missing_voter() -> None:
 def test_relayed_nodes_get_no_vote_while_a_direct_one_gets_the_log() -> None:
     planner = VoterPlanner(VoterSettings())
     nodes = nodes_of("^a ^b ^c d")
-    planner.see(0.0, nodes, ())
+    planner.update_nodes(0.0, nodes, ())
     assert planner.plan_next(9.0, Configuration(("a",), ("b", "c", "d")), nodes, {"b": True, "c": True}) is None
 
 
@@ -316,8 +316,8 @@ def test_a_server_that_leaves_keeps_its_vote_from_a_laptop(
 ) -> None:
     planner = VoterPlanner(VoterSettings())
     nodes = nodes_of(f"{own} ^b!")
-    planner.see(0.0, nodes, ["a"])
-    assert planner.trusted_successors(30.0, nodes[0], nodes[1:], ["a"], VoterPlan((), choices)) == successors
+    planner.update_nodes(0.0, nodes, ["a"])
+    assert planner.trusted_successors(30.0, nodes[0], nodes[1:], ["a"], VoterRecords((), choices)) == successors
 
 
 def test_an_operator_can_give_a_relayed_node_a_vote() -> None:
@@ -326,7 +326,7 @@ def test_an_operator_can_give_a_relayed_node_a_vote() -> None:
 
 def test_another_leader_knows_from_the_store_who_had_the_vote() -> None:
     group = Group("b")
-    group.voter_plan = VoterPlan(("a/2", "b"))
+    group.voter_records = VoterRecords(("a/2", "b"))
     assert group.after(8, "b a") == "a"
 
 
@@ -356,9 +356,9 @@ def test_a_voter_that_leaves_hands_over_to_its_equals(server: str, others: str, 
     (own,) = nodes_of(server)
     rest = nodes_of(others)
     planner = VoterPlanner(VoterSettings())
-    planner.see(0.0, [own, *rest], ["a"])
+    planner.update_nodes(0.0, [own, *rest], ["a"])
     script = nodes_of("s")
-    assert planner.trusted_successors(30.0, own, rest + script, ["a"], VoterPlan()) == successors
+    assert planner.trusted_successors(30.0, own, rest + script, ["a"], VoterRecords()) == successors
 
 
 def test_a_leader_that_leaves_gives_its_vote_to_a_node_that_is_up() -> None:
@@ -393,7 +393,7 @@ def test_the_choices_of_an_operator_apply_at_once(choices: dict[str, bool], ther
     ],
 )
 def test_unsafe_choices_are_refused(name: str, vote: bool, there: str, reason: str) -> None:
-    assert reason in refusal_of(name, vote, nodes_of(there), VoterPlan((), {"a": True}))
+    assert reason in refusal_of(name, vote, nodes_of(there), VoterRecords((), {"a": True}))
 
 
 def test_choosing_voters_needs_the_right_to_administer() -> None:
@@ -424,8 +424,8 @@ def test_the_shortlist_of_a_large_mesh_leads_to_the_same_voters(seed: int) -> No
         )
         for age in range(300)
     ]
-    plan = VoterPlan((f"n{random.randrange(300)}",), {f"n{random.randrange(300)}": True, "n100": False})
+    plan = VoterRecords((f"n{random.randrange(300)}",), {f"n{random.randrange(300)}": True, "n100": False})
     short = shortlist(nodes, {"n230"}, plan, lambda name: True)
-    assert len(short) <= 2 * SHORTLIST + 2
+    assert len(short) <= 2 * SHORTLIST_SIZE + 2
     assert {"n230", "n240"} <= {node.name for node in short}
     assert choose_voters(short, plan, 7) == choose_voters(nodes, plan, 7)

@@ -26,12 +26,12 @@ def test_a_copy_is_complete_when_each_majority_has_a_node_that_it_has_read(repli
     incomplete.add([7])
     incomplete.synchronised(7, "observer")
     for number, node in enumerate(replicas[1 : needed + 1], start=1):
-        assert incomplete.has(ReadRequest(1, 1, 7, "key"))
-        assert incomplete.has(Push(7, (), 1, (1,)))
-        assert not incomplete.has(ReadRequest(1, 1, 8, "key"))
+        assert incomplete.is_accessed_by(ReadRequest(1, 1, 7, "key"))
+        assert incomplete.is_accessed_by(Push(7, (), 1, (1,)))
+        assert not incomplete.is_accessed_by(ReadRequest(1, 1, 8, "key"))
         incomplete.synchronised(7, node)
         assert incomplete.mark_complete(7, [tuple(replicas), ()]) == (number == needed)
-    assert not incomplete.has(ReadRequest(1, 1, 7, "key"))
+    assert not incomplete.is_accessed_by(ReadRequest(1, 1, 7, "key"))
 
 
 def test_an_incomplete_copy_is_no_source_for_a_new_replica() -> None:
@@ -39,7 +39,7 @@ def test_an_incomplete_copy_is_no_source_for_a_new_replica() -> None:
     incomplete.add([7])
     seven = ShardDigest(7, CausalContext(), 0)
     eight = ShardDigest(8, CausalContext(), 0)
-    parts = incomplete.disclaimed(Digest(3, (seven, eight), False))
+    parts = incomplete.split_digest(Digest(3, (seven, eight), False))
     assert parts == [Digest(3, (eight,), False), Digest(0, (seven,), False)]
 
 

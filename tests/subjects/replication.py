@@ -159,7 +159,7 @@ SHARDS_USED = tuple(dict.fromkeys(SHARD_OF.values()))
 NAMES = (b"red", b"green", b"blue")
 COMMIT_S = 0.002  # that writes are collected
 SETTINGS = AntiEntropySettings(
-    linger_s=3.0, piece_bytes=300, few_writers=2, few_readers=1, many_writers=2
+    linger_s=3.0, piece_bytes=300, few_writers=2, few_observers=1, many_writers=2
 )  # a page has two or three items
 USED_S = (0.1, 5.0)
 SKEW_MS = 5000  # between clocks, that is allowed for
@@ -395,7 +395,7 @@ class StoreProcess(Process):
         value = f"{self.host.name}/{stamp}".encode()
         if kind == ItemKind.COUNTER:
             amount = rng.randint(1, 9)
-            shard.count(key, amount)
+            shard.increment(key, amount)
             written.counted[key] = written.counted.get(key, 0) + amount
         elif rng.random() < REMOVALS:
             shard.discard(key, kind, name)

@@ -393,7 +393,7 @@ class Node:
             self.config,
             self.rpc.link_to,
             announce=self.own_record.change,
-            peers=self.initial_sync,
+            initial_sync=self.initial_sync,
             codec_for=codec_for,
         )
         host.channel.listen(Service.RETAINED, self._receive_retained)

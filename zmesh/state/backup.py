@@ -50,7 +50,7 @@ from zmesh.errors import JournalError
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.security.auditing.log import AuditEvent, record_file_change
 from zmesh.state.protocol.raft.messages import Configuration, EntryKind
-from zmesh.state.protocol.recovery import leaped, replay
+from zmesh.state.protocol.recovery import replay, with_counters_advanced
 from zmesh.state.strong.disk import load_contents
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredLog
 from zmesh.state.value_references import SnapshotPacker
@@ -382,7 +382,7 @@ def _replace_log_with_snapshot(log: RaftLog, stored: StoredLog, configuration: b
     snapshot = contents.store.freeze()
     wait_for(log.snapshots.begin)
     if with_leap:
-        snapshot = leaped(snapshot, now_ms())
+        snapshot = with_counters_advanced(snapshot, now_ms())
     for pieces, values in SnapshotPacker(contents.values).batches(snapshot):
         wait_for(partial(log.snapshots.extend, pieces, values))
     wait_for(partial(log.snapshots.finish, index, term, configuration))

@@ -446,7 +446,7 @@ class Quorum(Eventual):
         mesh has an access policy, under which a replica may drop a request silently.
         """
         is_interrupted = operation.interruptions != self._store.replicator.interruptions
-        return operation.was_refused or is_interrupted or not self._store.access_check.is_open
+        return operation.was_refused or is_interrupted or not self._store.access_check.allows_everything
 
     # -- queueing, outages and timeouts --------------------------------------------------------------------------------
 

@@ -281,7 +281,7 @@ class LostWrites:
         copy = self._store.copies.get(number)
         writers = [writer_of(dot.replica_id) for dot in dots]
         nodes = dict.fromkeys(chain(writers, copy.replicas if copy is not None else ()))
-        return [node for node in nodes if node != self._own and self._store.shard_map.is_up(node)]
+        return [node for node in nodes if node != self._own and self._store.shard_map.nodes.is_up(node)]
 
     def _remind(self, number: int, late: list[Dot]) -> None:
         """Tell the nodes that can decide, because this node may be the only one that has heard of these writes."""
@@ -358,7 +358,7 @@ class LostWrites:
         absent = {
             name: PlacementCandidate(name, node.record.zone)
             for name, node in self._members.items()
-            if not shard_map.is_up(name) and not node.has_left and _has_disk(node.record)
+            if not shard_map.nodes.is_up(name) and not node.has_left and _has_disk(node.record)
         }
         if self._clock() < self._member_list_trusted_at:
             # Add the nodes that are known to have stored shards, but that this process has never met.

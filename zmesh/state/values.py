@@ -111,7 +111,7 @@ class LocalCrdt:
         if self._pacer.must_yield(self._whole_key, is_write=True):
             await self._pacer.pause()
         shard = self._store.writable_now(self._use, None) or await self._store.writable(self._use, self._key, None)
-        if not shard.count(self._key, amount):
+        if not shard.increment(self._key, amount):
             raise UsageError(
                 f"cannot add {amount:+} to the counter {self._key!r}: each node's total must stay between -2^63 and "
                 "2^63"
@@ -221,8 +221,8 @@ class PartsView:
         now_ms = self._wall_ms()
         changed = self._changes.take()
         # Rebuild the cache if the changes are unknown, or if the heap of expiries is mostly outdated entries.
-        # The margin of ``crdt.FEW`` entries keeps a small set from being rebuilt all the time.
-        if changed is None or len(self._expiries) > 2 * len(shard.items(self._key)) + crdt.FEW:
+        # The margin of ``crdt.EXPIRY_HEAP_SLACK`` entries keeps a small set from being rebuilt all the time.
+        if changed is None or len(self._expiries) > 2 * len(shard.items(self._key)) + crdt.EXPIRY_HEAP_SLACK:
             self._read_all(shard.items(self._key), now_ms)
         else:
             ended = []

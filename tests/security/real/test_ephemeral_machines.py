@@ -223,7 +223,7 @@ async def test_a_machine_that_knows_that_it_was_forgotten_does_not_start(tmp_pat
 
 
 def replicas_at(node: zmesh.AgentNetwork) -> list[str]:
-    return [candidate.node for candidate in node_of(node).state_host.weak.shard_map.find_candidates()]
+    return [candidate.node for candidate in node_of(node).state_host.weak.shard_map.nodes.find_candidates()]
 
 
 @in_loop

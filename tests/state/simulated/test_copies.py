@@ -380,7 +380,7 @@ def times_confirmed(monkeypatch: pytest.MonkeyPatch) -> int:
         await request_acks(self, *arguments)
         asked.append(self.epochs.number)
         if len(asked) == 1:
-            present = Epoch(self.epochs.number, tuple(self.shard_map.find_candidates()))
+            present = Epoch(self.epochs.number, tuple(self.shard_map.nodes.find_candidates()))
             await self.epochs.write(present, present._replace(number=present.number + 1), 5.0)
             await self.epochs.wait_for(present.number + 1)
 

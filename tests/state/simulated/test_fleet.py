@@ -233,8 +233,8 @@ async def test_a_fleet_grows_and_shrinks_around_32_replicas(mesh: DirectedMesh, 
     assert await read(newcomers[0]) == [b"kept"] * len(KEYS)
     shard_map = weak(newcomers[0]).shard_map
     assert shard_map.epoch is None
-    for found, stored in zip(shard_map.previous_replicas, weak(depot).shard_map.replicas, strict=True):
-        assert {*filter(shard_map.is_up, stored)} <= {*found}
+    for found, stored in zip(shard_map.extra_replicas, weak(depot).shard_map.replicas, strict=True):
+        assert {*filter(shard_map.nodes.is_up, stored)} <= {*found}
 
 
 @directed

@@ -126,7 +126,7 @@ async def stops_reading(mesh: DirectedMesh) -> None:
     for _ in range(5):
         await asyncio.sleep(25.0)
         await add(robot)
-    assert copy_of(robot).announced is not None
+    assert copy_of(robot).home_filter is not None
     await add(depot, 10)
     await asyncio.sleep(ARRIVAL_S)
     assert await robot.call(robot.network.state.counter(KEY).value) == 17

@@ -99,9 +99,9 @@ async def test_a_node_that_cannot_read_the_epoch_finds_all_replicas(mesh: Direct
     assert await late.call(late.network.state.get, "plan")
     found = weak(late).shard_map
     assert found.epoch is None
-    assert 0 < len(found.announced) < SIZE / 3
+    assert 0 < len(found.announced_epoch_nodes) < SIZE / 3
     for number, real in enumerate(weak(writer).shard_map.replicas):
-        assert set(real) <= {store.name, *found.replicas[number], *found.previous_replicas[number]}
+        assert set(real) <= {store.name, *found.replicas[number], *found.extra_replicas[number]}
 
 
 @pytest.mark.slow

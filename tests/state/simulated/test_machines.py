@@ -171,7 +171,7 @@ async def test_only_one_of_two_replicas_is_replaced_at_once_and_only_on_its_mach
     await write(a, b"kept")
     shards = (await a.call(node_of, a.network)).state_host.weak.shard_map
     mesh.kill(killed)
-    await mesh.until(lambda: not shards.is_up(killed), 5.0)
+    await mesh.until(lambda: not shards.nodes.is_up(killed), 5.0)
     assert shards.replaceable_replicas() == expected
 
 
@@ -180,8 +180,8 @@ async def test_machines_with_one_node_each_have_no_extra_replicas_to_ask(mesh: D
     a, _ = await start(mesh, "a b")
     await write(a, b"kept", EVENTUAL)
     shards = (await a.call(node_of, a.network)).state_host.weak.shard_map
-    assert not shards.previous_replicas
-    assert not shards.has_spare_nodes()
+    assert not shards.extra_replicas
+    assert not shards.nodes.has_spare_nodes()
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from zmesh.base.records import StrongPart
 from zmesh.node.own_record import OwnRecord
 from zmesh.security.policy.enforcer import AccessControl
 from zmesh.state.protocol.kv_store import KeyValueStore
-from zmesh.state.protocol.recovery import check_one_store, leaped, recovered_id, supersedes
+from zmesh.state.protocol.recovery import check_one_store, recovered_id, supersedes, with_counters_advanced
 from zmesh.state.state import StateHost
 from zmesh.state.strong import replica_lifecycle
 
@@ -313,7 +313,7 @@ def test_a_later_recovery_supersedes_an_earlier_one_even_with_a_clock_that_is_be
 def test_a_second_recovery_from_an_old_replica_repeats_no_fencing_token() -> None:
     old = KeyValueStore().freeze()
     now_ms = 1_800_000_000_000
-    assert leaped(old, now_ms + 1000).revision > leaped(old, now_ms).revision + 999_999
+    assert with_counters_advanced(old, now_ms + 1000).revision > with_counters_advanced(old, now_ms).revision + 999_999
 
 
 def test_recovery_refuses_to_choose_between_unrelated_stores() -> None:

@@ -316,7 +316,7 @@ def test_watchers_leave_a_member_that_is_cut_off() -> None:
 
 
 def test_a_member_that_keeps_serving_alone_reports_no_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(member, "ALONE_S", FOR_EVER_S)
+    monkeypatch.setattr(member, "MAX_LEADERLESS_S", FOR_EVER_S)
     assert watchers_told() < 4
 
 

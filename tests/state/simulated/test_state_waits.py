@@ -19,7 +19,7 @@ from zmesh.state.protocol.anti_entropy_messages import Message
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.strong.members import MemberSelector
 from zmesh.state.weak.replicator import Replicator
-from zmesh.state.weak.shard_map import ShardMap
+from zmesh.state.weak.storage_nodes import StorageNodes
 from zmesh.state.weak.usage import ShardUse
 
 # -- without a majority ------------------------------------------------------------------------------------------------
@@ -155,7 +155,7 @@ async def test_a_client_waits_for_no_replica_that_has_left(mesh: SimulatedMesh) 
 async def test_without_checking_which_nodes_are_up_it_does(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ShardMap, "is_up", lambda shard_map, node_id: True)
+    monkeypatch.setattr(StorageNodes, "is_up", lambda nodes, node_id: True)
     with pytest.raises(MinorityPartition, match="no replica of this key responded"):
         await read_as_a_client(mesh)
 

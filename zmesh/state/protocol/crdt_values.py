@@ -17,7 +17,7 @@ from zmesh.state.protocol.crdt import CrdtItem, Delta, ItemKind, Items, KeyDelta
 # -- reading the items of a key as a value -----------------------------------------------------------------------------
 #
 # KIND            WRITTEN WITH                                READ WITH
-# counter         `Shard.count`                               `Shard.total`
+# counter         `Shard.increment`                           `Shard.total`
 # flag            `put` enables, `discard` disables           `is_enabled`
 # register        `put` with a stamp                          `latest`
 # multi_register  `put` with a stamp                          `concurrent`

@@ -75,7 +75,7 @@ def replay(store: KeyValueStore, first: int, batches: Iterable[tuple[int, int, l
         first += len(payloads)
 
 
-def leaped(snapshot: StoreSnapshot, now_ms: int) -> StoreSnapshot:
+def with_counters_advanced(snapshot: StoreSnapshot, now_ms: int) -> StoreSnapshot:
     """Return the snapshot with its revision and lease counter raised, so that no fencing token is issued twice.
 
     Both grow by ``LEAP``, and at least to the current time in microseconds. The time covers the case that an earlier

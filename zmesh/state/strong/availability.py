@@ -1,8 +1,8 @@
 """Whether the Raft store can be used from this node and, if it cannot, which machines to start.
 
 A *member* is a replica of the Raft store, and a *voter* is a member that counts for the majority. A member is named
-after a node, but another process on the same machine may run it. That process is the member's *host*, and a running
-node that can take the member over is its *heir*. A node's *record* is its entry in the registry.
+after a node, but another process on the same machine may run it. That process is the member's *host*.
+A node's *record* is its entry in the registry.
 
 The store is *in doubt* while voters or the leader seem to be missing. It is *absent* once it is known to be
 unavailable, and calls then fail at once.
@@ -25,7 +25,7 @@ from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.raft.messages import RaftStatus
 from zmesh.state.storage import VoterMemory
 from zmesh.state.strong.placement import PlacementCache
-from zmesh.state.strong.voters import SHORTLIST
+from zmesh.state.strong.voters import SHORTLIST_SIZE
 
 # A voter must be gone for this long before requests fail because of it.
 GONE_S: Final = 1.0
@@ -38,7 +38,7 @@ CHECK_S: Final = 1.0
 # Voters may be up for this long without having opened their files, before the store counts as absent.
 OPENING_S: Final = 10.0
 # If no member is up, this many nodes are asked whether there is a store.
-INFORMANTS: Final = 3
+MAX_NODES_ASKED: Final = 3
 # A leader of an earlier version chooses at most this many voters.
 USUAL_VOTERS: Final = 3
 NO_REPLICA: Final = (
@@ -71,7 +71,7 @@ class QuorumMonitor:
     The monitor works in three steps:
 
     1. It learns who the voters are. The best sources are this node's own replica and the leader's record. Until it has
-       either, it uses a list that an earlier process has saved, or that another node reports (``hear``).
+       either, it uses a list that an earlier process has saved, or that another node reports.
     2. It compares the voters with the nodes that the registry shows as up (``missing``).
     3. If too many voters seem to be down, it sends a *check*, which is an empty read. The store counts as absent only
        if the check fails, because the list may be out of date, and the leader may reach voters that this node cannot.
@@ -145,7 +145,7 @@ class QuorumMonitor:
     # -- what is known -------------------------------------------------------------------------------------------------
 
     @property
-    def known(self) -> Sequence[str]:
+    def voters_or_members(self) -> Sequence[str]:
         """The voters or, if nobody has named them, the members. Empty if this node has never heard of a store."""
         return self.voters or tuple(self._seen_at)
 
@@ -160,14 +160,16 @@ class QuorumMonitor:
     @property
     def is_starting(self) -> bool:
         """Whether a node is up that runs a known voter, or will as soon as it has opened the file."""
-        return any(map(self._placement.current.has_heir, self.known))
+        return any(map(self._placement.current.has_possible_host, self.voters_or_members))
 
     def _awaited_voters(self) -> list[str]:
         """Return the voters that running nodes are about to take over, if the majority depends on them."""
         placement = self._placement.current
-        moving = [name for name in self.known if name not in placement.hosts and placement.has_heir(name)]
-        running = len(set(self.known).intersection(self.members_up()))
-        majority = len(self.known) // 2 + 1
+        moving = [
+            name for name in self.voters_or_members if name not in placement.hosts and placement.has_possible_host(name)
+        ]
+        running = len(set(self.voters_or_members).intersection(self.members_up()))
+        majority = len(self.voters_or_members) // 2 + 1
         if running < majority <= running + len(moving):
             return moving
         return []
@@ -185,14 +187,14 @@ class QuorumMonitor:
         placement = self._placement.current
         return node_id in placement.hosts or node_id in placement.up
 
-    def informants(self) -> list[str]:
+    def nodes_to_ask_about_store(self) -> list[str]:
         """The nodes that may remember a store of which this one knows nothing, the oldest first."""
         others = [
             record
             for record in self._registry.records_up()
             if not record.client and record.node_id != self._own_node_id
         ]
-        return [record.node_id for record in sorted(others, key=lambda record: record.incarnation)[:INFORMANTS]]
+        return [record.node_id for record in sorted(others, key=lambda record: record.incarnation)[:MAX_NODES_ASKED]]
 
     # -- whether a majority is up --------------------------------------------------------------------------------------
 
@@ -257,7 +259,7 @@ class QuorumMonitor:
         return (
             self.is_up(node_id)
             or self._initial_sync.is_connecting(node_id)
-            or self._placement.current.has_heir(node_id)
+            or self._placement.current.has_possible_host(node_id)
         )
 
     def relay_setup_s(self) -> float:
@@ -301,8 +303,8 @@ class QuorumMonitor:
                 return f"the Raft store is unavailable: {explain_locked(member, self.lock_holders[member])}"
             hint = self._hint_at_last_host(member)
         return (
-            f"the Raft store is unavailable: its voters ({', '.join(self.known)}) are running, but none can open "
-            f"its replica{hint}. A store of gigabytes may still be opening. Run 'zmesh doctor' on their "
+            f"the Raft store is unavailable: its voters ({', '.join(self.voters_or_members)}) are running, but none "
+            f"can open its replica{hint}. A store of gigabytes may still be opening. Run 'zmesh doctor' on their "
             "machines; if the files are lost, run 'zmesh raft recover'"
         )
 
@@ -310,11 +312,12 @@ class QuorumMonitor:
         """Why the store has no leader, as far as this node knows."""
         if missing := self.missing(voters=()):
             return explain_missing(missing)
-        gone = [name for name in self.known if not self.is_up(name)]
+        gone = [name for name in self.voters_or_members if not self.is_up(name)]
         advice = f"Restart {', '.join(gone)}, and run" if gone else "Run"
         return (
-            f"the Raft store is unavailable: its voters ({', '.join(self.known)}) have no leader. {advice} 'zmesh "
-            "doctor' on their machines: they may be unable to reach each other, or to write their files"
+            f"the Raft store is unavailable: its voters ({', '.join(self.voters_or_members)}) have no leader. "
+            f"{advice} 'zmesh doctor' on their machines: they may be unable to reach each other, or to write their "
+            "files"
         )
 
     def explain_startup(self) -> str:
@@ -354,7 +357,7 @@ class QuorumMonitor:
 
     # -- updates -------------------------------------------------------------------------------------------------------
 
-    def hear(self, node_id: str, voters: Sequence[str]) -> None:
+    def record_reported_voters(self, node_id: str, voters: Sequence[str]) -> None:
         """Adopt the list of voters that a node reports, unless this node has a more reliable list.
 
         A member that has lost its vote is less reliable, because it may not have heard of later changes.
@@ -363,7 +366,7 @@ class QuorumMonitor:
             return
         if node_id not in self.members_up():
             # The list of a node without a replica is only better than nothing.
-            if not self.known:
+            if not self.voters_or_members:
                 self.voters = tuple(voters)
         elif self._are_voters_unconfirmed or not self.voters or node_id in self.voters:
             self.voters = tuple(voters)
@@ -399,13 +402,14 @@ class QuorumMonitor:
         self._save_voters_soon()
         hosts = self._placement.current.hosts
         self._last_hosts = {
-            name: hosts[name][-1] if name in hosts else self._last_hosts.get(name, "") for name in self.known
+            name: hosts[name][-1] if name in hosts else self._last_hosts.get(name, "")
+            for name in self.voters_or_members
         }
 
         # Measure how long the voters have been up without opening their replicas. No time counts while this node
         # is opening one, because checking or converting a large file takes longer than ``OPENING_S``.
         lacks_majority = bool(self.missing(voters=()))
-        is_up_but_unopened = self._needs_unopened_replicas() and not lacks_majority and bool(self.known)
+        is_up_but_unopened = self._needs_unopened_replicas() and not lacks_majority and bool(self.voters_or_members)
         if is_up_but_unopened and self._initial_sync.is_complete() and not is_opening:
             self._unopened_since = min(self._unopened_since, now)
         else:
@@ -415,7 +419,7 @@ class QuorumMonitor:
         # some node to create a new store, so the missing majority alone counts as a failed check.
         if not members:
             self._has_check_failed = lacks_majority
-            return bool(self.known)
+            return bool(self.voters_or_members)
         if not lacks_majority:
             self._has_check_failed = False
         # A node with a replica hears from the leader itself. Any other node must judge by the members' records.
@@ -431,9 +435,9 @@ class QuorumMonitor:
             # While records are still arriving, the leader's may be among them.
             lacks_leader = not has_leader and self._initial_sync.has_all_records()
             doubts_leader = may_have_lost_voter or (lacks_leader and is_check_due)
-            # A large mesh, of more than ``SHORTLIST`` nodes, leaves this check to the members. Otherwise, all nodes
-            # would connect to the voters during each election, and that load might cause the next election.
-            if not self._are_voters_unconfirmed and len(placement.up) > SHORTLIST:
+            # A large mesh leaves this check to the members. Otherwise, all nodes would connect to the voters
+            # during each election, and that load might cause the next election.
+            if not self._are_voters_unconfirmed and len(placement.up) > SHORTLIST_SIZE:
                 doubts_leader = False
         if doubts_leader or (lacks_majority and is_check_due):
             self._start_check()
@@ -442,7 +446,7 @@ class QuorumMonitor:
         is_settled = (
             now > self._changed_at + MEETING_S
             and self._initial_sync.is_complete()
-            and self._saved_voters == tuple(sorted(self.known))
+            and self._saved_voters == tuple(sorted(self.voters_or_members))
         )
         may_be_absent = lacks_majority or self._is_checking or self._is_leaderless()
         return may_be_absent or not has_leader or not is_settled
@@ -461,7 +465,7 @@ class QuorumMonitor:
             self.voters = leaders[0].voters
             self._are_voters_unconfirmed = False
         elif status is not None:
-            self.hear(member, status.configuration.electorate)
+            self.record_reported_voters(member, status.configuration.electorate)
 
         # A voter would have heard from the leader directly, so it does not rely on the records.
         if status is not None and member in self.voters:
@@ -483,7 +487,7 @@ class QuorumMonitor:
             self.voters = ()
 
     def _save_voters_soon(self) -> None:
-        known = tuple(sorted(self.known))
+        known = tuple(sorted(self.voters_or_members))
         if not self._seen_at or known == self._saved_voters:
             return
         if self._saving is None or self._saving.done():

@@ -146,7 +146,7 @@ class DiskBackedStore:
         self.values = values
         # This packer holds the references of the stored snapshot. So its values are not deleted even if the store no
         # longer uses them, and the snapshot can still be loaded after a crash.
-        self.snapshot = SnapshotPacker(values)
+        self.snapshot_packer = SnapshotPacker(values)
         self.disk = disk
         self._incoming: _IncomingSnapshot | None = None
 
@@ -158,7 +158,7 @@ class DiskBackedStore:
         """
         loader = SnapshotLoader()
         for stored in map(self.values.unpack, pieces):
-            piece, data, values = self.snapshot.pack(stored)
+            piece, data, values = self.snapshot_packer.pack(stored)
             try:
                 if values and rewrite is not None:
                     rewrite(piece.number, data, values)
@@ -179,7 +179,7 @@ class DiskBackedStore:
         await file.store_snapshot(point, packer.batches(snapshot))
         # The leader's snapshot may have replaced the store meanwhile.
         if store is self.store:
-            self.snapshot = packer
+            self.snapshot_packer = packer
             self._adopt(packer)
 
     def _adopt(self, packer: SnapshotPacker) -> None:
@@ -192,6 +192,11 @@ class DiskBackedStore:
         large = [index for index in range(log.base_index + 1, last + 1) if is_movable(log.payload(index))]
         if not large:
             return
+        await self._spill_payloads(log, large)
+        await self._spill_store_values()
+
+    async def _spill_payloads(self, log: Log, large: Sequence[int]) -> None:
+        """Replace the payloads at these indexes of the log with references to the disk."""
         for indexes in batched(large, lambda index: len(log.payload(index))):
             values: Values = {}
             references = {index: self.values.add(log.payload(index), values) for index in indexes}
@@ -199,7 +204,8 @@ class DiskBackedStore:
             for index, reference in references.items():
                 log.replace(index, reference)
 
-        # Pack the store as for a snapshot, but write only its large values, and discard the pieces.
+    async def _spill_store_values(self) -> None:
+        """Pack the store as for a snapshot, but write only its large values, and discard the pieces."""
         packer = SnapshotPacker(self.values)
         for _, values in packer.batches(self.store.freeze()):
             await wait_for_callback(partial(self.disk.write, values))
@@ -216,7 +222,7 @@ class DiskBackedStore:
     def restore(self) -> None:
         """Continue with the leader's snapshot, which the disk has installed."""
         if self._incoming is not None:
-            self.snapshot = self._incoming.packer
+            self.snapshot_packer = self._incoming.packer
             self.store = self._incoming.loader.store
             self._incoming = None
 
@@ -366,7 +372,7 @@ class ReplicaFile:
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         """See ``ReplicaDisk``. The file is damaged, so its old contents are not used."""
         # The vote in this term may be lost. Recording one for the leader keeps this member from voting again.
-        state = StoredHardState(term, leader, 0, group_id, node_id)
+        state = StoredHardState(term=term, vote=leader, commit=0, group_id=group_id, node=node_id)
         await in_thread(write_private, self._member_marker, group_id)
         await wait_for_callback(lambda done: self._log.reset(state, done))
         self.group_id = group_id

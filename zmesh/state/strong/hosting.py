@@ -118,7 +118,7 @@ class ReplicaHost:
         incidents: IncidentLog,
         access: AccessControl,
         quorum_monitor: QuorumMonitor,
-        has_met: Callable[[], bool],
+        has_met_peers: Callable[[], bool],
         changed: Callable[[], None],
         responds: Callable[[str], Awaitable[bool]],
     ) -> None:
@@ -126,8 +126,8 @@ class ReplicaHost:
 
         Args:
             placement: Knows which nodes are up, and which of them runs each replica.
-            quorum_monitor: Knows which members are up. Its ``known`` lists the voters, as far as this node has heard.
-            has_met: Returns whether this node has met the other nodes since its start.
+            quorum_monitor: Knows which members are up.
+            has_met_peers: Returns whether this node has met the other nodes since its start.
             changed: Is called when a replica has started or stopped.
             responds: Pings a node's event loop.
         """
@@ -145,7 +145,7 @@ class ReplicaHost:
         self._incidents = incidents
         self._access = access
         self._quorum_monitor = quorum_monitor
-        self._has_met = has_met
+        self._has_met_peers = has_met_peers
         self._changed = changed
         self._responds = responds
         self._loop = asyncio.get_running_loop()
@@ -253,14 +253,14 @@ class ReplicaHost:
             self._incidents,
             source="" if name == self._own else name,
             is_up=self._quorum_monitor.is_up,
-            has_met=self._has_met,
+            has_met_peers=self._has_met_peers,
             members_up=lambda: [member for member in self._quorum_monitor.members_up() if member != name],
             changed=self._changed,
         )
         self.hosted[name] = HostedReplica(name, storage, server, lifecycle)
         return self.hosted[name]
 
-    def take_to_found(self, name: str) -> HostedReplica | None:
+    def lock_for_bootstrap(self, name: str) -> HostedReplica | None:
         """Lock and return the replica ``name``, so that the caller can create a new Raft group with it.
 
         Returns None if this node must not create the group.
@@ -311,7 +311,7 @@ class ReplicaHost:
         if own is None or self._settings.storage is None or self.is_leaving:
             self.is_waiting = False
             return
-        if not self._has_met():
+        if not self._has_met_peers():
             self.is_waiting = True
             return
 
@@ -392,7 +392,7 @@ class ReplicaHost:
         """
         if now - self._leaderless_since >= LEADERLESS_S:
             return free
-        voters = [name for name in free if name in self._quorum_monitor.known]
+        voters = [name for name in free if name in self._quorum_monitor.voters_or_members]
         machine = machine_of(self._own)
         if voters or any(machine_of(name) == machine for name in (*self.placement.hosts, *self.hosted)):
             return voters
@@ -436,7 +436,7 @@ class ReplicaHost:
         for hosted in list(self.hosted.values()):
             if hosted.name in self._releasing:
                 continue
-            is_needed = hosted.name in candidates or hosted.name in self._quorum_monitor.known
+            is_needed = hosted.name in candidates or hosted.name in self._quorum_monitor.voters_or_members
             if self._must_release(hosted, own, is_needed=is_needed):
                 self._begin_release(hosted)
             elif is_needed and hosted.lifecycle.has_file:
@@ -541,7 +541,7 @@ class ReplicaHost:
             # Stop serving clients, so that they reopen their watches on the node that runs the replica next.
             hosted.server.stop()
 
-    def has_heir(self, name: str) -> bool:
+    def has_replacement_host(self, name: str) -> bool:
         """Whether another node could take over the replica ``name``.
 
         Nodes with a worse ``voter_preference`` than this node do not count, because they tend to exit sooner.

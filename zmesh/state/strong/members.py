@@ -7,8 +7,7 @@ A member is a *voter*, or a *learner* that only receives the log. The classes sh
 
 - ``ReplicaHost`` runs this node's replicas. Its ``member`` names the main one, and ``host_of`` maps any member's name
   to the node that runs it.
-- ``QuorumMonitor`` tracks which members are up. Its ``known`` lists the voters, or else the members, and is empty if
-  this node has never heard of a store.
+- ``QuorumMonitor`` tracks which members are up.
 - A node's *record* is what it announces about itself to the mesh. The *placement* is derived from all records.
 """
 
@@ -53,11 +52,11 @@ from zmesh.state.strong.replica import RaftReplica
 from zmesh.state.strong.replica_lifecycle import ReplicaSettings
 from zmesh.state.strong.voters import (
     PAST_VOTERS_KEY,
-    SHORTLIST,
+    SHORTLIST_SIZE,
     VOTERS_PREFIX,
     AvailableNode,
-    VoterPlan,
     VoterPlanner,
+    VoterRecords,
     available_nodes,
     relayed_members,
     shortlist,
@@ -67,7 +66,7 @@ logger = logging.getLogger("zmesh.strong")
 
 # A large mesh changes all the time. So when nodes without a replica change, the list of candidates is recomputed at
 # most once in this time.
-SHORTLIST_S: Final = 2.0
+SHORTLIST_REFRESH_S: Final = 2.0
 # Every request to create the store has this ticket.
 BOOTSTRAP_TICKET: Final = 0
 # Requests to create the store are sent at this interval.
@@ -78,7 +77,7 @@ GIVE_UP_VOTE_S: Final = 3.0
 GIVE_UP_STEP_S: Final = 0.02
 # A leaving voter first waits for two heartbeats. Nodes that are being stopped at the same time can then announce that
 # they do not want the vote.
-HESITATION_S: Final = 0.5
+OTHER_SHUTDOWNS_WAIT_S: Final = 0.5
 # A node that may not hold the store asks at this interval whether the group still needs it.
 ERASE_S: Final = 1.0
 # If that node still has its replica after this time, it reports an incident, whose source is ``STRONG_STORE``.
@@ -110,7 +109,7 @@ class GroupFounder:
         host: ReplicaHost,
         registry: Registry,
         quorum_monitor: QuorumMonitor,
-        has_met: Callable[[], bool],
+        has_met_peers: Callable[[], bool],
         send: Callable[[str, StrongMessage], None],
         clock: Callable[[], float],
         incidents: IncidentLog,
@@ -121,19 +120,19 @@ class GroupFounder:
         self._registry = registry
         self._quorum_monitor = quorum_monitor
         # The callback tells whether this node has met the nodes that it expects, or has waited long enough for them.
-        self._has_met = has_met
+        self._has_met_peers = has_met_peers
         self._send = send
         self._clock = clock
         self._incidents = incidents
         self._tasks = tasks
         self._began_at = clock()
-        self._seek_at = 0.0
+        self._next_request_at = 0.0
         self._requests_sent = 0
         self._founding: asyncio.Task[None] | None = None
         # This has the founder's name while its absence is reported.
         self._absent_founder = ""
 
-    def seek(self) -> None:
+    def request_bootstrap(self) -> None:
         """Ask the node that is likeliest to stay to create the store. If it does not, ask the next one.
 
         If no node can create the store, ask all other nodes in turn: they may know members that this node cannot reach.
@@ -141,13 +140,13 @@ class GroupFounder:
         a slow start would connect every pair of them.
         """
         now = self._clock()
-        if now < self._seek_at or not self._has_met():
+        if now < self._next_request_at or not self._has_met_peers():
             return
-        self._seek_at = now + SEEK_S
+        self._next_request_at = now + SEEK_S
         others = [record for record in self._registry.records_up() if not (record.client or _is_worker(record))]
         founders = [record for record in others if record.strong is StrongPart.FOUNDER]
         candidates = founders
-        if not founders and not self._quorum_monitor.known:
+        if not founders and not self._quorum_monitor.voters_or_members:
             candidates = [record for record in others if record.node_id != self._settings.own]
         if not candidates:
             return
@@ -162,10 +161,10 @@ class GroupFounder:
         if self._settings.founder is not None:
             is_busy = self._founding is not None and not self._founding.done()
             # This node must meet the others first, because they may already have the store.
-            if self._has_met() and not is_busy and not self._host.is_leaving:
+            if self._has_met_peers() and not is_busy and not self._host.is_leaving:
                 founding = self._bootstrap_group(self._settings.founder, node_id)
                 self._founding = self._tasks.spawn(founding, "creating the Raft store")
-        elif known := self._quorum_monitor.known:
+        elif known := self._quorum_monitor.voters_or_members:
             self._send(node_id, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
 
     async def _bootstrap_group(self, read_founder: Callable[[], tuple[bytes, str]], asked_by: str) -> None:
@@ -176,7 +175,7 @@ class GroupFounder:
         try:
             group_id, name = await in_thread(read_founder)
             # Lock the founder's replica. The result is None if this node must not create the group.
-            hosted = self._host.take_to_found(name)
+            hosted = self._host.lock_for_bootstrap(name)
         except KeystoreError as error:
             reason = f"this node cannot hold the Raft store: {error}"
             self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._settings.storage), reason=reason)
@@ -185,19 +184,21 @@ class GroupFounder:
             hosted.lifecycle.begin(self._bootstrap_member(hosted, group_id, asked_by))
         elif not self._may_return(name) and self._clock() - self._began_at > MEETING_S:
             # If voters are known, the store's absence is reported with their names instead.
-            if not self._quorum_monitor.known:
+            if not self._quorum_monitor.voters_or_members:
                 reason = f"no node with a replica of the Raft store is reachable: start {name}, which created the store"
                 reason = f"{reason}, or another node that has a replica"
                 self._incidents.begin(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
                 self._absent_founder = name
-            self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(self._quorum_monitor.known or [name])))
+            self._send(
+                asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(self._quorum_monitor.voters_or_members or [name]))
+            )
 
     def _may_return(self, founder: str) -> bool:
         return self._quorum_monitor.is_up(founder) or self._host.is_stored(founder)
 
     async def _bootstrap_member(self, hosted: HostedReplica, group_id: bytes, asked_by: str) -> None:
         is_member = await hosted.lifecycle.bootstrap(group_id)
-        known = self._quorum_monitor.known
+        known = self._quorum_monitor.voters_or_members
         if not is_member and known:
             self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
 
@@ -236,9 +237,8 @@ class MemberSelector:
         self._access = access
         self._clock = clock
         self._incidents = incidents
-        # A ``VoterPlan`` is the planner's stored input: the past voters, and the nodes that an operator has added or
-        # removed. This one was last read from the store.
-        self._voter_plan = VoterPlan()
+        # The past voters and the operators' choices were last read from the store as follows.
+        self._voter_records = VoterRecords()
         self._available_nodes: list[AvailableNode] = []
         # The list above is a cache, which was computed from these inputs and this version of the placement.
         self._available_inputs: object = None
@@ -253,24 +253,24 @@ class MemberSelector:
     def available(self) -> list[AvailableNode]:
         """The nodes from which the leader chooses: one for each machine, and in a large mesh only the best."""
         placement = self._placement.current
-        if not self._host.hosted and len(placement.nodes) > SHORTLIST:
+        if not self._host.hosted and len(placement.nodes) > SHORTLIST_SIZE:
             # This node cannot become the leader before it has a replica, so it need not follow the other candidates.
             return self._available_of(placement.member_records())
         replica = self._host.replica
         members = replica.status().configuration.members if replica is not None else ()
         voters = self._quorum_monitor.voters
         # The *involved* nodes are those that announce a replica, the voters or a Raft group.
-        inputs = list(placement.involved.values()), voters, members, self._voter_plan
-        is_due = len(placement.nodes) <= SHORTLIST or self._clock() >= self._shortlisted_at + SHORTLIST_S
+        inputs = list(placement.involved.values()), voters, members, self._voter_records
+        is_due = len(placement.nodes) <= SHORTLIST_SIZE or self._clock() >= self._shortlisted_at + SHORTLIST_REFRESH_S
         # A change of the group refreshes the cache at once. Any other change of the mesh waits until a refresh is due.
         has_mesh_changed = self._placement.version != self._available_version
         if inputs != self._available_inputs or (is_due and has_mesh_changed):
             self._available_inputs = inputs
             self._available_version = self._placement.version
             self._shortlisted_at = self._clock()
-            records = placement.candidates(voters, members, self._voter_plan, self._access.may_replicate_state)
+            records = placement.candidates(voters, members, self._voter_records, self._access.may_replicate_state)
             pinned = {*voters, *members, *placement.hosts}
-            self._available_nodes = shortlist(self._available_of(records), pinned, self._voter_plan, self._may_hold)
+            self._available_nodes = shortlist(self._available_of(records), pinned, self._voter_records, self._may_hold)
         return self._available_nodes
 
     def _available_of(self, records: Sequence[NodeRecord]) -> list[AvailableNode]:
@@ -298,11 +298,11 @@ class MemberSelector:
         if own is None:
             own = AvailableNode.of(self._placement.current.up[self._own])._replace(name=self._host.member)
         others = [node for node in available if node.name in successors]
-        return self._planner.trusted_successors(self._clock(), own, others, voters, _voter_plan_in(replica))
+        return self._planner.trusted_successors(self._clock(), own, others, voters, _voter_records_in(replica))
 
     def observe(self, now: float, available: Sequence[AvailableNode], status: RaftStatus | None) -> None:
         """Tell the planner which nodes are up, and report if this node is configured for another number of voters."""
-        self._planner.see(now, available, status.configuration.voters if status is not None else ())
+        self._planner.update_nodes(now, available, status.configuration.voters if status is not None else ())
         count, name = self._planner.requested_count
         record = self._placement.current.nodes.get(self._own)
         own_count = record.voter_count if record is not None else 0
@@ -321,18 +321,18 @@ class MemberSelector:
         if replica.is_behind:
             return
         status = replica.status()
-        voter_plan = _voter_plan_in(replica)
-        self._voter_plan = voter_plan
+        voter_records = _voter_records_in(replica)
+        self._voter_records = voter_records
         if not status.configuration.is_joint:
             self._readmit(status)
         available = self.available()
         is_ready = {peer.name: peer.is_ready_to_vote for peer in status.peers}
         unfit = [*self._host.damaged, *(node.name for node in available if not self._may_hold(node.name))]
-        plan = self._planner.plan_next(now, status.configuration, available, is_ready, unfit, voter_plan, successors)
+        plan = self._planner.plan_next(now, status.configuration, available, is_ready, unfit, voter_records, successors)
 
         # The past voters are kept in the store, so that the next leader prefers the same nodes.
-        past_voters = self._planner.past_voters(voter_plan.past_voters)
-        if past_voters != voter_plan.past_voters:
+        past_voters = self._planner.past_voters(voter_records.past_voters)
+        if past_voters != voter_records.past_voters:
             command = encode_command(Txn((), (Put(PAST_VOTERS_KEY, " ".join(past_voters).encode()),)))
             replica.pending.propose([command], lambda _results: None)
 
@@ -373,12 +373,12 @@ class ReplicaAnnouncer:
             self._replicas = replicas, part, group_id
             self._announce(replicas=replicas, strong=part, strong_group=group_id)
 
-    def announce_voters(self, led: Configuration | None) -> None:
+    def announce_voters(self, led_group: Configuration | None) -> None:
         """Announce the voters of the group that this node leads, so that all nodes can tell when one is missing."""
         voters: tuple[str, ...] = ()
-        if led is not None:
+        if led_group is not None:
             # While the voters are changing, ``outgoing`` has the old ones, which stay announced until the end.
-            voters = led.outgoing or led.voters
+            voters = led_group.outgoing or led_group.voters
         # Earlier versions would consider a voter missing if no node has its name.
         if self._host.placement.has_earlier_versions:
             voters = tuple(map(self._host.host_of, voters))
@@ -434,7 +434,7 @@ class GroupDeparture:
         gives up its vote.
 
         The *electorate* is all voters, both old and new during a change. *Siblings* are other nodes that use the same
-        zmesh home directory, and an *heir* is one that could take over the replica.
+        zmesh home directory.
         """
         replica = self._host.replica
         member = self._host.member
@@ -453,10 +453,10 @@ class GroupDeparture:
 
     async def _will_be_taken_over(self, member: str) -> bool:
         """Whether another node of this machine will take over the member's replica."""
-        if self._host.has_heir(member) and self._selector.successors():
+        if self._host.has_replacement_host(member) and self._selector.successors():
             # Wait briefly, because the whole machine may be shutting down.
-            await asyncio.sleep(HESITATION_S)
-        return self._host.has_heir(member)
+            await asyncio.sleep(OTHER_SHUTDOWNS_WAIT_S)
+        return self._host.has_replacement_host(member)
 
     async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> None:
         """Have ``member`` removed from the voters, if the voters that stay would otherwise have no majority.
@@ -471,7 +471,7 @@ class GroupDeparture:
             incarnation = str(self._incarnation).encode()
             await StrongValue(self._client, f"{LEAVING_PREFIX}{member}", wait_s).put(incarnation, ttl_s=LEAVING_S)
 
-        hesitates_until = self._clock() + HESITATION_S
+        promote_at = self._clock() + OTHER_SHUTDOWNS_WAIT_S
         while member in voters:
             leaving = [member, *await self._leaving_members(wait_s)]
             staying = [name for name in self._selector.trusted_successors(replica, voters) if name not in leaving]
@@ -481,8 +481,8 @@ class GroupDeparture:
                 return
 
             may_promote_node = len(staying_voters) < len(staying)
-            if may_promote_node and self._clock() < hesitates_until:
-                await asyncio.sleep(hesitates_until - self._clock())
+            if may_promote_node and self._clock() < promote_at:
+                await asyncio.sleep(promote_at - self._clock())
             elif replica.is_leader:
                 # The planner removes "damaged" members as soon as the others can vote, which suits leaving ones too.
                 self._host.damaged.update(dict.fromkeys(leaving))
@@ -548,6 +548,6 @@ def _is_worker(record: NodeRecord) -> bool:
     return record.voter_preference == VoterPreference.NO_VOTE and is_worker_node(record.node_id)
 
 
-def _voter_plan_in(replica: RaftReplica) -> VoterPlan:
+def _voter_records_in(replica: RaftReplica) -> VoterRecords:
     (found,) = replica.store.read((Range(VOTERS_PREFIX),)).answers
-    return VoterPlan.of(found.items if isinstance(found, ReadResult) else ())
+    return VoterRecords.of(found.items if isinstance(found, ReadResult) else ())

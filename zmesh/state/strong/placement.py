@@ -20,7 +20,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.state.protocol.recovery import is_recovered, supersedes
-from zmesh.state.strong.voters import VoterPlan
+from zmesh.state.strong.voters import VoterRecords
 
 
 class ReplicaPlacement:
@@ -143,7 +143,7 @@ class ReplicaPlacement:
         record = self.nodes[self.host_of(member)]
         return record if record.node_id == member else replace(record, node_id=member)
 
-    def has_heir(self, member: str) -> bool:
+    def has_possible_host(self, member: str) -> bool:
         """Whether any live node on the same machine could take over the replica ``member``."""
         return any(may_take_over(record, member) for record in self._by_machine.get(machine_of(member), {}).values())
 
@@ -174,7 +174,11 @@ class ReplicaPlacement:
         ]
 
     def candidates(
-        self, voters: Container[str], members: Container[str], voter_plan: VoterPlan, may_hold: Callable[[str], bool]
+        self,
+        voters: Container[str],
+        members: Container[str],
+        voter_records: VoterRecords,
+        may_hold: Callable[[str], bool],
     ) -> list[NodeRecord]:
         """Return the candidates for membership of the Raft group, normally one per machine.
 
@@ -183,7 +187,7 @@ class ReplicaPlacement:
         - nodes that an operator has added to the group
         - nodes whose zmesh release is too old to use one replica per machine
 
-        ``voters`` and ``members`` name the group's current replicas. ``voter_plan`` has the operator's additions and
+        ``voters`` and ``members`` name the group's current replicas. ``voter_records`` has the operator's additions and
         removals. ``may_hold`` returns whether the policy lets a node hold a replica.
         """
 
@@ -196,7 +200,7 @@ class ReplicaPlacement:
             name = record.node_id
             return (
                 not may_hold(self.host_of(name)),
-                voter_plan.is_removed(name),
+                voter_records.is_removed(name),
                 name not in self.hosts,
                 name not in voters,
                 name not in members,
@@ -211,7 +215,7 @@ class ReplicaPlacement:
         machines: dict[str, list[NodeRecord]] = {}
         for record in self.possible_members():
             is_earlier_version = record.replicas is None
-            if is_earlier_version or voter_plan.is_added(record.node_id):
+            if is_earlier_version or voter_records.is_added(record.node_id):
                 chosen.append(record)
             if not is_earlier_version:
                 machine = machine_of(self.host_of(record.node_id))
@@ -219,7 +223,7 @@ class ReplicaPlacement:
 
         # Take the best node of each machine on which the operator has added none.
         for records in machines.values():
-            if not any(voter_plan.is_added(record.node_id) for record in records):
+            if not any(voter_records.is_added(record.node_id) for record in records):
                 best = min(records, key=order)
                 chosen.append(_with_highest_voter_count(best, records))
         return chosen

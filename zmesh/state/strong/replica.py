@@ -473,7 +473,7 @@ class RaftReplica:
             return
         log_bytes = self.machine.state.log.size_bytes
         deleted_bytes = max(0, self._saved_bytes - self.store.used_bytes)
-        is_large = log_bytes + deleted_bytes > max(RECLAIMED_BYTES, self.contents.snapshot.size_bytes)
+        is_large = log_bytes + deleted_bytes > max(RECLAIMED_BYTES, self.contents.snapshot_packer.size_bytes)
         is_due = self.machine.is_snapshot_due(now, len(self.store) // KEYS_PER_ENTRY, is_large=is_large)
         must_free_disk = self._needs_room and now >= self._next_reclaim_at
 
@@ -504,7 +504,7 @@ class RaftReplica:
         state = self.machine.state
         # If this fails, the values stay in memory.
         with suppress(JournalError):
-            await self.contents.spill(state.log, min(self.store.applied, state.disk.stable))
+            await self.contents.spill(state.log, min(self.store.applied, state.disk.stored_index))
         self._is_storing = False
 
     def _delete_unused(self) -> None:

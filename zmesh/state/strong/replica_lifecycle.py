@@ -54,7 +54,7 @@ from zmesh.state.protocol.raft.messages import (
     count_entries,
 )
 from zmesh.state.protocol.raft.rollback_detection import History
-from zmesh.state.protocol.recovery import leaped, recovered_id, replay, supersedes
+from zmesh.state.protocol.recovery import recovered_id, replay, supersedes, with_counters_advanced
 from zmesh.state.storage import VoterMemory
 from zmesh.state.strong.disk import ReplicaDisk, ReplicaStorage
 from zmesh.state.strong.histories import SEND_TABLE_S, UNKNOWN, HistoryExchange, StoredHistories
@@ -70,7 +70,7 @@ READMISSION_RETRY_S: Final = 1.0
 # A node without a log reports itself as a missing voter for this long after the group last asked for it.
 REPORT_MISSING_S: Final = 10.0
 # No candidate's log reaches this floor, so a node with it grants no vote.
-NO_VOTE: Final = RaftLogEnd(UNKNOWN, UNKNOWN)
+UNREACHABLE_FLOOR: Final = RaftLogEnd(UNKNOWN, UNKNOWN)
 REMEDY: Final = (
     "The node catches up automatically once a majority of the other voters is running. If they are permanently lost, "
     "run 'zmesh raft recover'"
@@ -121,7 +121,7 @@ class ReplicaLifecycle:
         *,
         source: str,
         is_up: Callable[[str], bool],
-        has_met: Callable[[], bool],
+        has_met_peers: Callable[[], bool],
         members_up: Callable[[], Sequence[str]],
         changed: Callable[[], None],
     ) -> None:
@@ -136,14 +136,14 @@ class ReplicaLifecycle:
         # The arguments are the member, the service, the data and a stream. Urgent messages may overtake others, except
         # within the same nonzero stream.
         self._send_to_member = send
-        self._source = source
+        self._incident_source = source
         self._server = server
         self._clock = clock
         self._incidents = incidents
         self._is_up = is_up
         # This tells whether the node has met the peers that it expects, or has waited long enough for them. Until then,
         # ``members_up`` may be incomplete.
-        self._has_met = has_met
+        self._has_met_peers = has_met_peers
         self._members_up = members_up
         self._changed = changed
         self._loop = asyncio.get_running_loop()
@@ -161,7 +161,7 @@ class ReplicaLifecycle:
         self._is_readmitted = False
         self._ask_readmission_at = 0.0
         # The node reports itself as a missing voter until this time.
-        self._missing_until = 0.0
+        self._report_missing_until = 0.0
 
     @property
     def group_id(self) -> bytes:
@@ -174,20 +174,20 @@ class ReplicaLifecycle:
 
     @property
     def is_opening(self) -> bool:
-        return self._file is None and self._is_busy
+        return self._file is None and self._has_file_task
 
     @property
     def is_vacant(self) -> bool:
         """Whether the member has no files, and none are being created."""
-        return self._file is None and self._is_idle and not self._storage.exists()
+        return self._file is None and self._may_start_file_task and not self._storage.exists()
 
     @property
-    def _is_busy(self) -> bool:
+    def _has_file_task(self) -> bool:
         return self._file_task is not None and not self._file_task.done()
 
     @property
-    def _is_idle(self) -> bool:
-        return not (self._is_leaving or self._is_busy)
+    def _may_start_file_task(self) -> bool:
+        return not (self._is_leaving or self._has_file_task)
 
     # -- opening the file ----------------------------------------------------------------------------------------------
 
@@ -198,7 +198,7 @@ class ReplicaLifecycle:
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
         """Work on the file in the background, unless other work is running, or this node is a member."""
-        if self.replica is None and self._is_idle:
+        if self.replica is None and self._may_start_file_task:
             self._start_file_task(work, "opening the Raft store")
         else:
             work.close()
@@ -243,9 +243,9 @@ class ReplicaLifecycle:
                 self._mark_invalid(
                     "its Raft file is older than it was when this node last ran, so the disk was probably rolled back"
                 )
-            elif self.replica is not None and (self._other_members(self.replica) or not self._has_met()):
+            elif self.replica is not None and (self._other_members(self.replica) or not self._has_met_peers()):
                 self._start_check = _StartCheck()
-                self._set_floor(NO_VOTE)
+                self._set_floor(UNREACHABLE_FLOOR)
 
     def _write_founder_marker(self, founder: Callable[[], tuple[bytes, str]]) -> None:
         if not self._storage.read_founder_marker():
@@ -280,7 +280,7 @@ class ReplicaLifecycle:
         if self.replica is not None or self._damage:
             return self.replica is not None
         if self._members_up() or await in_thread(self._storage.read_founder_marker) == group_id:
-            self._missing_until = self._clock() + REPORT_MISSING_S
+            self._report_missing_until = self._clock() + REPORT_MISSING_S
             return False
         file = await self._open()
         if not file.group_id:
@@ -315,7 +315,7 @@ class ReplicaLifecycle:
         await file.reset(group_id, self._own, term, leader)
         self._damage = ""
         self._is_readmitted = True
-        self._missing_until = self._clock() + REPORT_MISSING_S
+        self._report_missing_until = self._clock() + REPORT_MISSING_S
         self._start_replica(file, {}, floor)
         # This start is recorded at once, because it is later than all that others remember.
         self._histories.record_start()
@@ -339,7 +339,7 @@ class ReplicaLifecycle:
     async def erase(self) -> None:
         """Stop being a member, and delete the file. Call this only when the group has committed this node's removal."""
         await _wait_for(self._file_task)
-        if not self._is_idle:
+        if not self._may_start_file_task:
             return
         deleting = self._delete(self._stop_replica(), self._storage.erase)
         self._start_file_task(deleting, "deleting the Raft replica")
@@ -367,7 +367,7 @@ class ReplicaLifecycle:
         self._file = None
         self._damage = ""
         self._is_readmitted = False
-        self._missing_until = 0.0
+        self._report_missing_until = 0.0
         self._changed()
 
     # -- recovery ------------------------------------------------------------------------------------------------------
@@ -396,7 +396,7 @@ class ReplicaLifecycle:
 
     async def recover(self, now_ms: int) -> None:
         """Continue as the only voter of a new group, with everything in the log. Raises ``JournalError``."""
-        if self.replica is None or not self._is_idle:
+        if self.replica is None or not self._may_start_file_task:
             raise JournalError(f"the replica {self._own} is starting or stopping: try again")
         group_id = recovered_id(self.group_id, now_ms)
         work = self._recreate(self._stop_replica(), group_id, now_ms)
@@ -429,8 +429,8 @@ class ReplicaLifecycle:
             term = stored.batches[-1].term if stored.batches else stored.point.term
             await file.change_group(group_id)
             point = SnapshotPoint(end, term, *Configuration((self._own,)))
-            # ``leaped`` raises the revision and the lease counter, so that no fencing token is issued twice.
-            await file.contents.save(file, point, leaped(file.contents.store.freeze(), now_ms))
+            # The revision and the lease counter skip ahead, so that no fencing token is issued twice.
+            await file.contents.save(file, point, with_counters_advanced(file.contents.store.freeze(), now_ms))
         finally:
             await self._close_file()
         self._is_readmitted = False
@@ -449,7 +449,7 @@ class ReplicaLifecycle:
         if not (self.group_id and supersedes(group_id, self.group_id)):
             return False
         self._superseded_by = group_id
-        if self._is_idle:
+        if self._may_start_file_task:
             logger.warning(
                 "the Raft store was recovered from another replica, so this node's replica %s is moved aside",
                 self._storage,
@@ -512,7 +512,7 @@ class ReplicaLifecycle:
             histories.change_floor(_floor_of(message))
             self._set_floor(histories.floor)
         if self._is_readmitted:
-            self._missing_until = self._clock() + REPORT_MISSING_S
+            self._report_missing_until = self._clock() + REPORT_MISSING_S
         if not histories.detector.has_begun:
             histories.record_start()
         replica.receive(node_id, message)
@@ -532,9 +532,9 @@ class ReplicaLifecycle:
         elif self._file is None and self._storage.exists():
             # The file could not be opened before, so this is another attempt.
             self.begin(self._resume())
-        elif isinstance(message, VoteRequest | TimeoutNow) and not self._is_busy:
+        elif isinstance(message, VoteRequest | TimeoutNow) and not self._has_file_task:
             # The group counts this node as a voter, so the node must have lost its file.
-            self._missing_until = self._clock() + REPORT_MISSING_S
+            self._report_missing_until = self._clock() + REPORT_MISSING_S
 
     def _ask_for_readmission(self, node_id: str, group_id: bytes) -> None:
         self._send_to_member(node_id, Service.STRONG, encode_strong(MemberDamaged(group_id)), 0)
@@ -567,7 +567,7 @@ class ReplicaLifecycle:
 
         # The check ends when all running members have answered, or ``START_CHECK_S`` after the first answer.
         have_all_answered = has_enough_answers and not unheard
-        if now >= check.until or (have_all_answered and self._has_met()):
+        if now >= check.until or (have_all_answered and self._has_met_peers()):
             self._start_check = None
             self._set_floor(self._histories.floor)
             for node_id, message in check.heard.items():
@@ -598,7 +598,7 @@ class ReplicaLifecycle:
         # A readmitted replica is no longer reported as missing once it has caught up.
         if replica is not None and self._is_readmitted and replica.machine.has_reached(self._histories.floor):
             self._is_readmitted = False
-            self._missing_until = 0.0
+            self._report_missing_until = 0.0
 
         if replica is not None and replica.failure:
             reason = f"this node cannot write its replica of the Raft store: {replica.failure}"
@@ -608,7 +608,7 @@ class ReplicaLifecycle:
         self._update_incident()
 
     def _update_incident(self) -> None:
-        is_missing = self._clock() < self._missing_until
+        is_missing = self._clock() < self._report_missing_until
         if self._damage:
             reason = f"this node will not vote until the Raft leader adds it again: {self._damage}. {REMEDY}"
         elif is_missing and self.replica is None:
@@ -620,13 +620,13 @@ class ReplicaLifecycle:
         elif is_missing and self._is_readmitted:
             reason = "this node has lost its replica of the Raft store, and will not vote until it has a new one"
         else:
-            self._incidents.end(IncidentKind.STRONG_DAMAGED, source=self._source)
+            self._incidents.end(IncidentKind.STRONG_DAMAGED, source=self._incident_source)
             return
-        self._incidents.begin(IncidentKind.STRONG_DAMAGED, source=self._source, reason=reason)
+        self._incidents.begin(IncidentKind.STRONG_DAMAGED, source=self._incident_source, reason=reason)
 
     def end_incidents(self) -> None:
         """Leave the reports on this member to its next host."""
-        self._incidents.end(IncidentKind.STRONG_DAMAGED, source=self._source)
+        self._incidents.end(IncidentKind.STRONG_DAMAGED, source=self._incident_source)
         self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
 
     # -- the end -------------------------------------------------------------------------------------------------------

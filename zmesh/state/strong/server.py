@@ -73,7 +73,7 @@ from zmesh.state.value_references import references_in
 # One node may have this many watches at one member, which take about 50 MB.
 MAX_WATCHES: Final = 50_000
 # After this long without a leader, watches are moved to other members. Most elections are shorter.
-ALONE_S: Final = 2.0
+MAX_LEADERLESS_S: Final = 2.0
 # A watcher is notified with this revision when its watch has ended.
 WATCH_ENDED: Final = -1
 
@@ -110,8 +110,8 @@ class StrongServer:
         """End all watches and leases, because the member's store must not be used any more."""
         self._leases = None
         self._leaderless_since = self._clock()
-        # This ends all watches, as after loading a snapshot.
-        self.restored()
+        if self._watches is not None:
+            self._watches.end_all(self._open_replica.store)
 
     @property
     def watchers(self) -> list[str]:
@@ -130,26 +130,26 @@ class StrongServer:
     def _submit(self, _node_id: str, message: SubmitCommands, reply: Reply) -> None:
         """Append commands to the Raft log, and reply with their results. Without results, redirect the client."""
 
-        def settled(results: list[Result] | None) -> None:
+        def on_results(results: list[Result] | None) -> None:
             if results is None:
                 reply(self._not_leader(message.ticket))
             else:
                 self._reply_with(message, results, reply)
 
-        self._open_replica.pending.propose(message.commands, settled)
+        self._open_replica.pending.propose(message.commands, on_results)
 
     def _read(self, _node_id: str, message: SubmitReads, reply: Reply) -> None:
         """Answer reads once ``pending.read`` has confirmed with the voters that this node still leads."""
         reads = [decode_reads(data) for data in message.reads]
 
-        def readable(is_readable: bool) -> None:
-            if is_readable:
+        def on_leadership_checked(is_confirmed: bool) -> None:
+            if is_confirmed:
                 store = self._open_replica.store
                 self._reply_with(message, [store.read(read) for read in reads], reply)
             else:
                 reply(self._not_leader(message.ticket))
 
-        self._open_replica.pending.read(readable)
+        self._open_replica.pending.read(on_leadership_checked)
 
     def _reply_with(self, request: SubmitCommands | SubmitReads, results: Sequence[Result], reply: Reply) -> None:
         ticket = request.ticket
@@ -160,7 +160,7 @@ class StrongServer:
             # ``encode_later`` loads them, and passes an empty list if that fails. With ``MAY_DEFER``, the client allows
             # some large results to be left out.
             self._open_replica.encode_later(
-                _within_window(results) if request.flow == MAY_DEFER else results,
+                _defer_excess_results(results) if request.flow == MAY_DEFER else results,
                 lambda loaded: reply(CommandResults(ticket, loaded) if loaded else self._not_leader(ticket)),
             )
         else:
@@ -172,11 +172,11 @@ class StrongServer:
         now = self._clock()
         renewed = [lease for lease in message.leases if leases is not None and leases.renew(now, lease)]
 
-        def readable(is_readable: bool) -> None:
-            is_still_leader = is_readable and leases is not None and self._leases is leases
+        def on_leadership_checked(is_confirmed: bool) -> None:
+            is_still_leader = is_confirmed and leases is not None and self._leases is leases
             reply(LeasesRenewed(message.ticket, renewed) if is_still_leader else self._not_leader(message.ticket))
 
-        self._open_replica.pending.read(readable, is_urgent=False)
+        self._open_replica.pending.read(on_leadership_checked, is_urgent=False)
 
     def _watch(self, node_id: str, message: WatchKeys, reply: Reply) -> None:
         # A watch replaces the client's earlier one with the same number.
@@ -316,12 +316,12 @@ class StrongServer:
                 await self._stopped_leading.wait()
 
     def _is_leaderless(self, now: float) -> bool:
-        return self._leaderless_since is not None and now - self._leaderless_since > ALONE_S
+        return self._leaderless_since is not None and now - self._leaderless_since > MAX_LEADERLESS_S
 
     def restored(self) -> None:
-        """End all watches, and use the new store that the member has built from a snapshot."""
+        """Use the store that the member has built from a snapshot. It has no history, so all watches end."""
         if self._watches is not None:
-            self._watches.restored(self._open_replica.store)
+            self._watches.end_all(self._open_replica.store)
 
     def next_expiry(self) -> float | None:
         """The earliest time at which ``handle_timeout`` may expire a lease."""
@@ -334,7 +334,7 @@ class StrongServer:
         watches makes the clients continue them at another member.
         """
         if self._watches is not None and self._is_leaderless(now):
-            self._watches.restored(self._open_replica.store)
+            self._watches.end_all(self._open_replica.store)
         if self._leases is None or self._key_expiry is None:
             self._key_expiry = None
             return
@@ -358,7 +358,7 @@ class StrongServer:
     }
 
 
-def _within_window(results: Sequence[Result]) -> list[object]:
+def _defer_excess_results(results: Sequence[Result]) -> list[object]:
     """Limit the large values in a reply to about ``WINDOW_BYTES``, so that a burst of reads cannot fill the memory.
 
     Each further result with a large value is replaced by ``DEFERRED`` and its size, and the client asks for it again.
@@ -418,7 +418,7 @@ class WatchServer:
             return
         events = self._store.events(since, EVERYTHING)
         if isinstance(events, Compacted):
-            self.restored(self._store)
+            self.end_all(self._store)
             return
         found: dict[int, list[KeyValue]] = {}
         for event in events:
@@ -432,12 +432,8 @@ class WatchServer:
             if wanted:
                 notify(revision, wanted)
 
-    def restored(self, store: KeyValueStore) -> None:
-        """End all watches, and serve new ones from ``store``.
-
-        A store that was restored from a snapshot has no history from which watches could continue. Callers that only
-        want to end the watches pass the current store.
-        """
+    def end_all(self, store: KeyValueStore) -> None:
+        """End all watches, and serve new ones from ``store``."""
         self._store = store
         self._reported_revision = store.revision
         ended = self._callbacks

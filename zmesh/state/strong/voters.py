@@ -34,7 +34,7 @@ from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.state.protocol.kv_store import KeyValue
 from zmesh.state.protocol.raft.messages import Configuration
 
-# The store keeps its ``VoterPlan`` in keys with this prefix.
+# The store keeps its ``VoterRecords`` in keys with this prefix.
 VOTERS_PREFIX: Final = "~voters/"
 PAST_VOTERS_KEY: Final = f"{VOTERS_PREFIX}seniors"
 # An operator's choice is stored under this prefix and the node's name, with one of the two values below.
@@ -51,7 +51,7 @@ MAX_MEMBERS: Final = 16
 MAX_PAST_VOTERS: Final = 64
 # A node's *seniority* is its index among the past voters. Any other node has this value, which sorts after them all.
 NEVER_VOTED: Final = MAX_PAST_VOTERS
-SHORTLIST: Final = 32  # The planner runs several times per second, so it considers only about so many machines.
+SHORTLIST_SIZE: Final = 32  # The planner runs several times per second, so it considers only about so many machines.
 # The probation of a former voter is the time that it was away, divided by this number.
 PROBATION_DIVISOR: Final = 5
 
@@ -177,7 +177,7 @@ class PlannedMembers(NamedTuple):
     learners: tuple[str, ...]
 
 
-class VoterPlan(NamedTuple):
+class VoterRecords(NamedTuple):
     """An input of the planner: past voters and operators' choices. They are stored, so that all leaders agree."""
 
     # These nodes have had a vote, in the order in which they first got it.
@@ -186,7 +186,7 @@ class VoterPlan(NamedTuple):
     choices: Mapping[str, bool] = {}
 
     @classmethod
-    def of(cls, items: Iterable[KeyValue]) -> VoterPlan:
+    def of(cls, items: Iterable[KeyValue]) -> VoterRecords:
         """Read the keys below ``VOTERS_PREFIX``."""
         values = {item.key: item.value for item in items}
         choices = {
@@ -210,7 +210,7 @@ class VoterPlan(NamedTuple):
     def may_vote(self, node: AvailableNode) -> bool:
         return node.voter_preference != VoterPreference.NO_VOTE and not self.is_removed(node.name)
 
-    def preference(self, node: AvailableNode) -> tuple[int | str, ...]:
+    def sort_key(self, node: AvailableNode) -> tuple[int | str, ...]:
         """A sort key that is lower for a better voter."""
         return (
             not self.is_added(node.name),
@@ -236,17 +236,17 @@ class VoterPlan(NamedTuple):
 # -- the ideal voters --------------------------------------------------------------------------------------------------
 
 
-def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: int) -> list[str]:
+def choose_voters(nodes: Sequence[AvailableNode], voter_records: VoterRecords, count: int) -> list[str]:
     """Choose an odd number of voters. An even number would need a larger majority, and tolerate no more failures.
 
     ``count`` is the maximum, or 0 for the default. Each machine has one vote. Votes on two machines would outlast the
     loss of only one particular machine, which is no better than votes on one. So with fewer than three machines, all
     votes go to the best machine. A relayed node votes only if no other node can, or if an operator has added it.
     """
-    allowed = sorted(filter(voter_plan.may_vote, nodes), key=voter_plan.preference)
+    allowed = sorted(filter(voter_records.may_vote, nodes), key=voter_records.sort_key)
     if not allowed:
         return []
-    added = [node for node in allowed if voter_plan.is_added(node.name)]
+    added = [node for node in allowed if voter_records.is_added(node.name)]
 
     # Worker nodes are the least likely to stay, so they are normally candidates only if the best node is a worker too.
     worst_rank = max(allowed[0].rank, RANKS[VoterPreference.UNNAMED])
@@ -259,12 +259,12 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: 
             continue
         elif node.rank <= worst_rank:
             candidates.append(node)
-        elif voter_plan.seniority_of_machine(node.name) < NEVER_VOTED:
+        elif voter_records.seniority_of_machine(node.name) < NEVER_VOTED:
             # A server that has voted before does not lose its vote to a laptop, even if it runs only workers.
             candidates.append(node)
 
     # Spread the votes over machines. If there are too few machines, use only the best one.
-    chosen = _one_of_each_machine(candidates, voter_plan, count or SPREAD_VOTERS)
+    chosen = _one_of_each_machine(candidates, voter_records, count or SPREAD_VOTERS)
     if len(chosen) < MIN_VOTERS:
         first = chosen[0]
         chosen = [node for node in candidates if node.machine == first.machine and node.rank <= first.rank]
@@ -274,7 +274,7 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: 
     # should vote, so four added nodes make five voters, and the next best node fills the gap.
     added_rounded_up = len(added) if len(added) % 2 else len(added) + 1
     size = max(_round_down_to_odd(len(chosen)), added_rounded_up)
-    fillers = _one_of_each_machine(candidates, voter_plan, size) if len(added) > 1 else []
+    fillers = _one_of_each_machine(candidates, voter_records, size) if len(added) > 1 else []
     # Fill the places from these lists in order, without duplicates. With too few nodes, use a smaller odd number.
     best_first = list(dict.fromkeys(node.name for node in (*added, *chosen, *fillers, *allowed)))
     possible_size = _round_down_to_odd(min(size, len(best_first)))
@@ -282,17 +282,18 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: 
 
 
 def shortlist(
-    nodes: list[AvailableNode], members: Container[str], voter_plan: VoterPlan, may_hold: Callable[[str], bool]
+    nodes: list[AvailableNode], members: Container[str], voter_records: VoterRecords, may_hold: Callable[[str], bool]
 ) -> list[AvailableNode]:
     """Drop the nodes that have no prospect of a vote. ``members`` stay, and so does the highest ``voter_count``."""
-    if len(nodes) <= SHORTLIST:
+    if len(nodes) <= SHORTLIST_SIZE:
         return nodes
     ranked = sorted(
-        nodes, key=lambda node: (not may_hold(node.name), not voter_plan.may_vote(node), voter_plan.preference(node))
+        nodes,
+        key=lambda node: (not may_hold(node.name), not voter_records.may_vote(node), voter_records.sort_key(node)),
     )
     # Votes are spread over machines and zones, so the best nodes overall are not enough.
-    kept = set(_interleave_zones(ranked)[:SHORTLIST])
-    kept.update(node.name for node in ranked[:SHORTLIST])
+    kept = set(_interleave_zones(ranked)[:SHORTLIST_SIZE])
+    kept.update(node.name for node in ranked[:SHORTLIST_SIZE])
     kept.add(max(ranked, key=lambda node: node.voter_count).name)
     return [node for node in nodes if node.name in kept or node.name in members]
 
@@ -309,14 +310,16 @@ def _interleave_zones(ranked: Sequence[AvailableNode]) -> list[str]:
     return [name for _, _, name in sorted(sort_keys.values())]
 
 
-def _one_of_each_machine(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, max_count: int) -> list[AvailableNode]:
+def _one_of_each_machine(
+    nodes: Sequence[AvailableNode], voter_records: VoterRecords, max_count: int
+) -> list[AvailableNode]:
     """The first node of each machine. Machines that have had a vote come first, then those in other zones."""
     firsts: dict[str, AvailableNode] = {}
     seniority: dict[str, int] = {}
     for node in nodes:
         firsts.setdefault(node.machine, node)
         seniority[node.machine] = min(
-            seniority.get(node.machine, NEVER_VOTED), voter_plan.seniority_of_machine(node.name)
+            seniority.get(node.machine, NEVER_VOTED), voter_records.seniority_of_machine(node.name)
         )
     others = list(firsts.values())
     chosen = list[AvailableNode]()
@@ -324,7 +327,7 @@ def _one_of_each_machine(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, 
         zones = [node.zone for node in chosen]
         best = min(
             others,
-            key=lambda node: (not voter_plan.is_added(node.name), seniority[node.machine], zones.count(node.zone)),
+            key=lambda node: (not voter_records.is_added(node.name), seniority[node.machine], zones.count(node.zone)),
         )
         others.remove(best)
         chosen.append(best)
@@ -352,7 +355,7 @@ class _RelayedNodes:
         # These nodes still count as relayed, but have been directly reachable since the given time.
         self._direct_since: dict[str, float] = {}
 
-    def see(self, now: float, available: Sequence[AvailableNode], voters: Container[str]) -> None:
+    def update_nodes(self, now: float, available: Sequence[AvailableNode], voters: Container[str]) -> None:
         # Both tables are rebuilt from their previous contents, so that nodes that are down drop out.
         before = self._relayed_from
         direct_since = self._direct_since
@@ -371,7 +374,9 @@ class _RelayedNodes:
                     self._relayed_from[name] = before[name]
                     self._direct_since[name] = since
 
-    def marked(self, now: float, nodes: Sequence[AvailableNode], voters: Container[str]) -> list[AvailableNode]:
+    def with_relay_status(
+        self, now: float, nodes: Sequence[AvailableNode], voters: Container[str]
+    ) -> list[AvailableNode]:
         """Return the nodes with ``is_relayed`` set as it counts now.
 
         If several voters become relayed, none is marked until all their delays have passed. Otherwise the last of them
@@ -398,7 +403,7 @@ class _SpareNodes:
         self._waiting_since = -inf
         self._last_waited_at = -inf
 
-    def see(self, now: float, available: Sequence[AvailableNode], voters: Collection[str]) -> None:
+    def update_nodes(self, now: float, available: Sequence[AvailableNode], voters: Collection[str]) -> None:
         # With fewer voters, there is no reduction to postpone.
         if len(voters) >= MIN_VOTERS:
             self._last_seen |= {node.name: (node, now) for node in available if not node.is_relayed}
@@ -439,7 +444,7 @@ class VoterPlanner:
 
     def __init__(self, settings: VoterSettings) -> None:
         self._settings = settings
-        # ``see`` was first called at this time.
+        # ``update_nodes`` was first called at this time.
         self._began_at: float | None = None
         # A single voter last became three at this time, on the way to more.
         self._grew_to_three_at = -inf
@@ -456,13 +461,13 @@ class VoterPlanner:
 
     # -- on every node, since it may become the leader -----------------------------------------------------------------
 
-    def see(self, now: float, available: Sequence[AvailableNode], voters: Sequence[str]) -> None:
+    def update_nodes(self, now: float, available: Sequence[AvailableNode], voters: Sequence[str]) -> None:
         """Record which nodes are up, and which vote."""
         if self._began_at is None:
             self._began_at = now
         began_at = self._began_at
-        self._relayed.see(now, available, voters)
-        self._spares.see(now, available, voters)
+        self._relayed.update_nodes(now, available, voters)
+        self._spares.update_nodes(now, available, voters)
         for name in voters:
             self._voter_last_up_at.setdefault(name, began_at)
 
@@ -537,8 +542,8 @@ class VoterPlanner:
         present: Configuration,
         available: Sequence[AvailableNode],
         is_ready: Mapping[str, bool],
-        damaged: Container[str] = (),
-        voter_plan: VoterPlan = VoterPlan(),  # noqa: B008 - it cannot be changed
+        must_leave: Container[str] = (),
+        voter_records: VoterRecords = VoterRecords(),  # noqa: B008 - it cannot be changed
         successors: Container[str] | None = None,
     ) -> PlannedMembers | None:
         """The next change, or None if none is needed or possible. It gives votes only to nodes that are up.
@@ -547,39 +552,39 @@ class VoterPlanner:
             present: The group's members now.
             available: The nodes that are up.
             is_ready: Says for each learner whether it has caught up.
-            damaged: The members to remove at once. A leader that is leaving lists itself here.
+            must_leave: The members to remove at once, such as damaged ones, or a leader that is shutting down.
             successors: None, unless the leader is leaving. Then only these nodes are chosen, without any probation.
         """
-        self.see(now, available, present.voters)
-        voter_plan = voter_plan._replace(past_voters=self.past_voters(voter_plan.past_voters))
+        self.update_nodes(now, available, present.voters)
+        voter_records = voter_records._replace(past_voters=self.past_voters(voter_records.past_voters))
         gone = [name for name in present.members if name not in self._up_since]
         self._gone_since = {name: self._gone_since.get(name, now) for name in gone}
 
         # Step 1: find the nodes that have been up for long enough to get a replica, and to get a vote.
-        nodes = self._relayed.marked(now, available, present.voters)
-        undamaged = [node for node in nodes if node.name not in damaged]
+        nodes = self._relayed.with_relay_status(now, available, present.voters)
+        staying = [node for node in nodes if node.name not in must_leave]
         if successors is None:
             possible_learners = [
                 node
-                for node in undamaged
-                if node.name in present.voters or self._may_become_learner(now, node, voter_plan)
+                for node in staying
+                if node.name in present.voters or self._may_become_learner(now, node, voter_records)
             ]
             past_probation = [
                 node
                 for node in possible_learners
-                if self._has_passed_probation(now, node, present, available, voter_plan)
+                if self._has_passed_probation(now, node, present, available, voter_records)
             ]
         else:
-            possible_learners = [node for node in undamaged if node.name in successors]
+            possible_learners = [node for node in staying if node.name in successors]
             past_probation = possible_learners
 
         # Step 2: look ahead to who will vote once all have caught up, and once all probations have ended. Those nodes
         # need replicas first, so adding them as learners comes before any other change.
         count = self._max_voters(present.voters)
-        voters_after_catch_up = choose_voters(past_probation, voter_plan, count)
-        voters_after_probation = choose_voters(possible_learners, voter_plan, count)
+        voters_after_catch_up = choose_voters(past_probation, voter_records, count)
+        voters_after_probation = choose_voters(possible_learners, voter_records, count)
         desired = list(dict.fromkeys((*voters_after_catch_up, *voters_after_probation)))
-        members = self._choose_members(now, present, desired, possible_learners, damaged, voter_plan)
+        members = self._choose_members(now, present, desired, possible_learners, must_leave, voter_records)
         new_learners = [name for name in members if name not in present.members]
         if new_learners:
             return PlannedMembers(present.voters, (*present.learners, *new_learners))
@@ -592,20 +597,20 @@ class VoterPlanner:
             if is_ready.get(node.name) and (node.name in voters_after_catch_up or not node.is_relayed)
         ]
         eligible = [node for node in past_probation if node.name in present.voters or node.name in promotable]
-        voters = choose_voters(eligible, voter_plan, count)
+        voters = choose_voters(eligible, voter_records, count)
 
         # Step 4: postpone or limit that change if it would be hasty.
         grows_from_one_to_many = len(present.voters) == 1 and len(voters) > MIN_VOTERS
         has_just_grown = now < self._grew_to_three_at + self._settings.settle_s
-        if not voters and any(name in damaged for name in present.voters):
-            # No node qualifies, but a damaged voter must go. Keep one undamaged voter that is up.
-            voters = [node.name for node in undamaged if node.name in present.voters][:1]
+        if not voters and any(name in must_leave for name in present.voters):
+            # No node qualifies, but a voter must go. Keep one other voter that is up.
+            voters = [node.name for node in staying if node.name in present.voters][:1]
             if not voters:
                 return None
-        elif not voters or self._should_wait(now, present, voters, voters_after_catch_up, damaged, voter_plan):
+        elif not voters or self._should_wait(now, present, voters, voters_after_catch_up, must_leave, voter_records):
             # No node qualifies, or a better choice may soon be possible.
             voters = list(present.voters)
-        elif len(voters) < MIN_VOTERS and self._awaits_spare(now, present, undamaged, damaged, voter_plan):
+        elif len(voters) < MIN_VOTERS and self._awaits_spare(now, present, staying, must_leave, voter_records):
             # A spare node may soon make it unnecessary to shrink to one voter.
             voters = list(present.voters)
         elif grows_from_one_to_many and successors is None:
@@ -628,19 +633,19 @@ class VoterPlanner:
         present: Configuration,
         voters: Sequence[str],
         voters_after_catch_up: Sequence[str],
-        damaged: Container[str],
-        voter_plan: VoterPlan,
+        must_leave: Container[str],
+        voter_records: VoterRecords,
     ) -> bool:
         """Whether the votes stay where they are, since a voter may come back or a successor is getting the log."""
         gone = [name for name in present.voters if name in self._gone_since]
-        if any(name in damaged for name in present.voters) or any(map(voter_plan.is_removed, gone)):
+        if any(name in must_leave for name in present.voters) or any(map(voter_records.is_removed, gone)):
             return False
 
         # If no voter is down, or an operator asks for the change, only a needless reduction has to wait.
         is_reduction = len(voters) < len(present.voters)
         are_more_voters_coming = is_reduction and len(voters_after_catch_up) > len(voters)
-        is_operator_request = any(map(voter_plan.is_removed, present.voters)) or any(
-            voter_plan.is_added(name) and name not in present.voters for name in voters
+        is_operator_request = any(map(voter_records.is_removed, present.voters)) or any(
+            voter_records.is_added(name) and name not in present.voters for name in voters
         )
         if not gone or is_operator_request:
             return are_more_voters_coming
@@ -659,17 +664,17 @@ class VoterPlanner:
         self,
         now: float,
         present: Configuration,
-        undamaged: Sequence[AvailableNode],
-        damaged: Container[str],
-        voter_plan: VoterPlan,
+        staying: Sequence[AvailableNode],
+        must_leave: Container[str],
+        voter_records: VoterRecords,
     ) -> bool:
         """Whether to postpone a reduction to one voter, which would commit each write on a single disk."""
-        is_urgent = any(name in damaged or voter_plan.is_removed(name) for name in present.voters)
+        is_urgent = any(name in must_leave or voter_records.is_removed(name) for name in present.voters)
         if is_urgent or len(present.voters) < MIN_VOTERS:
             return False
-        candidates = [node for node in undamaged if node.name in present.voters]
-        candidates += [node for node in self._spares.nodes if node.name not in damaged]
-        expected = choose_voters(candidates, voter_plan, self._max_voters(present.voters))
+        candidates = [node for node in staying if node.name in present.voters]
+        candidates += [node for node in self._spares.nodes if node.name not in must_leave]
+        expected = choose_voters(candidates, voter_records, self._max_voters(present.voters))
         return len(expected) >= MIN_VOTERS and self._spares.keep_waiting(now)
 
     def _choose_members(
@@ -678,8 +683,8 @@ class VoterPlanner:
         present: Configuration,
         desired: Sequence[str],
         possible_learners: Sequence[AvailableNode],
-        damaged: Container[str],
-        voter_plan: VoterPlan,
+        must_leave: Container[str],
+        voter_records: VoterRecords,
     ) -> list[str]:
         """The nodes that should have a copy: those that will vote, those that have one, and enough others."""
         gone_s = {name: now - since for name, since in self._gone_since.items()}
@@ -687,10 +692,10 @@ class VoterPlanner:
         # ``replace_after_s``.
         remaining = []
         for name in present.members:
-            if name in damaged or gone_s.get(name, 0.0) >= self._settings.drop_after_s:
+            if name in must_leave or gone_s.get(name, 0.0) >= self._settings.drop_after_s:
                 continue
             # There is no reason to wait for a member that the operator has removed.
-            if name in gone_s and voter_plan.is_removed(name):
+            if name in gone_s and voter_records.is_removed(name):
                 continue
             remaining.append(name)
         members = [name for name in remaining if gone_s.get(name, 0.0) < self._settings.replace_after_s]
@@ -709,8 +714,8 @@ class VoterPlanner:
         vacancies = max(0, MIN_VOTERS - len(members))
         return members + [name for name in remaining if name not in members][:vacancies]
 
-    def _may_become_learner(self, now: float, node: AvailableNode, voter_plan: VoterPlan) -> bool:
-        return voter_plan.is_added(node.name) or now - self._up_since[node.name] >= self._settings.settle_s
+    def _may_become_learner(self, now: float, node: AvailableNode, voter_records: VoterRecords) -> bool:
+        return voter_records.is_added(node.name) or now - self._up_since[node.name] >= self._settings.settle_s
 
     def _has_passed_probation(
         self,
@@ -718,19 +723,19 @@ class VoterPlanner:
         node: AvailableNode,
         present: Configuration,
         available: Sequence[AvailableNode],
-        voter_plan: VoterPlan,
+        voter_records: VoterRecords,
     ) -> bool:
         """Whether a node has passed its probation. Two short-lived voters would take the majority with them."""
-        if node.name in present.voters or voter_plan.is_added(node.name):
+        if node.name in present.voters or voter_records.is_added(node.name):
             return True
         # A node that declares that it stays needs no probation, unless its machine already has a vote.
         if node.voter_preference == VoterPreference.STAYS:
             machine_votes = any(other.machine == node.machine and other.name in present.voters for other in available)
             if not machine_votes:
                 return True
-        return self._probation_left_s(now, node.name, voter_plan) <= 0
+        return self._probation_left_s(now, node.name, voter_records) <= 0
 
-    def _probation_left_s(self, now: float, name: str, voter_plan: VoterPlan) -> float:
+    def _probation_left_s(self, now: float, name: str, voter_records: VoterRecords) -> float:
         """Return the rest of a node's probation.
 
         Nodes that start together probably belong to one deployment, whereas a latecomer may be a script. So a node that
@@ -739,7 +744,7 @@ class VoterPlanner:
         """
         since = self._up_since[name]
         needed_s = since - (self._began_at or 0.0)
-        if name in voter_plan.past_voters:
+        if name in voter_records.past_voters:
             needed_s = self._downtime_s.get(name, needed_s) / PROBATION_DIVISOR
         return min(self._settings.stay_s, needed_s) - (now - since)
 
@@ -751,41 +756,41 @@ class VoterPlanner:
         own: AvailableNode,
         others: Sequence[AvailableNode],
         voters: Sequence[str],
-        voter_plan: VoterPlan,
+        voter_records: VoterRecords,
     ) -> list[str]:
         """Return the nodes to which this node, ``own``, may hand its vote when it shuts down.
 
         Nodes that may be short-lived are left out. If one of them exited with the vote, the vote would be missing for
         longer than if this node kept it until its next start.
         """
-        self.see(now, [own, *others], voters)
-        voter_plan = voter_plan._replace(past_voters=self.past_voters(voter_plan.past_voters))
-        own, *others = self._relayed.marked(now, [own, *others], voters)
+        self.update_nodes(now, [own, *others], voters)
+        voter_records = voter_records._replace(past_voters=self.past_voters(voter_records.past_voters))
+        own, *others = self._relayed.with_relay_status(now, [own, *others], voters)
 
         def is_trusted(node: AvailableNode) -> bool:
-            if node.is_relayed and not (own.is_relayed or voter_plan.is_added(node.name)):
+            if node.is_relayed and not (own.is_relayed or voter_records.is_added(node.name)):
                 return False  # It may be a laptop that is asleep when this node returns.
-            was_chosen = node.name in voter_plan.past_voters or voter_plan.is_added(node.name)
+            was_chosen = node.name in voter_records.past_voters or voter_records.is_added(node.name)
             if was_chosen or node.voter_preference == VoterPreference.STAYS:
                 return True
             is_less_likely_to_stay = node.rank > own.rank
             is_worker = node.voter_preference == VoterPreference.WORKER
             if is_less_likely_to_stay and (node.machine == own.machine or is_worker):
                 return False
-            return self._probation_left_s(now, node.name, voter_plan) <= self._settings.together_s
+            return self._probation_left_s(now, node.name, voter_records) <= self._settings.together_s
 
-        return [node.name for node in others if voter_plan.may_vote(node) and is_trusted(node)]
+        return [node.name for node in others if voter_records.may_vote(node) and is_trusted(node)]
 
 
 # -- checking an operator's choice -------------------------------------------------------------------------------------
 
 
-def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], voter_plan: VoterPlan) -> str:
+def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], voter_records: VoterRecords) -> str:
     """Why an operator cannot give a node a vote, or take it away; "" if that is safe. ``nodes`` may hold the store."""
     # ``vote`` is True to add the node, False to remove it, and None to leave the choice to the planner again.
     if vote is None:
         return ""
-    after = voter_plan._replace(choices={**voter_plan.choices, name: vote})
+    after = voter_records._replace(choices={**voter_records.choices, name: vote})
     voters = choose_voters(nodes, after, 0)
     if not vote:
         return "" if voters else f"no other eligible voter is running: start one, or keep {name} as a voter"

@@ -11,6 +11,7 @@ are in ``state/protocol``; this package connects them to the network, the disk a
 - ``committer``: group commit of all shards to the disk
 - ``expiry``: keeps the length of ttls when clocks differ or are set
 - ``quorum_queue``: limits the QUORUM operations in flight
+- ``storage_nodes``: which live nodes may store shards
 - ``shard_map``: which nodes store each shard, as this node knows it
 - ``placement_epochs``: agreement on that placement, through the Raft store
 - ``recovery``: what a node does if its disk is empty, damaged or rolled back

@@ -23,7 +23,7 @@ from zmesh.state.weak.shard_map import ShardMap
 from zmesh.state.weak.tables import RESTORED
 
 # The incident about copies that are catching up names this source.
-QUORUMS: Final = "quorums"
+CATCH_UP_SOURCE: Final = "quorums"
 
 
 class RollbackRecovery:
@@ -64,7 +64,7 @@ class RollbackRecovery:
         self.incomplete.add(disk.incomplete)
         self._history = DiskHistory(self._node_id, disk, self._wall_ms)
         # Only the partners of earlier runs can know dots that the disk has forgotten.
-        self.unverified = dict.fromkeys(range(SHARDS), False) if self._history.former else {}
+        self.unverified = dict.fromkeys(range(SHARDS), False) if self._history.former_partners else {}
         self._is_open = True
 
     def close(self) -> None:
@@ -98,20 +98,21 @@ class RollbackRecovery:
 
     # -- acknowledged writes -------------------------------------------------------------------------------------------
 
-    def check_serial(self, witnessed: int) -> None:
-        """Compare the disk's serial with ``witnessed``, the Raft store's. Call this once, before the first epoch."""
-        if self._history.is_behind(witnessed):
+    def check_serial(self, published_serial: int) -> None:
+        """Compare the disk's serial with the Raft store's. Call this once, before the first epoch."""
+        self._history.record_published_serial(published_serial)
+        if self._history.is_behind(published_serial):
             self._is_behind = True
             self.incomplete.add(range(SHARDS))
 
-    async def next_serial(self) -> int:
-        """Store a new serial on the disk, and return it; 0 if that is not possible now.
+    async def store_new_serial(self) -> int | None:
+        """Store a new serial on the disk, and return it, or None if that is not possible now.
 
         A disk that is behind keeps its serial, so that a restart finds it behind again.
         """
         if self._is_behind or not self._is_open:
-            return 0
-        return await self._history.next_serial()
+            return None
+        return await self._history.store_new_serial()
 
     @property
     def is_catching_up(self) -> bool:
@@ -137,7 +138,7 @@ class RollbackRecovery:
         awaited = {node for number in incomplete for node in incomplete.awaited(number, groups[number])}
         if not awaited:
             self._is_behind = False
-            self._incidents.end(IncidentKind.DISK_SET_BACK, source=QUORUMS)
+            self._incidents.end(IncidentKind.DISK_SET_BACK, source=CATCH_UP_SOURCE)
             return True
         if self._is_behind:
             reason = (
@@ -145,41 +146,41 @@ class RollbackRecovery:
                 f"until it has caught up with {', '.join(sorted(awaited))}: start those nodes. If one is permanently "
                 "lost, start a new node with its name; data that only it had is lost"
             )
-            self._incidents.begin(IncidentKind.DISK_SET_BACK, source=QUORUMS, reason=reason)
+            self._incidents.begin(IncidentKind.DISK_SET_BACK, source=CATCH_UP_SOURCE, reason=reason)
         return False
 
     # -- used dots -----------------------------------------------------------------------------------------------------
 
     def record_partners(self) -> None:
         """Record on the disk which nodes may receive this node's writes, so that the next start can ask them."""
-        self._history.meet(self._shard_map.storing_candidates())
+        self._history.record_partners(self._shard_map.storing_candidates())
 
     @property
     def former_partners(self) -> list[PlacementCandidate]:
         """The nodes that stored shards during earlier runs of this node."""
-        return self._history.former
+        return self._history.former_partners
 
-    def misses_replica(self, number: int) -> bool:
+    def may_absent_node_know_dots(self, number: int) -> bool:
         """Whether a node is down that may be the only one to know some of this node's dots in a shard."""
         shard_map = self._shard_map
         # It is unknown among which nodes the shard was placed in earlier runs, so check each possibility: all that can
         # store shards, those that do so without an epoch, and those that the epoch of a large mesh lists.
-        fallback_nodes = shard_map.choose(shard_map.candidates)
-        epoch_nodes = shard_map.live_nodes_of_full_epoch() or fallback_nodes
-        return self._history.misses_replica(number, shard_map.candidates, fallback_nodes, epoch_nodes)
+        guessed_nodes = shard_map.nodes.choose_without_epoch(shard_map.candidates)
+        epoch_nodes = shard_map.live_nodes_of_full_epoch() or guessed_nodes
+        return self._history.may_absent_node_know_dots(number, shard_map.candidates, guessed_nodes, epoch_nodes)
 
-    def choose_replica_id(self, number: int, shard: Shard, *, is_missing: bool) -> None:
+    def choose_replica_id(self, number: int, shard: Shard, *, is_replica_down: bool) -> None:
         """Switch an unverified shard to the fresh replica id, unless the stored id's last counter is confirmed.
 
-        ``is_missing`` is the result of ``misses_replica`` from before the caller waited for another copy.
+        ``is_replica_down`` is the result of ``may_absent_node_know_dots`` from before the wait for another copy.
         """
         if number not in self.unverified:
             return
         was_merged = self.unverified.pop(number)
         is_unanswered = not was_merged and not self._shard_map.is_alone(number)
-        is_counter_uncertain = is_missing or is_unanswered
+        is_counter_uncertain = is_replica_down or is_unanswered
         # Fresh ids are rate-limited, because replicas must remember each one forever.
-        if is_counter_uncertain and self._history.may_write_fresh:
+        if is_counter_uncertain and self._history.may_use_fresh_id:
             self._disk_id_counters[number] = shard.last_counter
             shard.continue_as(Dot(self._fresh_id, 0))
 
@@ -197,13 +198,13 @@ class RollbackRecovery:
         # Writes under an earlier fresh id are all here if this is still the copy that was loaded from the disk.
         return not is_id_of_disk(replica_id) and shard is self._disk.shards.get(number)
 
-    def to_store(self, number: int, commit: Commit) -> Commit:
+    def with_counter_of_disk_id(self, number: int, commit: Commit) -> Commit:
         """A commit with the counter of the disk's replica id, from which the next start continues."""
         if number not in self._disk_id_counters:
             return commit
         # The fresh id's counter began at 0. Once it has advanced, the id counts against the rate limit.
         if commit.last_counter:
-            self._history.wrote_fresh()
+            self._history.record_fresh_id_use()
 
         # If other nodes have sent writes of the disk's replica id beyond its stored counter, the disk was rolled back.
         known = commit.context.last_of(self._disk.replica_id)

@@ -44,9 +44,9 @@ class _ShardOnDisk:
         # These unreadable items are only in memory.
         self.omitted: _DotsByRow = {}
         # These unreadable items stay on the disk, because they may exist nowhere else.
-        self.staying: _DotsByRow = {}
+        self.kept_on_disk: _DotsByRow = {}
         # Other nodes have reported that they have stored these writes.
-        self.elsewhere = CausalContext()
+        self.stored_elsewhere = CausalContext()
 
 
 class UnreadableValues:
@@ -60,7 +60,7 @@ class UnreadableValues:
     def __init__(self, may_read: Callable[[str], bool]) -> None:
         self.is_restricted = False  # There are keys that this node may not read.
         self.needs_scrub = False  # The file may have remains of unreadable values.
-        self.must_rewrite = False  # The next scrub must rewrite the whole file.
+        self.needs_vacuum = False  # The next scrub must rewrite the whole file.
         self._may_read = may_read
         self._shards: dict[int, _ShardOnDisk] = {}
 
@@ -69,14 +69,14 @@ class UnreadableValues:
         self.is_restricted = is_restricted
         # Rows that were deleted long ago may have left remains that this node may no longer read.
         self.needs_scrub = is_restricted
-        self.must_rewrite = is_restricted
+        self.needs_vacuum = is_restricted
         for number, copy in copies.items():
             state = self._shards.get(number)
             if state is None and not is_restricted:
                 continue
             filtered: set[str] = set()
             if state is not None:
-                filtered = {key for key, _kind, _name in chain(state.omitted, state.staying)}
+                filtered = {key for key, _kind, _name in chain(state.omitted, state.kept_on_disk)}
             for key in copy.shard.all_keys():
                 was_readable = key not in filtered
                 if self._may_read(key) != was_readable:
@@ -88,7 +88,7 @@ class UnreadableValues:
             return commit
         state = self._shards.setdefault(number, _ShardOnDisk())
         rows = tuple(self._row_to_store(state, shard, row) for row in commit.rows)
-        if not (self.is_restricted or state.omitted or state.staying):
+        if not (self.is_restricted or state.omitted or state.kept_on_disk):
             del self._shards[number]
         omitted_dots = chain(*state.omitted.values())
         return commit._replace(rows=rows, context=commit.context.without(omitted_dots))
@@ -101,7 +101,7 @@ class UnreadableValues:
         # the old one is deleted, and inherit its omitted items.
         if row.kind == ItemKind.COUNTER:
             omitted.update(state.omitted.get((row.key, row.kind, b""), ()))
-        kept_before = state.staying.pop(row_id, ())
+        kept_before = state.kept_on_disk.pop(row_id, ())
         if self._may_read(row.key):
             return row
 
@@ -110,16 +110,16 @@ class UnreadableValues:
         dots = [item.dot for item in row.items]
         on_disk = {dot for dot in dots if dot not in omitted and shard.committed_context.covers(dot)}
         written_here = {dot for dot in dots if dot not in omitted and dot.replica_id == shard.replica_id}
-        to_keep = {dot for dot in on_disk | written_here if not state.elsewhere.covers(dot)}
+        to_keep = {dot for dot in on_disk | written_here if not state.stored_elsewhere.covers(dot)}
 
         # Items that leave the disk must be scrubbed. For other writers' items, the file is rewritten too.
         deleted = {*on_disk, *kept_before} - to_keep
         if deleted:
             self.needs_scrub = True
-            self.must_rewrite = self.must_rewrite or any(dot.replica_id != shard.replica_id for dot in deleted)
+            self.needs_vacuum = self.needs_vacuum or any(dot.replica_id != shard.replica_id for dot in deleted)
 
         if to_keep:
-            state.staying[row_id] = tuple(dot for dot in dots if dot in to_keep)
+            state.kept_on_disk[row_id] = tuple(dot for dot in dots if dot in to_keep)
         if len(to_keep) < len(dots):
             state.omitted[row_id] = tuple(dot for dot in dots if dot not in to_keep)
         return row._replace(items=tuple(item for item in row.items if item.dot in to_keep))
@@ -129,9 +129,9 @@ class UnreadableValues:
         for reported in digest.shards:
             if (copy := copies.get(reported.shard)) is not None:
                 state = self._shards.setdefault(reported.shard, _ShardOnDisk())
-                state.elsewhere.join(reported.context)
-                for (key, _, _), dots in state.staying.items():
-                    if any(map(state.elsewhere.covers, dots)):
+                state.stored_elsewhere.join(reported.context)
+                for (key, _, _), dots in state.kept_on_disk.items():
+                    if any(map(state.stored_elsewhere.covers, dots)):
                         copy.shard.store_again(key)
 
     def dropped(self, numbers: Iterable[int]) -> None:
@@ -139,18 +139,18 @@ class UnreadableValues:
         for number in numbers:
             state = self._shards.pop(number, None)
             # A shard without a state has never been filtered, so it may have had unreadable values too.
-            if self.is_restricted and (state is None or state.staying):
+            if self.is_restricted and (state is None or state.kept_on_disk):
                 self.needs_scrub = True
-                self.must_rewrite = True
+                self.needs_vacuum = True
 
     def failed(self) -> None:
         """Record that a commit or a scrub has failed: what it should have removed is still there."""
         self.needs_scrub = self.is_restricted
-        self.must_rewrite = self.is_restricted
+        self.needs_vacuum = self.is_restricted
 
-    def staying(self) -> set[str]:
+    def keys_on_disk(self) -> set[str]:
         """The keys that this node may not read, and that are still on its disk."""
-        return {key for state in self._shards.values() for key, _kind, _name in state.staying}
+        return {key for state in self._shards.values() for key, _kind, _name in state.kept_on_disk}
 
 
 class DiskRedactor:
@@ -227,9 +227,9 @@ class DiskRedactor:
         """Overwrite the remains of unreadable values in the background, if any were deleted since the last call."""
         unreadable = self._unreadable
         if unreadable.needs_scrub:
-            rewrites = unreadable.must_rewrite
+            rewrites = unreadable.needs_vacuum
             unreadable.needs_scrub = False
-            unreadable.must_rewrite = False
+            unreadable.needs_vacuum = False
             disk.scrub(self._scrubbed, rewrites=rewrites)
 
     def _scrubbed(self, error: Exception | None) -> None:
@@ -248,7 +248,7 @@ class DiskRedactor:
         """
         keys = []
         if now >= self._rights_applied_at + HAND_OVER_S:
-            keys = [key for key in self._unreadable.staying() if not self._access_check.may_write(key)]
+            keys = [key for key in self._unreadable.keys_on_disk() if not self._access_check.may_write(key)]
         if keys:
             reason = (
                 f"this node still stores shared keys that it is not allowed to read ({len(keys)}), because no other "

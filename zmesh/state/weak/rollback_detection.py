@@ -23,15 +23,15 @@ from zmesh.state.protocol.placement import PlacementCandidate, majority, replica
 # This many partners are remembered, which suffices for 64 shards with 3 replicas each.
 MAX_PARTNERS: Final = 192
 # A partner that was absent for this many starts of this node counts as permanently gone.
-PARTNER_STARTS: Final = 8
+MAX_STARTS_ABSENT: Final = 8
 # A shard remembers every replica id forever, so a program that restarts constantly must not take a fresh one each time.
-# A node may take about this many in a burst, and then one per ``FRESH_EVERY_MS``.
-FRESH_BURST: Final = 16
-FRESH_EVERY_MS: Final = 86_400_000
+# A node may take about this many in a burst, and then one per ``FRESH_ID_REFILL_MS``.
+FRESH_ID_BURST: Final = 16
+FRESH_ID_REFILL_MS: Final = 86_400_000
 
 OnDone = Callable[[Exception | None], None]
 # A shard has one group of replicas. While it moves, its former replicas are a second group.
-Groups = Sequence[tuple[str, ...]]
+ReplicaGroups = Sequence[tuple[str, ...]]
 
 
 class MarkerDisk(Protocol):
@@ -50,9 +50,8 @@ class DiskMarker(msgspec.Struct, array_like=True, frozen=True):
     serial: int = 0  # The serial grows as the file changes. The Raft store has the same value or a lower one.
     # Each partner comes with the number of times that this node has started since it last saw the partner.
     partners: tuple[tuple[PlacementCandidate, int], ...] = ()
-    # Each fresh replica id moves this time ``FRESH_EVERY_MS`` further into the future. No more are allowed while it is
-    # ``FRESH_BURST`` such steps ahead of the clock.
-    fresh_until_ms: int = 0
+    # Fresh replica ids are limited by a token bucket, which is full again at this Unix time.
+    fresh_ids_refilled_at_ms: int = 0
 
 
 class DiskHistory:
@@ -70,14 +69,14 @@ class DiskHistory:
             marker = msgspec.msgpack.decode(disk.marker, type=DiskMarker)
         except msgspec.DecodeError:
             marker = DiskMarker()
-        # The *former* partners are those of earlier runs of this node, except for the permanently gone ones.
-        self.former = [candidate for candidate, starts in marker.partners if starts < PARTNER_STARTS]
-        aged = tuple((candidate, starts + 1) for candidate, starts in marker.partners if starts < PARTNER_STARTS)
+        # These are the partners of earlier runs of this node, except for the permanently gone ones.
+        self.former_partners = [candidate for candidate, starts in marker.partners if starts < MAX_STARTS_ABSENT]
+        aged = tuple((candidate, starts + 1) for candidate, starts in marker.partners if starts < MAX_STARTS_ABSENT)
         self._marker = replace(marker, partners=aged)
         # The Raft store had this serial when the node started.
         self._published_serial = 0
         # A process has one fresh replica id, which counts against the rate limit only once.
-        self._is_fresh_counted = False
+        self._has_used_fresh_id = False
         if marker.partners:
             self._store()
 
@@ -86,13 +85,19 @@ class DiskHistory:
 
     # -- acknowledged writes -------------------------------------------------------------------------------------------
 
-    def is_behind(self, published_serial: int) -> bool:
-        """Remember the serial that the Raft store has for this disk, and return whether the disk's own is lower."""
+    def record_published_serial(self, published_serial: int) -> None:
+        """Remember the serial that the Raft store has for this disk, so that new serials exceed it."""
         self._published_serial = published_serial
+
+    def is_behind(self, published_serial: int) -> bool:
+        """Whether the disk is older than it was when it published this serial."""
         return published_serial > self._marker.serial
 
-    async def next_serial(self) -> int:
-        """Store a new serial for the Raft store, or return 0 if the disk fails. The disk must be up to date."""
+    async def store_new_serial(self) -> int | None:
+        """Write a higher serial to the disk, and return it for publishing. Returns None if the write fails.
+
+        Do not call this while the disk ``is_behind``, because the new serial would hide the rollback.
+        """
         serial = max(self._marker.serial, self._published_serial) + 1
         self._marker = replace(self._marker, serial=serial)
         stored: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -102,11 +107,12 @@ class DiskHistory:
                 stored.set_result(error is None)
 
         self._store(on_done)
-        return serial if await stored else 0
+        is_stored = await stored
+        return serial if is_stored else None
 
     # -- dots ----------------------------------------------------------------------------------------------------------
 
-    def meet(self, candidates: Iterable[PlacementCandidate]) -> None:
+    def record_partners(self, candidates: Iterable[PlacementCandidate]) -> None:
         """Remember the nodes that may get this node's writes now."""
         # Each partner maps to the number of starts since it was last seen. With 0, it was seen during this run.
         absences = dict(self._marker.partners)
@@ -120,7 +126,7 @@ class DiskHistory:
         self._marker = replace(self._marker, partners=tuple([(partner, absences[partner]) for partner in most_recent]))
         self._store()
 
-    def misses_replica(
+    def may_absent_node_know_dots(
         self, shard: int, candidates: Sequence[PlacementCandidate], *subsets: Sequence[PlacementCandidate]
     ) -> bool:
         """Whether an absent node may be the only one to know some of this node's dots in a shard.
@@ -129,22 +135,29 @@ class DiskHistory:
         fewer nodes, such as one per machine. ``subsets`` has those selections, and each of them is checked too.
         """
         up = {candidate.node: candidate for candidate in candidates}
-        absent_partners = [candidate for candidate in self.former if candidate.node not in up]
-        # Compute where the shard would be placed if the absent partners were up.
-        replicas = (node for nodes in (candidates, *subsets) for node in replicas_in((*nodes, *absent_partners))[shard])
-        return bool(absent_partners) and any(node not in up for node in replicas)
+        absent_partners = [candidate for candidate in self.former_partners if candidate.node not in up]
+        if not absent_partners:
+            return False
+        for nodes in (candidates, *subsets):
+            replicas_if_all_were_up = replicas_in((*nodes, *absent_partners))[shard]
+            if any(node not in up for node in replicas_if_all_were_up):
+                return True
+        return False
 
     @property
-    def may_write_fresh(self) -> bool:
+    def may_use_fresh_id(self) -> bool:
         """Whether this process may write under a fresh replica id."""
-        return self._is_fresh_counted or self._marker.fresh_until_ms < self._wall_ms() + FRESH_BURST * FRESH_EVERY_MS
+        if self._has_used_fresh_id:
+            return True
+        until_refilled_ms = self._marker.fresh_ids_refilled_at_ms - self._wall_ms()
+        return until_refilled_ms < FRESH_ID_BURST * FRESH_ID_REFILL_MS
 
-    def wrote_fresh(self) -> None:
+    def record_fresh_id_use(self) -> None:
         """Record that this process has written under its fresh replica id, which counts against the rate limit once."""
-        if not self._is_fresh_counted:
-            self._is_fresh_counted = True
-            until_ms = max(self._marker.fresh_until_ms, self._wall_ms()) + FRESH_EVERY_MS
-            self._marker = replace(self._marker, fresh_until_ms=until_ms)
+        if not self._has_used_fresh_id:
+            self._has_used_fresh_id = True
+            refilled_at_ms = max(self._marker.fresh_ids_refilled_at_ms, self._wall_ms()) + FRESH_ID_REFILL_MS
+            self._marker = replace(self._marker, fresh_ids_refilled_at_ms=refilled_at_ms)
             self._store()
 
 
@@ -173,11 +186,11 @@ class IncompleteShards:
     def add(self, shards: Iterable[int]) -> None:
         self._shards |= dict.fromkeys(shards)
 
-    def has(self, message: Message) -> TypeGuard[ReadRequest | Push]:
+    def is_accessed_by(self, message: Message) -> TypeGuard[ReadRequest | Push]:
         """Whether a message is a read or a write for an incomplete shard, whose copy must not count for a quorum."""
         return isinstance(message, ReadRequest | Push) and message.shard in self
 
-    def disclaimed(self, digest: Digest) -> list[Digest]:
+    def split_digest(self, digest: Digest) -> list[Digest]:
         """Split a digest, which describes this node's copies to a peer, into the complete and the incomplete shards.
 
         An *epoch* numbers a placement of the shards. A new replica uses a digest's epoch to count the copies that it
@@ -185,9 +198,9 @@ class IncompleteShards:
         """
         if not self._shards:
             return [digest]
-        whole = tuple(described for described in digest.shards if described.shard not in self)
-        lacking = tuple(described for described in digest.shards if described.shard in self)
-        parts = (replace(digest, shards=whole), replace(digest, epoch=0, shards=lacking))
+        complete = tuple(described for described in digest.shards if described.shard not in self)
+        incomplete = tuple(described for described in digest.shards if described.shard in self)
+        parts = (replace(digest, shards=complete), replace(digest, epoch=0, shards=incomplete))
         return [part for part in parts if part.shards] or [digest]
 
     def synchronised(self, shard: int, node: str) -> None:
@@ -197,7 +210,7 @@ class IncompleteShards:
         if len(synchronised_with) < MAX_PARTNERS or shard in self:
             synchronised_with[node] = None
 
-    def awaited(self, shard: int, groups: Groups) -> list[str]:
+    def awaited(self, shard: int, groups: ReplicaGroups) -> list[str]:
         """Return the unsynchronised replicas of each group that the copy has not yet heard enough from."""
         if not any(self._node_id in group for group in groups):
             return []  # If this node becomes a replica, it gets the shard as any new one does.
@@ -211,7 +224,7 @@ class IncompleteShards:
                 awaited |= {node: None for node in others if node not in synchronised_with}
         return list(awaited)
 
-    def mark_complete(self, shard: int, groups: Groups) -> bool:
+    def mark_complete(self, shard: int, groups: ReplicaGroups) -> bool:
         """Mark a shard as complete if it has caught up. Returns whether this call has done so."""
         if shard not in self or self.awaited(shard, groups):
             return False

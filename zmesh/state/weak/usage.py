@@ -32,6 +32,7 @@ class ShardUse:
 
     __slots__ = (
         "earlier_needs",
+        "is_loaded",
         "is_synchronised",
         "is_touched",
         "needs",
@@ -39,7 +40,6 @@ class ShardUse:
         "shard",
         "synchronised",
         "used_at",
-        "was_read",
         "watchers",
         "writable",
     )
@@ -53,7 +53,7 @@ class ShardUse:
         self.used_at = 0.0
         self.watchers = 0  # Watches and waiting operations keep the shard in use.
         self.is_synchronised = False  # Another node's copy has been merged into this one.
-        self.was_read = False  # Only the first reader of a copy asks all replicas.
+        self.is_loaded = False  # Only the first reader of a copy asks all replicas.
         # Readers wait on this event for ``is_synchronised``.
         self.synchronised: asyncio.Event = asyncio.Event()
         # These needs were used since the last ``age_needs``, and the copy is up to date in them.
@@ -100,7 +100,7 @@ class ShardUse:
         self.shard = None
         self.writable = None
         self.is_synchronised = False
-        self.was_read = False
+        self.is_loaded = False
         self.needs.clear()
         self.synchronised.clear()
 

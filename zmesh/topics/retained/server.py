@@ -213,7 +213,7 @@ class RetainedServer:
             _, self._changed = store.watchers.add_prefix(KEY_PREFIX)
 
         # The first read of a shard waits for another node's copy, so do all first reads concurrently.
-        await asyncio.gather(*(store.readable(use) for use in uses if not use.was_read))
+        await asyncio.gather(*(store.readable(use) for use in uses if not use.is_loaded))
 
         # Get this node's copy of every shard, and create an index if that copy is new, or was replaced. Even a read
         # needs a writable copy, because indexing removes superseded items.

@@ -156,7 +156,7 @@ def gives_a_replica_away_and_keeps_it(patch: Patch) -> None:
         return next(filter(copy.shard.committed_context.ends_with, copy.free_replica_ids), None)
 
     patch.setattr(ShardCopy, "take_free_replica_id", take)
-    patch.setattr(Shard, "_skip_forgotten", lambda *_: None)  # else one of the two notices
+    patch.setattr(Shard, "_skip_dots_if_rolled_back", lambda *_: None)  # else one of the two notices
 
 
 def asks_for_nothing_that_was_covered_since(patch: Patch) -> None:

@@ -55,7 +55,7 @@ def is_kept_for_a_new_holder() -> bool:
     mesh = Mesh("abc", only(NUMBER, "a", "b"), AntiEntropySettings(linger_s=0.0))
     mesh.do("c", mesh.machines["c"].observe(NUMBER))
     mesh.run_for(1.0)
-    mesh.shard("c", NUMBER).count("jobs", 1)
+    mesh.shard("c", NUMBER).increment("jobs", 1)
     mesh.settle()
     mesh.do("c", mesh.machines["c"].hand_over(lambda node: True))
     mesh.settle()
@@ -86,7 +86,7 @@ def test_a_fallback_replica_keeps_a_copy_before_it_knows_that_the_replica_is_gon
     mesh.cut("a")
     assert not client.hand_over(lambda node: node != "a")  # there is nobody to ask: the driver must see to that
     mesh.do("c", client.place(mesh.now, mesh.epoch, mesh.replicas, (), {NUMBER: ("b",)}))
-    mesh.shard("c", NUMBER).count(KEY, 1)
+    mesh.shard("c", NUMBER).increment(KEY, 1)
     for _ in range(3):
         mesh.settle()
         mesh.do("c", client.hand_over(lambda node: node != "a"))
@@ -128,7 +128,7 @@ def test_a_hundred_programs_leave_what_one_does() -> None:
     for number in range(100):
         name = f"c/{number}"
         come(mesh, name)
-        mesh.shard(name, NUMBER).count(KEY, 1)
+        mesh.shard(name, NUMBER).increment(KEY, 1)
         go(mesh, name)
     for name in HOLDERS:
         shard = mesh.shard(name, NUMBER)
@@ -152,7 +152,7 @@ def names_after_restarts() -> int:
     for number in range(20):
         name = f"c/{number}"
         come(mesh, name)
-        mesh.shard(name, NUMBER).count(KEY, 1)
+        mesh.shard(name, NUMBER).increment(KEY, 1)
         go(mesh, name)
         for holder in HOLDERS:
             restart(mesh, holder)
@@ -177,7 +177,7 @@ def written_by_two_at_once() -> Mesh:
         for name in ("d/1", "d/2"):
             come(mesh, name)
         for name in ("d/1", "d/2"):
-            mesh.shard(name, NUMBER).count(KEY, 1)
+            mesh.shard(name, NUMBER).increment(KEY, 1)
         for name in ("d/1", "d/2"):
             go(mesh, name)
     return mesh
@@ -199,9 +199,9 @@ def test_a_client_that_writes_after_it_left_is_a_new_replica() -> None:
     mesh = Mesh(HOLDERS, only(NUMBER, *HOLDERS))
     come(mesh, "d")
     shard = mesh.shard("d", NUMBER)
-    shard.count(KEY, 1)
+    shard.increment(KEY, 1)
     leave(mesh, "d")
-    shard.count(KEY, 1)
+    shard.increment(KEY, 1)
     assert sorted(shard.items(KEY)) == [Dot("d~1", 1), Dot("d~1.2", 1)]
     assert crdt.total(shard.items(KEY)) == 2
 
@@ -211,7 +211,7 @@ def test_a_replica_with_writes_that_nobody_has_is_not_given_away() -> None:
     mesh = Mesh(HOLDERS, only(NUMBER, *HOLDERS))
     come(mesh, "d")
     mesh.cut("d")
-    mesh.shard("d", NUMBER).count(KEY, 1)
+    mesh.shard("d", NUMBER).increment(KEY, 1)
     mesh.settle()
     assert not mesh.machines["d"].leave()
 

@@ -49,7 +49,7 @@ def idles(mesh: Mesh) -> None:
 
 def adds(mesh: Mesh) -> None:
     for name in mesh.machines:
-        mesh.shard(name, NUMBER).count(COUNTER, 1)
+        mesh.shard(name, NUMBER).increment(COUNTER, 1)
         mesh.run_for(2.0)
 
 
@@ -106,7 +106,7 @@ def test_a_replica_that_lacks_the_base_acknowledges_only_the_full_value() -> Non
 def test_a_digest_whose_base_was_lost_is_sent_again_in_full() -> None:
     mesh = aged(40)
     mesh.silence("a")
-    mesh.shard("a", NUMBER).count(COUNTER, 1)
+    mesh.shard("a", NUMBER).increment(COUNTER, 1)
     mesh.run_for(5.0)
     mesh.unsilence("a")
     mesh.run_for(70.0)
@@ -118,7 +118,7 @@ def test_a_digest_whose_base_was_lost_is_sent_again_in_full() -> None:
 def test_a_node_that_returns_after_many_writers_merges_exactly() -> None:
     mesh = aged(40)
     mesh.cut("c")
-    mesh.shard("c", NUMBER).count(COUNTER, 5)
+    mesh.shard("c", NUMBER).increment(COUNTER, 5)
     for number in range(12):
         name = f"client-{number}"
         mesh.do(name, mesh.add_client(name).observe(NUMBER))

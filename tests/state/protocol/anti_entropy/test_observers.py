@@ -23,7 +23,7 @@ def observed_by(count: int, needs: list[Need] | None) -> tuple[Mesh, list[str]]:
 
 
 def add(mesh: Mesh, name: str) -> None:
-    mesh.shard(name, NUMBER).count(KEY, 1)
+    mesh.shard(name, NUMBER).increment(KEY, 1)
     mesh.settle()
 
 
@@ -107,7 +107,7 @@ def test_idle_replicas_compare_rarely_but_repair_a_lost_write_at_once() -> None:
     mesh.run_for(20.0)
     assert count_sent(mesh, Digest) == 8
     for count in (1, 2):
-        mesh.shard("a", NUMBER).count(KEY, 1)
+        mesh.shard("a", NUMBER).increment(KEY, 1)
         mesh.machines["a"].begin_commits()
         mesh.machines["a"].committed(mesh.now, NUMBER)  # Its push is not sent.
         mesh.run_for(2.2)

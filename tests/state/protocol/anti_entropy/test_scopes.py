@@ -53,7 +53,7 @@ def test_a_writer_costs_the_same_bytes_however_many_others_there_are(needs: list
         shard = follow(mesh, needs)
         for _ in range(3):
             mesh.run_for(20.0)
-            shard.count(KEY, 1)
+            shard.increment(KEY, 1)
         mesh.cut("robot")
         mesh.connect("robot")
         mesh.run_for(3.0)
@@ -67,7 +67,7 @@ def test_a_writer_costs_the_same_bytes_however_many_others_there_are(needs: list
 def test_a_node_that_only_adds_to_a_counter_talks_only_to_its_home() -> None:
     mesh = written_by(10, "abc")
     mesh.cut("robot")
-    follow(mesh, []).count(KEY, 1)
+    follow(mesh, []).increment(KEY, 1)
     mesh.connect("robot")
     mesh.run_for(40.0)
     home = mesh.machines["robot"].copies[NUMBER].home
@@ -90,7 +90,7 @@ def test_a_home_with_many_writers_sends_a_new_observer_no_needless_change() -> N
     mesh.pause("robot")
     follow(mesh, [(KEY, b"new")])
     mesh.settle()
-    mesh.shard("a", NUMBER).count(KEY, 1)
+    mesh.shard("a", NUMBER).increment(KEY, 1)
     mesh.settle()
     assert [type(message) for message in mesh.waiting_for("robot")] == [Digest]
 
@@ -107,7 +107,7 @@ def test_the_answer_to_an_earlier_scope_does_not_count_as_a_copy(later: list[Nee
     assert not synchronised(mesh)
     mesh.run_for(0.01)
     assert synchronised(mesh)
-    mesh.shard("a", NUMBER).count(KEY, 1)
+    mesh.shard("a", NUMBER).increment(KEY, 1)
     mesh.settle()
     assert crdt.total(shard.items(KEY)) == 11
 
@@ -129,7 +129,7 @@ def test_a_projection_does_not_count_as_the_copy_of_a_new_replica() -> None:
 def test_a_writer_learns_of_a_removal_that_was_lost_with_its_connection() -> None:
     mesh = written_by(10)
     shard = follow(mesh, [])
-    shard.count(KEY, 5)
+    shard.increment(KEY, 5)
     mesh.run_for(1.0)
     mesh.cut("robot")
     mesh.shard("a", NUMBER).delete(KEY)
@@ -141,7 +141,7 @@ def test_a_writer_learns_of_a_removal_that_was_lost_with_its_connection() -> Non
 
 def test_a_writer_whose_disk_was_rolled_back_gets_its_own_writes_again() -> None:
     mesh = written_by(10)
-    follow(mesh, []).count(KEY, 5)
+    follow(mesh, []).increment(KEY, 5)
     mesh.run_for(1.0)
     mesh.cut("robot")
     mesh.machines["robot"] = AntiEntropy("robot", "robot~1")
@@ -158,7 +158,7 @@ def test_a_client_continues_under_the_replica_id_of_the_previous_one() -> None:
         client = mesh.add_client(name)
         mesh.do(name, client.follow(NUMBER, []) + client.observe(NUMBER))
         mesh.run_for(0.01)
-        mesh.shard(name, NUMBER).count(KEY, 1)
+        mesh.shard(name, NUMBER).increment(KEY, 1)
         mesh.settle()
         mesh.do(name, client.hand_over(lambda _node: True))
         mesh.settle()

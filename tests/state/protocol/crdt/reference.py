@@ -44,7 +44,7 @@ class Replica:
         if is_removal:
             shard.discard(key, kind, name)
         elif kind == ItemKind.COUNTER:
-            shard.count(key, number)
+            shard.increment(key, number)
         elif kind == ItemKind.VERSIONED:
             put_versioned(shard, key, b"%d" % number, number)
         else:

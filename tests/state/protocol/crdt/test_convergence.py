@@ -67,7 +67,7 @@ def test_each_replica_has_what_it_has_heard_of_and_all_agree(steps: list[tuple[o
         settle(one)
         assert one.read() == one.expected()
     assert state(replicas[0].shard) == state(replicas[1].shard) == state(replicas[2].shard)
-    assert len({replica.shard.hashes.total() for replica in replicas}) == 1
+    assert len({replica.shard.hashes.root_hash() for replica in replicas}) == 1
 
 
 @given(STEPS, st.randoms(use_true_random=False))

@@ -18,6 +18,6 @@ def test_the_index_finds_the_same_items_as_a_search():
         else:
             key_items.drop(item.dot)
         for cell in cells:
-            assert key_items.alike(*cell) == [
+            assert key_items.items_named(*cell) == [
                 each for each in key_items.items.values() if (each.kind, each.name) == cell
             ]

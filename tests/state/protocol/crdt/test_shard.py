@@ -36,9 +36,9 @@ def commit(shard: Shard) -> crdt.Committed:
 def test_a_counter_between_two_commits_is_one_item_under_one_dot() -> None:
     shard = Shard("a")
     for _ in range(1000):
-        shard.count("jobs", 2)
+        shard.increment("jobs", 2)
     assert crdt.total(shard.items("jobs")) == 2000
-    shard.count("jobs", 1)
+    shard.increment("jobs", 1)
     written = shard.begin_commit()
     assert written is not None
     count = CrdtItem(Dot("a", 1), ItemKind.COUNTER, b"", 2001, 0, 0, 1, ())
@@ -52,7 +52,7 @@ def test_what_is_not_committed_is_seen_here_and_by_nobody_else() -> None:
     written = shard.put("x", *register(b"1"))
     assert crdt_values.latest(shard.items("x"), 0) == written
     join(other, shard)
-    assert (other.items("x"), shard.committed_context, shard.hashes.total()) == ({}, CausalContext(), 0)
+    assert (other.items("x"), shard.committed_context, shard.hashes.root_hash()) == ({}, CausalContext(), 0)
     shard.begin_commit()
     assert shard.committed_items("x") == {}
     shard.committed()
@@ -120,7 +120,7 @@ def test_a_shard_continues_from_its_rows() -> None:
     again = Shard("a", written.last_counter)
     again.restore(written.context, [(key, shard.items(key).values()) for key in shard.all_keys()])
     assert state(again) == state(shard)
-    assert again.hashes.total() == shard.hashes.total()
+    assert again.hashes.root_hash() == shard.hashes.root_hash()
     assert again.expire(350) == ["k2", "k0"]
     assert again.put("k1", *register(b"new")).dot == Dot("a", 6)
 
@@ -128,16 +128,16 @@ def test_a_shard_continues_from_its_rows() -> None:
 def test_a_dropped_shard_never_uses_a_dot_again_and_forgets_no_count() -> None:
     old = Shard("a")
     other = Shard("b")
-    old.count("jobs", 5)
+    old.increment("jobs", 5)
     commit(old)
     join(other, old)
     commit(other)
     new = Shard("a", old.last_counter)
-    new.count("jobs", 2)
+    new.increment("jobs", 2)
     commit(new)
     join(new, other)
     assert crdt.total(new.items("jobs")) == 7
-    new.count("jobs", 1)
+    new.increment("jobs", 1)
     commit(new)
     join(other, new)
     assert crdt.total(other.items("jobs")) == 8
@@ -149,7 +149,7 @@ def test_a_sum_whose_removal_was_missed_is_not_counted_twice() -> None:
     other = Shard("b")
     deltas = []
     for _ in range(3):
-        shard.count("jobs", 1)
+        shard.increment("jobs", 1)
         deltas.append(commit(shard).delta)
     other.join(deltas[0])
     other.join(deltas[2])
@@ -167,7 +167,7 @@ def test_an_expired_item_is_not_seen_and_then_removed_by_every_copy() -> None:
     assert crdt_values.latest(shard.items("x"), 2000) is None
     assert (shard.expire(1999), other.expire(2000)) == ([], ["x"])
     commit(other)
-    assert other.hashes.total() == 0
+    assert other.hashes.root_hash() == 0
     join(shard, other)
     assert shard.items("x") == {}
 
@@ -208,11 +208,11 @@ def test_a_large_set_behaves_as_a_small_one() -> None:
 def test_what_does_not_fit_into_a_sum_is_not_counted(sign: int, is_read_between: bool) -> None:
     shard = Shard("a")
     for amount, fits in ((crdt.MAX_SUM - 1, True), (2, False), (1, True), (1, False), (-1, True), (1, True)):
-        assert shard.count("jobs", sign * amount) == fits
+        assert shard.increment("jobs", sign * amount) == fits
         if is_read_between:
             shard.items("jobs")
     commit(shard)
-    assert not shard.count("jobs", sign)
+    assert not shard.increment("jobs", sign)
     assert crdt.total(shard.items("jobs")) == sign * crdt.MAX_SUM
 
 
@@ -220,12 +220,12 @@ def test_a_sum_stays_an_integer_of_64_bits() -> None:
     """Also where somebody removes what had made room for it."""
     shard = Shard("a")
     other = Shard("b")
-    shard.count("jobs", -5)
+    shard.increment("jobs", -5)
     commit(shard)
     join(other, shard)
     other.delete("jobs")
-    assert shard.count("jobs", crdt.MAX_SUM)
-    assert shard.count("jobs", 5)
+    assert shard.increment("jobs", crdt.MAX_SUM)
+    assert shard.increment("jobs", 5)
     shard.join(commit(other).delta)
     assert crdt.total(shard.items("jobs")) == crdt.MAX_SUM
 

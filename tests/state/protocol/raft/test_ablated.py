@@ -44,7 +44,7 @@ def follow_quietly(self: Raft, now: float, sender: str, term: int) -> Follower |
 
 
 def forget_the_writes_under_way(self: DiskState, first: int) -> None:
-    self.stable = min(self.stable, first - 1)
+    self.stored_index = min(self.stored_index, first - 1)
     self.written = min(self.written, first - 1)
 
 

@@ -150,8 +150,8 @@ def test_a_promise_leaves_when_everything_before_it_is_on_the_disk() -> None:
     assert first is not None
     assert second is not None
     assert disk.hold([send]) == []
-    assert (disk.persisted(first.token), disk.stable) == ([], 2)
-    assert (disk.persisted(second.token), disk.stable) == ([send], 3)
+    assert (disk.persisted(first.token), disk.stored_index) == ([], 2)
+    assert (disk.persisted(second.token), disk.stored_index) == ([send], 3)
 
 
 def test_what_has_not_changed_is_not_written() -> None:
@@ -175,9 +175,9 @@ def test_an_entry_that_was_cut_off_while_it_was_written_is_not_stable() -> None:
     assert new is not None
     assert (new.truncate_from, new.first) == (2, 2)
     disk.persisted(old.token)
-    assert disk.stable == 1
+    assert disk.stored_index == 1
     disk.persisted(new.token)
-    assert disk.stable == 2
+    assert disk.stored_index == 2
 
 
 def test_after_a_failure_everything_is_written_again() -> None:

@@ -115,13 +115,13 @@ def say_at_once(self: RaftState, to: str, message: Any) -> None:
 def answer_before_the_disk(self: Follower) -> None:
     disk = self.state.disk
     replica = self.state
-    disk.stable = replica.log.last_index
+    disk.stored_index = replica.log.last_index
     disk.hard_state = HardState(replica.term, replica.vote)
     answer(self)
 
 
 def count_own_log_at_once(self: Leader, now: float) -> None:
-    self.state.disk.stable = self.state.log.last_index
+    self.state.disk.stored_index = self.state.log.last_index
     advance_commit(self, now)
 
 

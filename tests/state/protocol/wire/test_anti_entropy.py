@@ -142,7 +142,7 @@ def test_keys_and_hashes_are_as_the_page_says() -> None:
     for key, shard, bucket, total in found:
         hashes = BucketHashes()
         hashes.update(key, [Dot("n1~0a1b2c3d", 3)], ())
-        assert (shard_of(key), bucket_of(key), hashes.total()) == (int(shard), int(bucket), int(total, 16))
+        assert (shard_of(key), bucket_of(key), hashes.root_hash()) == (int(shard), int(bucket), int(total, 16))
         assert hashes.buckets()[int(bucket)] == int(total, 16)
 
 

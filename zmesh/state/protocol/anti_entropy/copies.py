@@ -50,7 +50,7 @@ FEW_GAPS: Final = 100
 LOST_AFTER_S: Final = 60.0
 
 # This value of ``fallback_replicas`` means that no shard has any.
-NOBODY: Final[Mapping[int, tuple[str, ...]]] = MappingProxyType({})
+NO_FALLBACK_REPLICAS: Final[Mapping[int, tuple[str, ...]]] = MappingProxyType({})
 
 
 class AntiEntropySettings(Struct, frozen=True):
@@ -63,7 +63,7 @@ class AntiEntropySettings(Struct, frozen=True):
     # If a shard has at most this many writers, its observers get all changes, because that is cheap.
     few_writers: int = 8
     # Up to this many observers get each change at once. More observers get batches.
-    few_readers: int = 8
+    few_observers: int = 8
     # With more writers than this, a context is stored or sent only where it has changed.
     many_writers: int = MANY_WRITERS
 
@@ -79,7 +79,7 @@ class KnownPlacement:
         # The replicas of the previous epoch are kept only while shards are moving.
         self.previous_replicas: Sequence[tuple[str, ...]] = ()
         # These nodes stand in for the replicas of a shard while none of those is reachable.
-        self.fallback_replicas = NOBODY
+        self.fallback_replicas = NO_FALLBACK_REPLICAS
 
     def replicas_of(self, number: int) -> dict[str, None]:
         """The nodes that hold the shard and push changes to each other, whether or not they count for quorums."""
@@ -104,14 +104,14 @@ class Download(Struct):
     node: str
     # The next page is due at this time. It is None while the previous page is being committed.
     deadline: float | None
-    # These were the copy's ``announced`` interests when the download began.
+    # This was the copy's ``home_filter`` when the download began.
     interests: Interests = None
     scope: ShardScope | None = None
     requested_at: float = 0.0
     is_late: bool = False  # The page is overdue, so the download does not count towards ``MAX_DOWNLOADS``.
-    # The hash over all items (``hashes.total()``) had this value when the page was requested. The page repeats it,
+    # The hash over all items (``hashes.root_hash()``) had this value when the page was requested. The page repeats it,
     # which identifies outdated pages.
-    total: int = 0
+    root_hash: int = 0
     # The context of the first page is kept here, and joined once all pages have arrived.
     context: CausalContext | None = None
     # The next page begins after this position. It is None for the first page.
@@ -135,7 +135,7 @@ class ShardCopy(Struct):
     | a set of hashes | the changes of some keys                             |
     | an empty set    | no changes, as when they only add to counters        |
 
-    ``announced`` has the interests that the home was told. It may ask for more than the users need. If it is None, the
+    ``home_filter`` has the interests that the home was told. It may cover more than the users need. If it is None, the
     copy gets all changes. Otherwise the copy is *filtered*, and must catch up whenever its interests grow.
     """
 
@@ -167,7 +167,7 @@ class ShardCopy(Struct):
     interests: Interests = None
     has_many_writers: bool = False  # A replica has answered with a projection.
     # The home was last told to select changes by these interests.
-    announced: Interests = None
+    home_filter: Interests = None
     # The interests have grown, and the changes that were left out before are still missing.
     is_behind: bool = False
 
@@ -181,7 +181,7 @@ class ShardCopy(Struct):
     # All writes of these nodes are committed here. Each node maps to the epoch of its digest.
     synchronised: dict[str, int] = field(default_factory=dict)
     # These nodes have not answered a digest yet. Each maps to the round in which the digest was sent.
-    asked: dict[str, int] = field(default_factory=dict)
+    awaited_digests: dict[str, int] = field(default_factory=dict)
 
     download: Download | None = None
     page_timeout_s: float = PAGE_TIMEOUT_S
@@ -248,7 +248,7 @@ class ShardCopy(Struct):
             return None
         # A new copy asks for all changes only because it has not seen any writers yet. It still names its scope, in
         # case there are many.
-        gets_all_changes = self.announced is None
+        gets_all_changes = self.home_filter is None
         is_new_copy = not self.synchronised and not self.has_many_writers
         if gets_all_changes and not is_new_copy:
             return None
@@ -263,9 +263,11 @@ class ShardCopy(Struct):
         """Describe this copy, or its projection for another node's scope."""
         context = self.shard.committed_context
         if scope is None:
-            return ShardDigest(self.number, context, self.shard.hashes.total(), self.scope())
+            return ShardDigest(self.number, context, self.shard.hashes.root_hash(), self.scope())
         writers = scope.writers_in(self.shard)
-        return ShardDigest(self.number, context.of_writers(writers), self.shard.hashes.total(writers), None, scope.tag)
+        return ShardDigest(
+            self.number, context.of_writers(writers), self.shard.hashes.root_hash(writers), None, scope.tag
+        )
 
     # -- when to compare, and with whom --------------------------------------------------------------------------------
 
@@ -276,7 +278,7 @@ class ShardCopy(Struct):
         keep an observer's cost constant, the interval grows with the writers: with 40, it is 11 rounds. A copy that
         gets projections may wait longer still, because it compares only to close the gaps in its context.
         """
-        is_filtered = self.announced is not None
+        is_filtered = self.home_filter is not None
         if not is_filtered or self.is_behind or self.home not in self.synchronised:
             return False
         context = self.shard.context

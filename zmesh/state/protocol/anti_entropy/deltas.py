@@ -113,15 +113,15 @@ WINDOW_BYTES: Final = 4096
 def with_patches(shard: Shard, change: KeyDelta) -> KeyDelta:
     """Turn the new versioned values of a change into patches, if the shard still has a base for them.
 
-    The possible bases are in ``shard.replaced``, which keeps the last few replaced values that had long clocks.
+    The possible bases are in ``shard.patch_bases``, which keeps the last few replaced values that had long clocks.
     """
     # The best base is a value that this change removes. If a concurrent write has removed that value first, a forwarded
     # change no longer lists the removal, but the new value's clock still names the old value.
-    named_in_clocks = (dot for dot in reversed(shard.replaced) for item in change.added if dot in item.clock)
+    named_in_clocks = (dot for dot in reversed(shard.patch_bases) for item in change.added if dot in item.clock)
     base = None
     for dot in chain(change.removed, named_in_clocks):
-        if dot in shard.replaced:
-            base = shard.replaced[dot]
+        if dot in shard.patch_bases:
+            base = shard.patch_bases[dot]
             break
     if base is None:
         return change
@@ -183,7 +183,7 @@ def without_patches(shard: Shard, change: KeyDelta) -> KeyDelta | None:
         elif not shard.context.covers(item.dot):
             # The write is new here, so restore it. ``_patch`` explains what the fields of a patch hold.
             base_dot = item.clock[0]
-            base = shard.items(change.key).get(base_dot) or shard.replaced.get(base_dot)
+            base = shard.items(change.key).get(base_dot) or shard.patch_bases.get(base_dot)
             if base is None:
                 return None
             data = b"".join(_apply_edits(encode_history(base), decode_edits(item.name)))

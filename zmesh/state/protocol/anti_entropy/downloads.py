@@ -5,7 +5,7 @@ it has seen, each identified by a *dot*. A *scope* limits a download to the part
 
 Nodes compare their copies by exchanging *digests*, which have the context and a hash of the items. ``copy.peers`` has
 what each node's last digest said. A digest or page is *projected* if it covers only this node's scope.
-``copy.announced`` says which changes this node has asked to be sent, and is None for all of them.
+``copy.home_filter`` says which changes this node has asked to be sent, and is None for all of them.
 
 A shard's keys are divided into *buckets*. A request has the hash of each bucket, and the answer lists the items of
 those that differ, from the position ``after`` to ``until``. On the last page, ``until`` is None.
@@ -40,7 +40,7 @@ from zmesh.state.protocol.anti_entropy_messages import (
     Unobserve,
 )
 from zmesh.state.protocol.crdt import (
-    total_of,
+    root_hash_of,
 )
 
 # A download is delayed by this much, because data that a digest shows to be missing is probably on its way.
@@ -91,9 +91,9 @@ class ShardDownloads:
                 node = copy.find_source()
                 if node is not None and copy.download is None:
                     peer = copy.peers[node]
-                    is_projected = peer.is_projected and copy.announced is not None
+                    is_projected = peer.is_projected and copy.home_filter is not None
                     scope = copy.scope(*peer.context.replica_ids) if is_projected else None
-                    copy.download = Download(node, deadline=None, interests=copy.announced, scope=scope)
+                    copy.download = Download(node, deadline=None, interests=copy.home_filter, scope=scope)
                     self.request_page(now, copy, copy.download)
 
     def may_start(self) -> bool:
@@ -109,7 +109,7 @@ class ShardDownloads:
         download.deadline = now + copy.page_timeout_s
         buckets = copy.shard.hashes.buckets()
         # The page will repeat this hash of all buckets, which matches it to this request.
-        download.total = total_of(buckets)
+        download.root_hash = root_hash_of(buckets)
 
         # If the other node keeps only a part of the shard, it needs only that part of the context.
         context = copy.shard.committed_context
@@ -142,7 +142,7 @@ class ShardDownloads:
         if copy is None or download is None:
             return
         # Ignore a page that answers an earlier request, or was made for an earlier scope.
-        if (download.node, download.total, download.after) != (sender, page.total, page.after):
+        if (download.node, download.root_hash, download.after) != (sender, page.total, page.after):
             return
         if page.projected_for is not None and (download.scope is None or download.scope.tag != page.projected_for):
             return
@@ -186,7 +186,7 @@ class ShardDownloads:
             copy.peers[download.node].may_differ = False
         # A copy is *behind* after it has asked for more kinds of changes, because it lacks the earlier ones. This
         # download has brought them, unless the copy's interests have changed again meanwhile.
-        if copy.catches_up_with(download.node) and download.interests == copy.announced:
+        if copy.catches_up_with(download.node) and download.interests == copy.home_filter:
             copy.is_behind = False
         copy.download = None
         self._effects.report_synchronised(copy)

@@ -164,7 +164,7 @@ class EffectQueue:
         nodes = list(nodes)
 
         # If the shard remembers replaced values, send patches of those to the nodes that understand them.
-        if may_patch and copy.shard.replaced:
+        if may_patch and copy.shard.patch_bases:
             # ``takes_deltas`` is true if the node's version of zmesh is recent enough for patches.
             patch_nodes = [node for node in nodes if node in self.histories and self.histories[node].takes_deltas]
             pieces = []

@@ -5,7 +5,7 @@ The kinds of copies:
 - A *replica* is a copy of a shard that the placement assigns to a node. An *epoch* numbers that placement, and is
   0 until one is known.
 - An *observer* is a copy on any other node that uses the shard. It gets changes from one replica, its *home*.
-- An observer is *filtered* if it has asked its home for only some changes. ``ShardCopy.announced`` then has those
+- An observer is *filtered* if it has asked its home for only some changes. ``ShardCopy.home_filter`` then has those
   *interests*, and is otherwise None. In a comparison, the observer names the part that it needs, its *scope*. The home
   may then describe only that part, in a *projection*.
 - A replica is *dormant* if it is empty and unused in a large mesh. It answers other nodes, but starts no comparisons.
@@ -31,7 +31,7 @@ from typing import Any, Final
 from zmesh.errors import check
 from zmesh.state.protocol.anti_entropy.copies import (
     LOST_AFTER_S,
-    NOBODY,
+    NO_FALLBACK_REPLICAS,
     AntiEntropySettings,
     KnownPlacement,
     PeerCopy,
@@ -88,6 +88,8 @@ QUIET_ROUNDS: Final = 5
 BATCH_S_PER_OBSERVER: Final = 0.005
 MAX_BATCH_S: Final = 0.5
 
+# This is the source of changes that were made here.
+THIS_NODE: Final = ""
 # This deadline has always passed.
 AT_ONCE: Final = 0.0
 # No real scope has this tag. An observer that gets a projection with it therefore asks for a new comparison.
@@ -193,7 +195,7 @@ class AntiEntropy:
         epoch: int,
         replicas: Sequence[tuple[str, ...]],
         before: Sequence[tuple[str, ...]] = (),
-        fallback_replicas: Mapping[int, tuple[str, ...]] = NOBODY,
+        fallback_replicas: Mapping[int, tuple[str, ...]] = NO_FALLBACK_REPLICAS,
     ) -> list[Effect]:
         """Set the replicas of each shard, and those ``before`` while shards are moving.
 
@@ -315,7 +317,7 @@ class AntiEntropy:
         asked: dict[str, list[ShardCopy]] = {}
         for copy in self.copies.values():
             for node in copy.replicas_lacking_data(is_up):
-                if node in self._placement.fallback_replicas.get(copy.number, ()) and node not in copy.asked:
+                if node in self._placement.fallback_replicas.get(copy.number, ()) and node not in copy.awaited_digests:
                     # The node may not know yet that it is a fallback replica.
                     self._effects.send(node, KeepCopy(copy.number))
                 asked.setdefault(node, []).append(copy)
@@ -405,13 +407,13 @@ class AntiEntropy:
                     continue
                 copy.peer_index += 1
                 # A digest that is unanswered after ``LOST_AFTER_S`` counts as lost, and may be sent again.
-                copy.asked = {
+                copy.awaited_digests = {
                     node: sent_round
-                    for node, sent_round in copy.asked.items()
+                    for node, sent_round in copy.awaited_digests.items()
                     if (self._round - sent_round) * COMPARE_S < LOST_AFTER_S
                 }
                 # Remind the home of this observer, unless the home is slow and still owes an answer.
-                self._update_home(copy, is_reminder=copy.home not in copy.asked)
+                self._update_home(copy, is_reminder=copy.home not in copy.awaited_digests)
 
                 # A copy that waits to be dropped skips no round, because it needs the replicas' digests for that.
                 if self._must_keep(now, copy) and copy.skips_comparison(self._round):
@@ -472,12 +474,12 @@ class AntiEntropy:
             elif isinstance(follow_up, AckRequest):
                 tickets_for_push += self.quorums.request_committed(copy, follow_up, changes.get(follow_up.key))
 
-        # Then send this node's own writes, for which "" stands as the source.
-        is_filtered = copy.announced is not None
+        # Then send this node's own writes.
+        is_filtered = copy.home_filter is not None
         if delta and is_filtered and copy.home:
             # The interests depend on the replica id, which may have changed.
             self._send_observe(copy)
-        self._push(copy, "", delta, tickets_for_push)
+        self._push(copy, THIS_NODE, delta, tickets_for_push)
 
         # Finally, forward the writes of other nodes, and continue a download.
         for follow_up in follow_ups:
@@ -510,7 +512,7 @@ class AntiEntropy:
         if not unsent or now < copy.push_at:
             return
         # ``unsent`` has one entry for each observer with queued changes.
-        if len(unsent) > self._settings.few_readers:
+        if len(unsent) > self._settings.few_observers:
             copy.push_at = now + min(len(unsent) * BATCH_S_PER_OBSERVER, MAX_BATCH_S)
         for node in list(unsent):
             self._flush_observer(copy, node)
@@ -569,14 +571,14 @@ class AntiEntropy:
 
     def _compare(self, node: str, copies: Iterable[ShardCopy]) -> None:
         """Send the digests of these copies, except where the node has yet to answer the last one."""
-        self._force_compare(node, [copy for copy in copies if node not in copy.asked])
+        self._force_compare(node, [copy for copy in copies if node not in copy.awaited_digests])
 
     def _force_compare(self, node: str, copies: Sequence[ShardCopy]) -> None:
         """Send the digests of these copies in any case, because something has changed that the node must know."""
         if node in self._effects.connected:
             copies = [copy for copy in copies if not self._is_dormant(copy) or self._moves_with(copy, node)]
             for copy in copies:
-                copy.asked[node] = self._round
+                copy.awaited_digests[node] = self._round
             self._effects.send_digests(node, [copy.digest() for copy in copies], is_answer=False)
 
     def _is_dormant(self, copy: ShardCopy) -> bool:
@@ -603,7 +605,7 @@ class AntiEntropy:
                 self._effects.reply(sender, Unobserve(reported.shard))
                 continue
             if digest.is_answer:
-                copy.asked.pop(sender, None)
+                copy.awaited_digests.pop(sender, None)
             is_projected = reported.projected_for is not None
             if is_projected:
                 is_accepted = self._accept_projection(copy, sender, reported)
@@ -631,8 +633,7 @@ class AntiEntropy:
             # Step 3: schedule a download of what is missing. A filtered copy that is no longer used is an exception.
             # It is dropped once the replicas' digests cover its data, and each download of newer data would postpone
             # that. So it downloads only if a removal may have been missed.
-            # Only a filtered copy has ``announced`` interests.
-            waits_to_be_dropped = copy.announced is not None and not self._must_keep(now, copy)
+            waits_to_be_dropped = copy.home_filter is not None and not self._must_keep(now, copy)
             wants_data = not waits_to_be_dropped or copy.peers[sender].may_differ
             has_download = copy.download is not None or copy.download_at is not None
             if wants_data and copy.lacks(sender) and not has_download:
@@ -651,10 +652,10 @@ class AntiEntropy:
         copy.has_many_writers = True
         # A home that sends a projection has also begun to filter the changes. If this copy has asked for all of them,
         # the two disagree, so it tells the home its interests again.
-        has_asked_for_all = copy.announced is None
+        has_asked_for_all = copy.home_filter is None
         self._update_home(copy, is_reminder=has_asked_for_all)
         is_for_current_scope = scope is not None and scope.tag == reported.projected_for
-        is_filtered = copy.announced is not None
+        is_filtered = copy.home_filter is not None
         if is_for_current_scope and is_filtered:
             return True
         self._compare(sender, [copy])
@@ -680,7 +681,7 @@ class AntiEntropy:
 
     def _stop_waiting_for(self, now: float, copy: ShardCopy, node: str) -> None:
         """Stop waiting for a node's answers."""
-        copy.asked.pop(node, None)
+        copy.awaited_digests.pop(node, None)
         if copy.download is not None and copy.download.node == node:
             copy.download = None
             copy.download_at = now
@@ -719,11 +720,11 @@ class AntiEntropy:
             self._effects.send(node, Unobserve(copy.number))
             copy.observers.discard(node)
         self._update_home(copy)
-        was_filtered = copy.announced is not None
+        was_filtered = copy.home_filter is not None
         if copy.is_replica and was_filtered:
             # A filtered observer has become a replica, and lacks the changes that its home left out. Forgetting the
             # other copies, as after a lost connection, forces a listing, which also shows the missed removals.
-            self._set_announced(copy, None)
+            self._set_home_filter(copy, None)
             copy.peers.clear()
             copy.unmerged.clear()
             copy.synchronised.clear()
@@ -754,8 +755,8 @@ class AntiEntropy:
         """Tell the home which changes to send, if that has changed."""
         is_supported = self._supports_interests(copy.home)
         interests = copy.interests_to_announce(self._settings.few_writers) if is_supported else None
-        if is_forced or interests != copy.announced:
-            self._set_announced(copy, interests)
+        if is_forced or interests != copy.home_filter:
+            self._set_home_filter(copy, interests)
             # A node without a disk that has not written yet asks for the replica id of an earlier client.
             is_new = self.is_ephemeral and not copy.shard.last_counter and not copy.free_replica_ids
             if interests is None:
@@ -765,16 +766,16 @@ class AntiEntropy:
                     copy.home, ObserveSome(copy.number, is_new, tuple(sorted(interests)), sends_scopes=True)
                 )
 
-    def _set_announced(self, copy: ShardCopy, interests: Interests) -> None:
-        """Record the announced interests. If they have grown, the copy must download what was left out before."""
-        have_grown = copy.announced is not None and (interests is None or not interests <= copy.announced)
+    def _set_home_filter(self, copy: ShardCopy, interests: Interests) -> None:
+        """Record which changes the home sends. If they are more, the copy must download what was left out."""
+        have_grown = copy.home_filter is not None and (interests is None or not interests <= copy.home_filter)
         if have_grown:
             copy.is_behind = True
             copy.download_at = AT_ONCE
             # Earlier projections cover only the old interests.
             for node in [node for node, peer in copy.peers.items() if peer.is_projected and node != copy.home]:
                 copy.forget_digest(node)
-        copy.announced = interests
+        copy.home_filter = interests
 
     def _leave_home(self, copy: ShardCopy) -> None:
         if copy.home:

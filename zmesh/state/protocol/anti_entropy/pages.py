@@ -23,7 +23,7 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ShardPage,
 )
 from zmesh.state.protocol.causal_context import CausalContext, Dot
-from zmesh.state.protocol.crdt import CrdtItem, Delta, KeyDelta, Shard, total_of
+from zmesh.state.protocol.crdt import CrdtItem, Delta, KeyDelta, Shard, root_hash_of
 
 # A context in a message has at most this many ranges of out-of-order writes. If there are more, all are left out.
 MAX_SPANS: Final = 1000
@@ -74,7 +74,7 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
     context = shard.committed_context if writers is None else shard.committed_context.of_writers(writers)
     # The page echoes the requester's scope and overall hash, so that the requester can recognize an outdated page.
     scope_tag = None if scope is None else scope.tag
-    requester_hash = total_of(request.buckets)
+    requester_hash = root_hash_of(request.buckets)
     return ShardPage(
         request.shard, requester_hash, context.shortened(MAX_SPANS), buckets, keys, after, until, scope_tag
     )

@@ -138,7 +138,7 @@ class Leader:
         peers = self.peers
         min_timeout_s, _ = self.state.settings.election_timeout_s
         # ``slowdown`` stretches the timeout after recent delays, so that an overloaded group keeps its leader.
-        timeout_s = min_timeout_s * self.state.slowdown.factor(now)
+        timeout_s = min_timeout_s * self.state.timeout_scale.factor(now)
         return self.state.configuration.has_majority(
             lambda name: name == self.state.name or (name in peers and now - peers[name].heard_at < timeout_s)
         )
@@ -206,8 +206,8 @@ class Leader:
         """
         state = self.state
         matches = {name: peer.match for name, peer in self.peers.items()}
-        # ``stable`` is the last index on the leader's own disk.
-        matches[state.name] = state.disk.stable
+        # ``stored_index`` is the last index on the leader's own disk.
+        matches[state.name] = state.disk.stored_index
         reached = state.configuration.majority_value(matches)
         if reached <= state.commit or reached < self.first_index:
             return
@@ -323,7 +323,7 @@ class Leader:
         if peer is None or round_number < peer.first_round:
             return None
         if not peer.is_spare:
-            self.state.slowdown.record(now, now - peer.heard_at)
+            self.state.timeout_scale.record_delay(now, now - peer.heard_at)
         peer.heard_at = now
         peer.round = max(peer.round, round_number)
         if self.reads.are_awaiting_confirmation:

@@ -70,12 +70,13 @@ class RaftState:
         self.configurations = [LoggedConfiguration(stored.point.index, stored.point.configuration)]
         self.log = Log(stored.point.index, stored.point.term)
         self.effects: list[RaftEffect] = []
-        # This counts the attempts to elect a leader since the last leader's process ended. It is 0 at other times.
-        self.urgent_attempts = 0
+        # The leader's process has ended, and there is no new leader yet.
+        self.is_failing_over = False
+        self.failover_backoff_step = 0
         # A log that ends before this point must not win an election (see ``Raft.set_floor``).
         self.floor = RaftLogEnd(0, 0)
         min_timeout_s, _ = settings.election_timeout_s
-        self.slowdown = Slowdown(min_timeout_s)
+        self.timeout_scale = TimeoutScale(min_timeout_s)
         self._rng = rng
         self._unpersisted_sends: list[Send] = []
         self._load(stored)
@@ -230,10 +231,10 @@ class RaftState:
     def draw_timeout_s(self) -> float:
         """How long to wait for a leader or for votes."""
         timeout_s = self._rng.uniform(*self.settings.election_timeout_s)
-        if self.urgent_attempts:
+        if self.is_failing_over:
             # The leader's process has ended, so begin with a short timeout, and back off to the normal one.
             urgent_timeout_s = self._rng.uniform(*self.settings.urgent_timeout_s)
-            return Backoff(urgent_timeout_s, timeout_s).pause_s(self.urgent_attempts)
+            return Backoff(urgent_timeout_s, timeout_s).pause_s(self.failover_backoff_step)
         return timeout_s
 
     def election_factor(self, now: float) -> float:
@@ -242,10 +243,10 @@ class RaftState:
         It grows with observed delays, and with failed elections: those are the terms after the log's last entry.
         """
         failed_elections = self.term - self.log.last_term
-        return max(self.slowdown.factor(now), min(failed_elections, Slowdown.MAX_FACTOR))
+        return max(self.timeout_scale.factor(now), min(failed_elections, TimeoutScale.MAX_FACTOR))
 
 
-class Slowdown:
+class TimeoutScale:
     """The factor by which a member stretches its election timeout, after the delays that it has recently seen.
 
     With a fixed timeout, overloaded members depose a working leader, and abandon each election before its votes arrive.
@@ -261,7 +262,7 @@ class Slowdown:
         self._peak = 1.0
         self._peak_at = float("-inf")
 
-    def record(self, now: float, delay_s: float) -> None:
+    def record_delay(self, now: float, delay_s: float) -> None:
         """Record the delay of a message or timer. One beyond the longest timeout is an outage, and is ignored."""
         needed = self.MARGIN * delay_s / self._timeout_s
         if needed > 1.0 and needed > self.factor(now) and delay_s < self.MAX_FACTOR * self._timeout_s:
@@ -449,9 +450,9 @@ class DiskState:
     """
 
     def __init__(self, hard_state: HardState, last_index: int) -> None:
-        # The disk has this hard state, and agrees with the log up to the index ``stable``.
+        # The disk has this hard state, and agrees with the log up to the index ``stored_index``.
         self.hard_state = hard_state
-        self.stable = last_index
+        self.stored_index = last_index
         # After a failed write, the next one must wait until this time.
         self.retry_at: float | None = None
         self._token = 0
@@ -477,19 +478,19 @@ class DiskState:
 
     def truncated(self, first: int) -> None:
         """Record that the log was truncated at ``first``: the disk's entries from there on no longer belong to it."""
-        self.stable = min(self.stable, first - 1)
+        self.stored_index = min(self.stored_index, first - 1)
         self.written = min(self.written, first - 1)
         for write in self._writes:
             write.last = min(write.last, first - 1)
 
     def covered(self, index: int) -> None:
         """Record that a snapshot on the disk covers everything up to ``index``."""
-        self.stable = max(self.stable, index)
+        self.stored_index = max(self.stored_index, index)
         self.written = max(self.written, index)
 
     def restarted(self, index: int) -> None:
         """Record that the disk has a snapshot up to ``index``, and no log."""
-        self.stable = self.written = self._end = index
+        self.stored_index = self.written = self._end = index
         for write in self._writes:
             write.last = min(write.last, index)
 
@@ -524,7 +525,7 @@ class DiskState:
         """Process finished writes up to this one. Returns the messages that may be sent now."""
         while self._writes and self._writes[0].token <= token:
             write = self._writes.popleft()
-            self.stable = max(self.stable, write.last)
+            self.stored_index = max(self.stored_index, write.last)
             self.hard_state = write.hard_state
         released = []
         while self._held:
@@ -541,7 +542,7 @@ class DiskState:
             return False
         self._writes.clear()
         self._held.clear()
-        self.written = self.stable
+        self.written = self.stored_index
         self._end = UNKNOWN_END
         # No real hard state has this term, so the next write includes the hard state again.
         self._submitted_hard_state = HardState(-1)

@@ -7,10 +7,10 @@ returns effects, and the driver carries them out in order.
 All roles share a ``RaftState`` (``log.py``). These parts of it go beyond the paper:
 
 - ``disk`` tracks the asynchronous writes, each of which has a number, its *token*. The log is stored up to the index
-  ``disk.stable``, and ``disk.hard_state`` is the stored term and vote.
-- ``slowdown`` records how late messages and timers are, and stretches the election timeout under overload.
-- ``urgent_attempts`` is normally 0. When the leader's process ends, it becomes 1 and counts the attempts to elect
-  another. The election timeout then starts short, and backs off with that count.
+  ``disk.stored_index``, and ``disk.hard_state`` is the stored term and vote.
+- ``timeout_scale`` stretches the election timeout while messages and timers are late, as under overload.
+- ``is_failing_over`` is true from the end of the leader's process until there is a new leader. The election timeout
+  then starts short, and grows with ``failover_backoff_step``.
 - ``configuration.electorate`` is all voters, including the outgoing ones during a change of members.
 """
 
@@ -86,8 +86,8 @@ class Raft:
             # A sole voter has no other leader to wait for.
             self._role.deadline = now
         # ``_finish`` compares the present role with these, to decide whether to emit ``RoleChanged``.
-        self._reported = RoleChanged(Role.FOLLOWER, self.state.term, "")
-        self._reported_role: Follower | Candidate | Leader = self._role
+        self._last_role_change = RoleChanged(Role.FOLLOWER, self.state.term, "")
+        self._last_role_object: Follower | Candidate | Leader = self._role
 
     # -- requests of users ---------------------------------------------------------------------------------------------
 
@@ -145,7 +145,7 @@ class Raft:
         if disk.retry_at is not None and now >= disk.retry_at:
             disk.retry_at = None
         if now >= role.deadline:
-            self.state.slowdown.record(now, now - role.deadline)
+            self.state.timeout_scale.record_delay(now, now - role.deadline)
             if isinstance(role, Leader):
                 role.handle_timeout(now)
             else:
@@ -193,7 +193,7 @@ class Raft:
         if is_new_failure:
             self._snapshot_receiver.forget()
             follower = role if isinstance(role, Follower) else self.become_follower(now, state.term)
-            follower.drop_after(max(state.disk.stable, state.commit))
+            follower.drop_after(max(state.disk.stored_index, state.commit))
         return self._finish(now)
 
     def set_floor(self, now: float, floor: RaftLogEnd) -> list[RaftEffect]:
@@ -214,7 +214,7 @@ class Raft:
     def durable_position(self) -> tuple[int, int]:
         """The term on the disk, and its last committed entry. Neither ever decreases, also not after a restart."""
         state = self.state
-        return state.disk.hard_state.term, min(state.commit, state.disk.stable)
+        return state.disk.hard_state.term, min(state.commit, state.disk.stored_index)
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
@@ -317,8 +317,8 @@ class Raft:
         elif is_transfer:
             self._become_candidate(now, is_transfer=True)
         else:
-            if state.urgent_attempts:
-                state.urgent_attempts += 1
+            if state.is_failing_over:
+                state.failover_backoff_step += 1
             self._role = Candidate(state, now, is_pre_vote=True)
 
     def _become_candidate(self, now: float, *, is_transfer: bool) -> None:
@@ -335,19 +335,19 @@ class Raft:
             if self._role.is_pre_vote:
                 self._become_candidate(now, is_transfer=False)
             else:
-                state.urgent_attempts = 0
+                state.is_failing_over = False
                 self._role = Leader(state, now, self._last_ticket)
         role = self._role
         if (isinstance(role, Candidate) and role.is_lost) or (isinstance(role, Leader) and role.is_over):
             role = self.become_follower(now, state.term)
 
-        reported = self._reported
-        if role is not self._reported_role or state.term != reported.term or role.leader != reported.leader:
-            self._reported_role = role
-            self._reported = RoleChanged(self.role, state.term, role.leader)
+        reported = self._last_role_change
+        if role is not self._last_role_object or state.term != reported.term or role.leader != reported.leader:
+            self._last_role_object = role
+            self._last_role_change = RoleChanged(self.role, state.term, role.leader)
             # A new role object may look the same from outside, as when a follower only restarts its timeout.
-            if self._reported != reported:
-                state.effects.append(self._reported)
+            if self._last_role_change != reported:
+                state.effects.append(self._last_role_change)
         return state.take_effects()
 
     # -- messages ------------------------------------------------------------------------------------------------------
@@ -406,10 +406,10 @@ class Raft:
         is_granted = is_up_to_date and state.vote in ("", sender)
         if is_granted:
             state.vote = sender
-            if state.urgent_attempts:
+            if state.is_failing_over:
                 # Lengthen the next timeout by two steps of the backoff. The candidate needs two disk writes and two
                 # messages before this node can hear from it as the leader.
-                state.urgent_attempts += 2
+                state.failover_backoff_step += 2
             self.become_follower(now, term)
         state.send_when_persisted(sender, VoteAnswer(state.group_id, state.term, is_granted, is_pre_vote=False))
 
@@ -417,7 +417,7 @@ class Raft:
         state = self.state
         role = self._role
         if not message.is_pre_vote:
-            state.slowdown.record(now, now - self._campaigned_at)
+            state.timeout_scale.record_delay(now, now - self._campaigned_at)
         # Only a granted pre-vote has the next term.
         is_granted_pre_vote = message.is_pre_vote and message.is_granted
         expected_term = state.term + 1 if is_granted_pre_vote else state.term
@@ -468,7 +468,7 @@ class Raft:
         if term > state.term or not isinstance(role, Follower):
             check(term > state.term or not isinstance(role, Leader), f"{sender} is a second Raft leader in term {term}")
             role = self.become_follower(now, term)
-        role.hear(now, sender)
+        role.record_leader_message(now, sender)
         return None if self._snapshot_receiver.is_installing else role
 
     def _handle_answer(self, now: float, sender: str, message: Appended | Rejected | PieceStored) -> None:
@@ -516,28 +516,27 @@ class Follower:
         self._heard_at = NEVER
         self._timeout_s = 0.0
         # The log agrees with the leader's up to this index.
-        self._agreed = 0
+        self._agreed_index = 0
         # The leader was told that the disk has the log up to this index.
-        self._reported = 0
-        # The leader awaits an answer, even if that has nothing new.
-        self._must_answer = False
+        self._acknowledged_index = 0
+        self._is_answer_requested = False
         # This is true after each answer, until ``append`` has skipped one.
-        self._may_skip_answer = False
+        self._may_skip_commit_answer = False
         self._restart_timeout(now)
 
     def _restart_timeout(self, now: float) -> None:
         self._timeout_s = self.state.draw_timeout_s()
         self.deadline = now + self._timeout_s * self.state.election_factor(now)
 
-    def hear(self, now: float, leader: str) -> None:
+    def record_leader_message(self, now: float, leader: str) -> None:
         """Record a message from the leader."""
-        if self.leader != leader or self.state.urgent_attempts:
+        if self.leader != leader or self.state.is_failing_over:
             self.leader = leader
-            self.state.urgent_attempts = 0
+            self.state.is_failing_over = False
             self._restart_timeout(now)
-        self.state.slowdown.record(now, now - self._heard_at)
+        self.state.timeout_scale.record_delay(now, now - self._heard_at)
         self._heard_at = now
-        self.deadline = now + self._timeout_s * self.state.slowdown.factor(now)
+        self.deadline = now + self._timeout_s * self.state.timeout_scale.factor(now)
 
     def hears_leader(self, now: float) -> bool:
         """Whether to ignore candidates because there is a leader."""
@@ -547,7 +546,8 @@ class Follower:
     def lose_leader(self, now: float) -> None:
         """Prepare an early election: the leader's process seems to have ended. Its next message would cancel that."""
         self.leader = ""
-        self.state.urgent_attempts = 1
+        self.state.is_failing_over = True
+        self.state.failover_backoff_step = 1
         self._restart_timeout(now)
 
     def append(self, message: Append) -> None:
@@ -566,45 +566,45 @@ class Follower:
         for batch in message.batches:
             state.merge(first, batch)
             first += len(batch.payloads)
-        self._agreed = max(self._agreed, previous + count_entries(message.batches))
+        self._agreed_index = max(self._agreed_index, previous + count_entries(message.batches))
 
-        if min(message.commit, self._agreed) > state.commit:
-            state.commit_to(min(message.commit, self._agreed))
+        if min(message.commit, self._agreed_index) > state.commit:
+            state.commit_to(min(message.commit, self._agreed_index))
             # After a single write, the leader sends the new commit index in an empty message. An answer would only
             # repeat the previous one, so it is skipped. That message may also serve as a heartbeat, so two answers in a
             # row are never skipped.
-            has_news = is_new_round or min(self._agreed, state.disk.stable) > self._reported
-            if self._may_skip_answer and not message.batches and not has_news:
-                self._may_skip_answer = False
+            has_news = is_new_round or min(self._agreed_index, state.disk.stored_index) > self._acknowledged_index
+            if self._may_skip_commit_answer and not message.batches and not has_news:
+                self._may_skip_commit_answer = False
                 return
 
         # New entries are answered only when they are on the disk, by ``Raft.persisted``.
-        self._must_answer = True
-        if not message.batches or self._agreed <= state.disk.stable:
+        self._is_answer_requested = True
+        if not message.batches or self._agreed_index <= state.disk.stored_index:
             self.answer()
 
     def drop_after(self, index: int) -> None:
         """Drop later entries, which were not reported to any leader. The leader sends them again."""
         if index < self.state.log.last_index:
             self.state.truncate(index + 1)
-            self._agreed = min(self._agreed, index)
+            self._agreed_index = min(self._agreed_index, index)
 
     def agreed_up_to(self, index: int) -> None:
         """Record that the log, or a snapshot that replaces it, has everything up to ``index``, which is committed."""
-        self._agreed = max(self._agreed, index)
-        self._must_answer = True
+        self._agreed_index = max(self._agreed_index, index)
+        self._is_answer_requested = True
         self.answer()
 
     def answer(self) -> None:
         """Report the disk's state to the leader if it is new or was requested, and if the term is on the disk too."""
         state = self.state
-        match = min(self._agreed, state.disk.stable)
+        match = min(self._agreed_index, state.disk.stored_index)
         if state.disk.hard_state.term != state.term or not self.leader:
             return
-        if self._must_answer or match > self._reported:
-            self._must_answer = False
-            self._may_skip_answer = True
-            self._reported = match
+        if self._is_answer_requested or match > self._acknowledged_index:
+            self._is_answer_requested = False
+            self._may_skip_commit_answer = True
+            self._acknowledged_index = match
             state.send(self.leader, Appended(state.group_id, state.term, self._round, match))
 
 
@@ -636,7 +636,7 @@ class Candidate:
         """Count this node's own vote. Like any other, it counts only once it is on the disk."""
         state = self.state
         if self.is_pre_vote or state.disk.hard_state == (state.term, state.name):
-            self.count_vote(state.name, True)
+            self.count_vote(state.name, is_granted=True)
 
     @property
     def is_won(self) -> bool:

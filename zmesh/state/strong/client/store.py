@@ -68,7 +68,15 @@ from zmesh.state.strong.client.requests import (
 )
 from zmesh.state.strong.client.watches import Check, WatchClient, nothing_refused
 from zmesh.state.strong.store import REFUSED_RETRY, StrongMember, StrongStatus, StrongStore, unexpected
-from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, VoterPlan, refusal_of
+from zmesh.state.strong.voters import (
+    ADDED,
+    CHOICE_PREFIX,
+    REMOVED,
+    VOTERS_PREFIX,
+    AvailableNode,
+    VoterRecords,
+    refusal_of,
+)
 
 # The store keeps a node's session for this long after its last renewal.
 SESSION_S: Final = 30.0
@@ -423,20 +431,19 @@ class StrongClient(StrongStore):
         It does not call ``GroupRequests.members``, which would create the store.
         """
         quorum_monitor = self._quorum_monitor
-        # ``known`` lists the members that this node has heard of. If there are none, ask the *informants*: the oldest
-        # nodes, which may remember a store that is down.
-        if not self._exists() and not quorum_monitor.known:
-            await asyncio.gather(*map(self._status_of, quorum_monitor.informants()))
+        # If this node has heard of no member, the oldest nodes may remember a store that is down.
+        if not self._exists() and not quorum_monitor.voters_or_members:
+            await asyncio.gather(*map(self._status_of, quorum_monitor.nodes_to_ask_about_store()))
 
         async def is_decided() -> bool:
             """Whether the store is running, was never created, or is known to be down."""
-            if self._exists() or not quorum_monitor.known:
+            if self._exists() or not quorum_monitor.voters_or_members:
                 return True
             # ``missing`` lists the voters that a majority lacks. With ``()``, it uses those that this node knows.
             return bool(self.absence or quorum_monitor.missing(voters=()))
 
         await _poll_until(is_decided, timeout_s)
-        if not self._exists() and quorum_monitor.known:
+        if not self._exists() and quorum_monitor.voters_or_members:
             raise MinorityPartition(self.absence or quorum_monitor.explain())
         return self._exists()
 
@@ -447,14 +454,14 @@ class StrongClient(StrongStore):
             return status
         if not status.leader:
             # Tell the monitor who the voters are, so that it can name those that are down.
-            self._quorum_monitor.hear(status.node_id, [voter.node_id for voter in status.voters])
+            self._quorum_monitor.record_reported_voters(status.node_id, [voter.node_id for voter in status.voters])
             return replace(status, absence=self._quorum_monitor.explain())
         # This read also proves that the store works. A leader that was cut off may not have noticed that yet.
         try:
             items, _ = await self.items(VOTERS_PREFIX, timeout_s)
         except MinorityPartition as error:
             return replace(status, absence=self.absence or str(error))
-        choices = VoterPlan.of(items).choices
+        choices = VoterRecords.of(items).choices
         added = tuple(name for name, vote in choices.items() if vote)
         removed = tuple(name for name, vote in choices.items() if not vote)
         # The keys that record the voters are internal, and are left out of the count.
@@ -469,10 +476,10 @@ class StrongClient(StrongStore):
             choice = Put(key, ADDED if vote else REMOVED)
         self._check(Txn((), (choice,)))
         items, _ = await self.items(VOTERS_PREFIX, timeout_s)
-        voter_plan = VoterPlan.of(items)
-        self._validate_choice(name, vote, status, voter_plan)
+        voter_records = VoterRecords.of(items)
+        self._validate_choice(name, vote, status, voter_records)
         await self.transact(Txn((), (choice,)), timeout_s)
-        new_plan = voter_plan._replace(choices={**voter_plan.choices, name: bool(vote)})
+        new_plan = voter_records._replace(choices={**voter_records.choices, name: bool(vote)})
 
         async def is_done() -> bool:
             current = await self.status(timeout_s)
@@ -490,11 +497,11 @@ class StrongClient(StrongStore):
             )
         return await self.report(timeout_s)
 
-    def _validate_choice(self, name: str, vote: bool | None, status: StrongStatus, voter_plan: VoterPlan) -> None:
+    def _validate_choice(self, name: str, vote: bool | None, status: StrongStatus, voter_records: VoterRecords) -> None:
         """Raise ``UsageError`` if an operator's choice names an unknown node, or is not safe."""
         nodes = self._candidates()
         names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
-        names += [*voter_plan.past_voters, *voter_plan.choices]
+        names += [*voter_records.past_voters, *voter_records.choices]
         machines = [known.partition("/")[0] for known in names]
         is_known = name in names or name in machines
         if not vote and not is_known:
@@ -502,7 +509,7 @@ class StrongClient(StrongStore):
                 f"there is no node {name!r} that can hold a replica of the Raft "
                 f"store{nearest(name, dict.fromkeys(names))}"
             )
-        if refusal := refusal_of(name, vote, nodes, voter_plan):
+        if refusal := refusal_of(name, vote, nodes, voter_records):
             raise UsageError(f"the voters were not changed: {refusal}")
 
     async def snapshot(self, timeout_s: float) -> StrongStatus:

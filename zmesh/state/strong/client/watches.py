@@ -49,24 +49,23 @@ class _Watch:
         self.watched = watched
         # These members sent changes while another member was serving the watch, so the changes were dropped. The watch
         # needs a new number before it can return to one of them.
-        self.ignored: tuple[str, ...] = ()
+        self.stale_senders: tuple[str, ...] = ()
         # Once a member has lacked the wanted changes, this lists that member and all that were asked since.
-        self.searched: set[str] = set()
+        self.asked_for_history: set[str] = set()
         # This is the first revision that has not arrived.
-        self.since = since
+        self.next_revision = since
         # This member serves the watch. It is "" while the watch is paused, or waits for a retry.
         self.node_id = ""
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
-        # These two count the changes that have arrived, but that the reader has not taken yet.
-        self.waiting = 0
-        self.waiting_bytes = 0
+        self.unread_changes = 0
+        self.unread_bytes = 0
         # If this is true, the watch pauses instead of failing while the policy forbids it.
         self.may_pause = False
         self.is_paused = False
         # This is true until the watch is first sent to a member.
         self.is_new = True
         # The next member has this long to confirm the watch.
-        self.attempt_s = CONFIRMATION_TIMEOUT.first_s
+        self.confirm_timeout_s = CONFIRMATION_TIMEOUT.first_s
 
 
 class WatchClient:
@@ -75,11 +74,11 @@ class WatchClient:
     Followers learn of a commit some milliseconds after the leader, so a watch can prefer the leader, and move with the
     leadership. If the leader fails to serve the watch, the watch stays at another member until there is a new leader.
 
-    ``_begin`` sends a watch to a member, at first and whenever the watch has to move. It moves if its member:
+    A watch moves to another member if its member:
 
     - is lost, or ends the watch.
-    - does not *confirm* the watch with a first answer within ``attempt_s``. The next member gets more time.
-    - has already discarded the wanted changes. The watch then tries each member, and lists them in ``searched``.
+    - does not *confirm* the watch with a first answer within ``confirm_timeout_s``. The next one gets longer.
+    - has already discarded the wanted changes. The watch then tries each member.
     """
 
     def __init__(
@@ -115,7 +114,7 @@ class WatchClient:
         self._numbers = count(1)
         self._watches: dict[int, _Watch] = {}
         self._next_index = 0
-        self._closed: NetworkError | None = None
+        self._close_error: NetworkError | None = None
 
     async def watch(
         self, watched: Read, since: int, *, may_pause: bool = False, prefers_leader: bool = False
@@ -126,20 +125,20 @@ class WatchClient:
         ``Refused``. With ``prefers_leader``, the Raft leader serves the watch if it can.
         """
         self._thread.check()
-        if self._closed is not None:
-            raise type(self._closed)(*self._closed.args)
+        if self._close_error is not None:
+            raise type(self._close_error)(*self._close_error.args)
         watch = _Watch(next(self._numbers), watched, since, prefers_leader)
         self._watches[watch.number] = watch
-        self._begin(watch.number)
-        # The flag is set only after ``_begin``, so that a watch that is forbidden from the start fails.
+        self._send_to_member(watch.number)
+        # The flag is set only after ``_send_to_member``, so that a watch that is forbidden from the start fails.
         watch.may_pause = may_pause
         try:
             while True:
                 changes = await watch.changes.get()
                 if isinstance(changes, NetworkError):
                     raise changes
-                watch.waiting -= len(changes)
-                watch.waiting_bytes -= value_bytes(changes)
+                watch.unread_changes -= len(changes)
+                watch.unread_bytes -= value_bytes(changes)
                 await self._until_allowed(watch)
                 yield changes
         finally:
@@ -153,7 +152,7 @@ class WatchClient:
 
         This node checks for itself, because it may get a new policy before the member does.
         """
-        while self._closed is None:
+        while self._close_error is None:
             try:
                 return self._check(Txn((), (watch.watched,)))
             except Refused:
@@ -161,9 +160,9 @@ class WatchClient:
                     raise
             self._rights_changed.clear()
             await self._rights_changed.wait()
-        raise type(self._closed)(*self._closed.args)
+        raise type(self._close_error)(*self._close_error.args)
 
-    def _begin(self, number: int, lost: str = "") -> None:
+    def _send_to_member(self, number: int, lost: str = "") -> None:
         """Start a watch at a member other than ``lost``, which may still be listed for some seconds."""
         watch = self._watches.get(number)
         if watch is None:
@@ -182,22 +181,22 @@ class WatchClient:
         members = [name for name in self._members() if name != lost]
         if not members:
             watch.node_id = ""
-            self._loop.call_later(WATCH_RETRY_S, self._begin, number)
+            self._loop.call_later(WATCH_RETRY_S, self._send_to_member, number)
             return
-        untried = [name for name in members if name not in watch.searched]
+        untried = [name for name in members if name not in watch.asked_for_history]
         watch.node_id = self._choose_member(watch, untried or members)
-        if watch.searched:
+        if watch.asked_for_history:
             # The watch is searching for a member that still has its changes (see ``_handle_broken_watch``).
-            watch.searched.add(watch.node_id)
+            watch.asked_for_history.add(watch.node_id)
         watch.is_new = False
         self._used_members[watch.node_id] = None
 
         is_prefix = isinstance(watch.watched, Range)
         key = watch.watched.prefix if isinstance(watch.watched, Range) else watch.watched.key
-        if watch.node_id in watch.ignored:
+        if watch.node_id in watch.stale_senders:
             self._renumber(watch)
-        self._unconfirmed[watch.number] = self._loop.time() + watch.attempt_s
-        self._send(watch.node_id, WatchKeys(watch.number, key, is_prefix, watch.since))
+        self._unconfirmed[watch.number] = self._loop.time() + watch.confirm_timeout_s
+        self._send(watch.node_id, WatchKeys(watch.number, key, is_prefix, watch.next_revision))
 
     def _choose_member(self, watch: _Watch, members: Sequence[str]) -> str:
         self._next_index += 1
@@ -229,14 +228,14 @@ class WatchClient:
             if watch.node_id and watch.node_id != leader:
                 self._send(watch.node_id, CancelWatch(watch.number))
                 self._renumber(watch)
-                self._begin(watch.number)
+                self._send_to_member(watch.number)
 
     def _renumber(self, watch: _Watch) -> None:
         """Give a watch a new number before it restarts, so that late messages for its old number are ignored."""
         del self._watches[watch.number]
         self._unconfirmed.pop(watch.number, None)
         watch.number = next(self._numbers)
-        watch.ignored = ()
+        watch.stale_senders = ()
         self._watches[watch.number] = watch
 
     def _pause(self, watch: _Watch, refusal: Refused) -> None:
@@ -258,28 +257,28 @@ class WatchClient:
             # The watch has moved, and the member that still sends changes was not notified.
             if isinstance(message, KeyEvents):
                 self._send(node_id, CancelWatch(message.watch))
-                if watch is not None and node_id not in watch.ignored:
-                    watch.ignored += (node_id,)
+                if watch is not None and node_id not in watch.stale_senders:
+                    watch.stale_senders += (node_id,)
             return
         self._unconfirmed.pop(message.watch, None)
-        watch.attempt_s = CONFIRMATION_TIMEOUT.first_s
+        watch.confirm_timeout_s = CONFIRMATION_TIMEOUT.first_s
         if isinstance(message, WatchBroken):
             self._handle_broken_watch(message, watch)
             return
         watch.tried_leader = ""
-        watch.searched.clear()
+        watch.asked_for_history.clear()
 
         # A member that takes over the watch may repeat changes.
-        changes = [event for event in message.events if event.mod_revision >= watch.since]
-        watch.since = max(watch.since, message.revision + 1)
+        changes = [event for event in message.events if event.mod_revision >= watch.next_revision]
+        watch.next_revision = max(watch.next_revision, message.revision + 1)
         if changes:
-            watch.waiting += len(changes)
-            watch.waiting_bytes += value_bytes(changes)
+            watch.unread_changes += len(changes)
+            watch.unread_bytes += value_bytes(changes)
             watch.changes.put_nowait(changes)
 
         # The limit in bytes is for the watches of users, which are those that may pause.
-        has_too_many_bytes = watch.may_pause and watch.waiting_bytes > BACKLOG_BYTES
-        if watch.waiting > BACKLOG or has_too_many_bytes:
+        has_too_many_bytes = watch.may_pause and watch.unread_bytes > BACKLOG_BYTES
+        if watch.unread_changes > BACKLOG or has_too_many_bytes:
             reason = (
                 f"this watch fell more than {BACKLOG} changes or {BACKLOG_BYTES >> 20} MiB behind: start a new watch"
             )
@@ -290,16 +289,16 @@ class WatchClient:
 
         A member that has just loaded a snapshot lacks changes that the others still keep, so every member is tried.
         """
-        is_compacted = message.oldest > watch.since
+        is_compacted = message.oldest > watch.next_revision
         if not is_compacted:
             watch.node_id = ""
-            self._loop.call_later(WATCH_RETRY_S, self._begin, message.watch)
+            self._loop.call_later(WATCH_RETRY_S, self._send_to_member, message.watch)
             return
-        watch.searched.add(watch.node_id)
-        if watch.searched.issuperset(self._members()):
+        watch.asked_for_history.add(watch.node_id)
+        if watch.asked_for_history.issuperset(self._members()):
             self._fail(message.watch, ChangesGone())
         else:
-            self._begin(message.watch)
+            self._send_to_member(message.watch)
 
     def _fail(self, number: int, error: NetworkError) -> None:
         watch = self._watches.pop(number)
@@ -312,7 +311,7 @@ class WatchClient:
         self._rights_changed.set()
         for number, watch in list(self._watches.items()):
             if watch.is_paused:
-                self._begin(number)
+                self._send_to_member(number)
             elif not watch.may_pause:
                 try:
                     self._check(Txn((), (watch.watched,)))
@@ -323,7 +322,7 @@ class WatchClient:
         """Continue the watches of a lost member at another one."""
         for number, watch in list(self._watches.items()):
             if watch.node_id == node_id:
-                self._begin(number, node_id)
+                self._send_to_member(number, lost=node_id)
 
     def reconcile(self) -> bool:
         """Move watches away from members that are gone or silent. Returns whether any still awaits its first answer."""
@@ -334,22 +333,22 @@ class WatchClient:
                 self._used_members = dict.fromkeys(name for name in self._used_members if name in members)
                 for number, watch in list(self._watches.items()):
                     if watch.node_id and watch.node_id not in members:
-                        self._begin(number)
+                        self._send_to_member(number)
 
             overdue = [number for number, until in self._unconfirmed.items() if now > until]
             for number in overdue:
                 del self._unconfirmed[number]
                 silent = self._watches.get(number)
                 if silent is not None and silent.node_id:
-                    silent.attempt_s = CONFIRMATION_TIMEOUT.longer(silent.attempt_s)
-                    self._begin(number, silent.node_id)
+                    silent.confirm_timeout_s = CONFIRMATION_TIMEOUT.longer(silent.confirm_timeout_s)
+                    self._send_to_member(number, lost=silent.node_id)
         return bool(self._unconfirmed)
 
     def close(self, error: NetworkError) -> None:
         """End all watches with ``error``."""
         watches = self._watches
         self._watches = {}
-        self._closed = error
+        self._close_error = error
         self._rights_changed.set()
         for watch in watches.values():
             watch.changes.put_nowait(error)

@@ -1,0 +1,193 @@
+"""Which live nodes may store the weak store's shards.
+
+A node is *eligible* if it is up, is not a client, and the access policy lets it store every key. The *candidates* are
+the eligible nodes, normally without those on ephemeral machines, such as short-lived containers.
+
+From the candidates, the mesh agrees on an *epoch*: a numbered list of the nodes that do store shards. An epoch with at
+least ``MAX_NODES`` nodes is *full*, and leaves out further machines. ``shard_map.py`` applies the epoch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+from operator import attrgetter
+from typing import Final
+
+from zmesh.base.model import NodeStatus
+from zmesh.base.records import NodeRecord
+from zmesh.registry.registry import Registry
+from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.state.protocol.placement import (
+    MAX_NODES,
+    MachineIds,
+    PlacementCandidate,
+    nodes_with_shards,
+    one_per_machine,
+)
+from zmesh.state.weak.access_check import WeakAccessCheck
+
+# The placement depends only on these fields of a record. Others, such as its subscriptions, may change all the time.
+# ``is_in_full_epoch`` must stay last, because ``_member_changed`` slices it off.
+_placement_fields: Final = attrgetter(
+    "node_id", "incarnation", "zone", "machine", "certificate", "protocol_revision", "is_in_full_epoch"
+)
+
+
+class StorageNodes:
+    """A cached view of the registry, for placing shards.
+
+    Periodic checks must not scan all members. So an event that might matter only raises ``_change_count``. The next
+    query then scans the members once, and raises ``version`` if the eligible nodes really differ.
+    """
+
+    def __init__(self, own: str, registry: Registry, access_check: WeakAccessCheck) -> None:
+        self._own = own
+        self._registry = registry
+        self._access_check = access_check
+        # ``ShardMap`` sets this when it gets its first epoch.
+        self.is_epoch_known = False
+
+        self._change_count = 0
+        self._cache_key: Hashable = None
+        self._eligible: list[NodeRecord] = []
+        self._live_candidates: list[PlacementCandidate] = []
+        self._fields_by_node: Mapping[str, tuple[Hashable, ...]] = {}
+        self._version = 0
+        registry.table.on_change.append(self._member_changed)
+
+    # -- all members ---------------------------------------------------------------------------------------------------
+
+    @property
+    def members_version(self) -> int:
+        """Grows whenever a member changes."""
+        return self._registry.table.version
+
+    def is_up(self, node_id: str) -> bool:
+        """Whether the registry lists a node as up. An unresponsive node counts as down."""
+        node = self._registry.table.nodes.get(node_id)
+        return node is not None and node.liveness is NodeStatus.ACTIVE
+
+    def is_any_silent(self) -> bool:
+        """Whether any node is unresponsive but still a member of the mesh. Clients are ignored."""
+        return any(not node.is_client for node in self._registry.nodes(NodeStatus.INACTIVE))
+
+    def machine_ids(self) -> MachineIds:
+        return {record.node_id: record.machine for record in self._registry.records_up()}
+
+    def excluded_nodes(self) -> list[str]:
+        """Return the live nodes that lack permission to store shards."""
+        records = self._registry.records_up()
+        return [record.node_id for record in records if not self._access_check.may_replicate(record.node_id)]
+
+    # -- eligible nodes and candidates ---------------------------------------------------------------------------------
+
+    def find_candidates(self) -> list[PlacementCandidate]:
+        """Return the live nodes that may store shards, sorted by name. Callers must not modify the list.
+
+        Nodes on ephemeral machines could all vanish at once, so they are used only in two cases:
+
+        - No other eligible node is up.
+        - An eligible node runs an older zmesh version. That version uses ephemeral machines like any other, and all
+          nodes must compute the same placement.
+        """
+        self._refresh_member_cache()
+        return self._live_candidates
+
+    def eligible_records(self) -> list[NodeRecord]:
+        self._refresh_member_cache()
+        return self._eligible
+
+    def has_permanent_node(self) -> bool:
+        """Whether any live node on a permanent (not ephemeral) machine is allowed to store shards."""
+        return not all(is_ephemeral(record.certificate) for record in self.eligible_records())
+
+    def has_spare_nodes(self) -> bool:
+        """Whether some eligible nodes would get no shards, because they share a machine, or because they are many."""
+        candidates = self.find_candidates()
+        return len(candidates) > MAX_NODES or len(one_per_machine(candidates, self.machine_ids())) < len(candidates)
+
+    # -- placement before there is an epoch ----------------------------------------------------------------------------
+
+    def choose_without_epoch(self, candidates: Sequence[PlacementCandidate]) -> tuple[PlacementCandidate, ...]:
+        """Choose the nodes that store shards when no agreed placement applies, normally one candidate per machine.
+
+        Older zmesh versions choose every candidate. While an eligible node runs such a version, this method does the
+        same, because all nodes must compute the same result.
+        """
+        return one_per_machine(candidates, self.machine_ids()) if self.all_place_by_machine() else tuple(candidates)
+
+    def first_epoch_nodes(self) -> tuple[PlacementCandidate, ...]:
+        """Return the nodes of the first epoch, which leaves all shards where they are."""
+        chosen = self.choose_without_epoch(self.find_candidates())
+        return nodes_with_shards(chosen) if len(chosen) > MAX_NODES and self.all_support_full_epochs() else chosen
+
+    def may_be_unaware_replica(self) -> bool:
+        """Whether a large mesh's first epoch may have made this node a replica, although it has heard of no epoch."""
+        # Nodes that have just left still count for the size, because the epoch may have been written before.
+        members = [node for node in self._registry.table.nodes.values() if not node.record.client]
+        return len(members) >= MAX_NODES and any(node == self._own for node, _ in self.first_epoch_nodes())
+
+    # -- what older zmesh versions support: ``is_revision_7`` means 0.7 or later ---------------------------------------
+
+    def supports_interests(self, node_id: str) -> bool:
+        """Whether a node can send just the requested changes to an *observer*, a non-replica that uses a shard."""
+        node = self._registry.table.nodes.get(node_id)
+        return node is not None and node.record.is_revision_7
+
+    def all_place_by_machine(self) -> bool:
+        return all(record.places_by_machine for record in self.eligible_records())
+
+    def all_support_full_epochs(self) -> bool:
+        """Whether all nodes that may store shards know that an epoch can leave out machines."""
+        return all(record.is_revision_7 for record in self.eligible_records())
+
+    def all_support_oversized_epochs(self) -> bool:
+        """Whether all nodes that may store shards know that an epoch can stay above ``MAX_NODES``."""
+        return all(record.is_revision_9 for record in self.eligible_records())
+
+    # -- the cache -----------------------------------------------------------------------------------------------------
+
+    @property
+    def version(self) -> int:
+        """Grows whenever the nodes that may store shards change."""
+        self._refresh_member_cache()
+        return self._version
+
+    def rights_changed(self) -> None:
+        """Record that a policy or a role has changed."""
+        self._change_count += 1
+
+    def _member_changed(self, node_id: str) -> None:
+        """Invalidate the cached members, unless the change of this member cannot affect the map."""
+        record = self._registry.table.nodes[node_id].record if self.is_up(node_id) else None
+        fields = None if record is None or record.client else _placement_fields(record)
+        known = self._fields_by_node.get(node_id)
+        is_same = fields == known
+        if self.is_epoch_known and fields and known:
+            # The last field, ``is_in_full_epoch``, matters only to a node that cannot read the epoch.
+            is_same = fields[:-1] == known[:-1]
+        # Under an access policy, any change may matter, because a node's rights can depend on its agents.
+        if not is_same or not self._access_check.allows_everything:
+            self._change_count += 1
+
+    def _refresh_member_cache(self) -> None:
+        """Recompute the eligible nodes and the candidates, if they may have changed."""
+        # This node's rights also depend on its own agents, whose changes ``_change_count`` may miss.
+        inputs = (self._change_count, self._access_check.may_replicate(self._own))
+        if inputs == self._cache_key:
+            return
+        self._cache_key = inputs
+        records = [record for record in self._registry.records_up() if not record.client]
+        if not self._access_check.allows_everything:
+            records = [record for record in records if self._access_check.may_replicate(record.node_id)]
+        fields = {record.node_id: _placement_fields(record) for record in records}
+        if fields == self._fields_by_node:
+            return
+        self._fields_by_node = fields
+        self._version += 1
+        records.sort(key=attrgetter("node_id"))
+        self._eligible = records
+        # ``sparse_heartbeats`` serves as a version check: only releases that support ephemeral machines set it.
+        if all(record.sparse_heartbeats for record in records):
+            records = [record for record in records if not is_ephemeral(record.certificate)] or records
+        self._live_candidates = [PlacementCandidate(record.node_id, record.zone) for record in records]
