@@ -348,7 +348,7 @@ async def observing(
     reading = node.plane.runtime.tasks.spawn(observer.read_mailbox(agent, keeps_durable=keeps_durable))
     try:
         for group in groups:
-            await manager.recipients.announce_membership(agent, group, None, is_present=True)
+            await manager.recipients.reporter.announce_membership(agent, group, None, is_present=True)
         yield observer.read() if merger is None else merger.filter_observed(observer.read())
     finally:
         reading.cancel()

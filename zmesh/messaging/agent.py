@@ -541,7 +541,7 @@ class Agent:
         """
         self._manager.check_open(self)
         await self._groups.memberships.join(self, group, checked_last(last, last_values), queue, is_conflated=newest)
-        await self._manager.recipients.announce_membership(self, group, queue, is_present=True)
+        await self._manager.recipients.reporter.announce_membership(self, group, queue, is_present=True)
         if queue is not None and not self._manager.health.is_starting(self.agent_id):
             await self._groups.memberships.wait_until_queue_is_known(self.agent_id, group)
 
@@ -566,7 +566,7 @@ class Agent:
         self._manager.check_open(self)
         await self._groups.memberships.leave(self, group)
         self._manager.denials.leave(self.agent_id, group)
-        await self._manager.recipients.announce_membership(self, group, None, is_present=False)
+        await self._manager.recipients.reporter.announce_membership(self, group, None, is_present=False)
 
     # -- the agent's entry in the registry -----------------------------------------------------------------------------
 

@@ -278,13 +278,13 @@ class AgentManager:
         self.slot_server.close(agent_id)
         self.slot_requester.fail(UnknownAgent(f"{agent!r} is closed: register it again"), agent_id)
         self.durable.serve(agent_id, is_present=False)
-        groups = self.recipients.groups_of(agent)
+        groups = self.recipients.reporter.groups_of(agent)
         self.groups.memberships.forget_agent(agent_id)
         mailbox = self._mailboxes.pop(agent_id)
         mailbox.close()
         mailbox.reader.fail_unanswered()
         self.announce(agent_id)
-        await self.recipients.forget(agent, groups)
+        await self.recipients.reporter.forget(agent, groups)
         await self.health.forget(agent_id)
 
     def check_open(self, agent: Agent) -> None:

@@ -228,7 +228,7 @@ async def publish(
     try:
         if durable:
             # Nodes of earlier versions must be asked for the durable subscriptions that are closed now.
-            await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
+            await node.agent_manager.recipients.ask_older_nodes(agent.agent_id, topic)
         event_id = batch.event_id if len(batch.events) == 1 else None
         receipt = None
         for payload, key in map(astuple, batch.events):
@@ -298,7 +298,7 @@ async def join(
     command = options.command or script
     if command:
         function = f"{LOOP_PREFIX}{command:.60}:{options.topic}"[:255]
-    await node.agent_manager.recipients.prepare_subscription(
+    await node.agent_manager.recipients.reporter.prepare_subscription(
         agent, options.topic, options.queue, function, former_pattern
     )
     await add_topic(node, agent, options)

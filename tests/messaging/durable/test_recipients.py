@@ -9,7 +9,7 @@ from tests.messaging.durable.test_sender import Sender, Worker, numbers
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from zmesh import MessageState
-from zmesh.messaging.durable.recipients import SEEN_MS
+from zmesh.messaging.durable.groups.table import SEEN_MS
 from zmesh.messaging.protocol.durable.work_queue import MIN_PREFETCH
 
 pytestmark = pytest.mark.computes

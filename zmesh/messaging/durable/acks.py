@@ -165,7 +165,7 @@ class DurableBatchAcks:
         for journal_id in self._open_acks:
             self._ack_for(journal_id)
 
-    def send_open(self) -> None:
+    def send_collected(self) -> None:
         """Send all open acks now, unless one of them is for this node itself.
 
         Such an ack would be processed within this call, so all acks then wait until their scheduled time.

@@ -5,8 +5,7 @@ a queue group. The journal and the wire carry the target as a JSON string, such 
 ``{"type":"queue","pattern":"orders.*","name":"billing"}``.
 
 A publisher stores one copy of each event for every matching queue group. A deploy may change a group's pattern while
-such copies wait. The group that replaces it is its *successor*, and all groups that may take the copies are its
-*heirs*.
+such copies wait. The group that replaces it is its *successor*.
 """
 
 from __future__ import annotations
@@ -43,28 +42,28 @@ class GroupQueue(Struct, frozen=True, omit_defaults=True, tag="queue"):
 Target = Capability | GroupQueue
 
 
-class QueueHeir(NamedTuple):
+class EligibleGroup(NamedTuple):
     """A queue group whose members may handle the events that were stored for a queue: that queue, or a later one."""
 
     pattern: str
-    # These two fields are set only for an heir that is not the successor. Suppose that a deploy splits "orders.*" into
+    # These two fields are set only for a group that is not the successor. Suppose that a deploy splits "orders.*" into
     # the successor "orders.eu" and this group, "orders.us". This group inherits the events that do not match the
     # pattern ``successor``, and were published up to ``until_ms``. It has its own copies of later events.
     until_ms: int = 0
     successor: str = ""
     members: tuple[int, ...] = ()  # These agents take work now.
 
-    def without_members(self) -> QueueHeir:
+    def without_members(self) -> EligibleGroup:
         """Return only what decides which events the group gets."""
         return self._replace(members=())
 
 
-def heir_of(heirs: Iterable[QueueHeir], topic: str, published_ms: int) -> QueueHeir | None:
+def group_for_event(eligible_groups: Iterable[EligibleGroup], topic: str, published_ms: int) -> EligibleGroup | None:
     """The first of these groups that takes an event."""
-    for heir in heirs:
-        is_excluded = heir.successor and (published_ms > heir.until_ms or matches(heir.successor, topic))
-        if matches(heir.pattern, topic) and not is_excluded:
-            return heir
+    for group in eligible_groups:
+        is_excluded = group.successor and (published_ms > group.until_ms or matches(group.successor, topic))
+        if matches(group.pattern, topic) and not is_excluded:
+            return group
     return None
 
 
@@ -135,19 +134,19 @@ class AgentLocator(Protocol):
     def choose_agent(self, target: Capability, from_agent: int) -> int | None:
         """An agent that may take a message to ``target``; None if none is present."""
 
-    def heirs(self, queue: GroupQueue) -> list[QueueHeir]:
+    def eligible_groups(self, queue: GroupQueue) -> list[EligibleGroup]:
         """The groups that have members for a queue's events, best first."""
 
     def workers(self, work: StoredSpan) -> list[int]:
         """All agents that are present, and match these work items. Raises ``msgspec.DecodeError``."""
 
-    def allowed(self, work: StoredSpan, members: Iterable[int]) -> list[int]:
+    def allowed_members(self, work: StoredSpan, members: Iterable[int]) -> list[int]:
         """The members of a queue that may get these events of the outbox."""
 
-    def has_other_pattern(self, received: StoredSpan) -> bool:
+    def is_pattern_mismatch(self, received: StoredSpan) -> bool:
         """Whether these are events of a queue for a typed subscriber of this node that does not match their topic."""
 
-    def ending_of(self, target: Target, topic: str = "") -> GroupState | None:
+    def end_state_of(self, target: Target, topic: str = "") -> GroupState | None:
         """DELETED or REPLACED if the target is a durable group that needs no copies (of this topic) any more."""
 
     # -- nodes, and what their versions support ------------------------------------------------------------------------
@@ -187,7 +186,7 @@ class AgentLocator(Protocol):
     def prepare_delivery(self) -> None:
         """Learn the durable groups, because the outbox has got events that another node has published."""
 
-    def is_for_earlier_group(self, work: StoredSpan) -> bool:
+    def is_for_pre_0_8_group(self, work: StoredSpan) -> bool:
         """Whether these are events of a durable group whose last recorded member ran a version before 0.8."""
 
     def may_receive_from_group(self, agent_id: int, group: str, queue: str) -> bool:

@@ -75,7 +75,7 @@ SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's
 
 # Each span of a batch has a pair: (its sequence, the number of its first new message). The number is None if earlier
 # messages are missing.
-Checked = list[tuple[SequenceKey, int | None]]
+FirstNewNumbers = list[tuple[SequenceKey, int | None]]
 
 
 def received_span(stored: StoredSpan, now: float, runtime: NodeRuntime) -> ReceivedSpan:
@@ -118,13 +118,13 @@ class Deduplicator:
         # Maps a sequence to its first conflicting number.
         self._conflicts: dict[SequenceKey, int] = {}
 
-    def check(self, node_id: str, batch: DurableBatch) -> tuple[Checked, list[StoredSpan]]:
-        """Drop the duplicates and conflicts from a batch, and return ``(checked, fresh)``.
+    def check(self, node_id: str, batch: DurableBatch) -> tuple[FirstNewNumbers, list[StoredSpan]]:
+        """Drop the duplicates and conflicts from a batch, and return ``(checked, new_spans)``.
 
-        ``fresh`` has the new messages, which must be stored. ``checked`` determines the acks to send after that commit.
+        ``new_spans`` must be stored. ``checked`` determines the acks to send after that commit.
         """
-        checked: Checked = []
-        fresh: list[StoredSpan] = []
+        checked: FirstNewNumbers = []
+        new_spans: list[StoredSpan] = []
         is_own = node_id == self._runtime.node_id
         # ``after`` is the number of the message that precedes the span at its sender.
         for stored, after in spans_of(batch, node_id, self._runtime.wall_ms(), self._locator.may_send, is_own=is_own):
@@ -136,28 +136,28 @@ class Deduplicator:
             if has_conflict:
                 continue
 
-            accept_new = self._machine.accept_new(sequence, stored.first, stored.last, after)
-            if accept_new is None:
+            first_new = self._machine.accept_new(sequence, stored.first, stored.last, after)
+            if first_new is None:
                 # Earlier messages are missing, so the span is answered with a report of the gap.
                 checked.append((sequence, None))
                 continue
-            is_duplicate = accept_new > stored.last
+            is_duplicate = first_new > stored.last
             if is_duplicate and self._is_of_earlier_producer(sequence, stored, batch):
                 # Acknowledge only the duplicates. The usual ack names the sequence's last number, and could cover new
                 # messages to which the restarted sender has given old numbers.
                 self._acks.add_duplicates(sequence, min(stored.last, self._machine.last(sequence)))
             else:
-                checked.append((sequence, accept_new))
+                checked.append((sequence, first_new))
 
-            duplicate_count = accept_new - stored.first
+            duplicate_count = first_new - stored.first
             sender_has_copy = stored.is_reassignable or self._progress.is_ephemeral
             if sender_has_copy and duplicate_count > 0:
                 self._progress.report_ended(sequence)
             self._runtime.statistics.durable_duplicates += duplicate_count
-            stored.drop_before(accept_new)
+            stored.drop_before(first_new)
             if not is_duplicate:
-                fresh.append(stored)
-        return checked, fresh
+                new_spans.append(stored)
+        return checked, new_spans
 
     def _detect_conflict(self, sequence: SequenceKey, stored: StoredSpan, after: int) -> bool:
         """Return whether a span must wait for new numbers. A new conflict is recorded, and reported to the sender."""
@@ -168,7 +168,7 @@ class Deduplicator:
         if stored.first > last:
             return False
         producers = self._table.history_of(*sequence)  # The history says which producer has used each number.
-        if not producers.has_others(stored.producer_id, stored.first, min(stored.last, last)):
+        if not producers.has_other_producers(stored.producer_id, stored.first, min(stored.last, last)):
             return False
         self._conflicts[sequence] = stored.first
         self._acks.add_conflict(sequence, stored.producer_id, stored.first, last)
@@ -243,7 +243,7 @@ class DurableInbox:
         # Maps the id of a reassigned or replayed message to the agent that handled it, or to 0 if it was passed on.
         self.outcomes: dict[str, int] = {}
         # The journal has yet to commit these batches. The key is a batch's callback.
-        self._storing: dict[object, list[StoredSpan]] = {}
+        self._uncommitted_batches: dict[object, list[StoredSpan]] = {}
         # A message has ended on its last attempt, and its deletion may not have been submitted yet.
         self._has_ended_at_last_attempt = False
         # The spans in these rows were refused, and end within the same tick.
@@ -273,8 +273,8 @@ class DurableInbox:
         parts = parts_by_attempts(received_span(stored, now, self._runtime), stored.attempts)
         unended = [part for part in parts if part.attempts != ENDED]
         # Count the messages that have ended before an earlier one of the row. Each of them is a part by itself.
-        stored.ended_behind = len(parts) - len(unended)
-        self.held_bytes += stored.payload_bytes + MESSAGE_BYTES * (len(stored.senders) - stored.ended_behind)
+        stored.ended_out_of_order = len(parts) - len(unended)
+        self.held_bytes += stored.payload_bytes + MESSAGE_BYTES * (len(stored.senders) - stored.ended_out_of_order)
         return unended
 
     def leave(self) -> None:
@@ -305,64 +305,70 @@ class DurableInbox:
     def receive(self, node_id: str, batch: DurableBatch, release: Callable[[], None]) -> None:
         """Store a batch, then acknowledge it. ``release`` is called when it is stored, or will not be."""
         self._acks.senders[batch.journal_id] = node_id
-        checked, fresh = self._deduplicator.check(node_id, batch)
-        for stored in fresh:
+        checked, new_spans = self._deduplicator.check(node_id, batch)
+        for stored in new_spans:
             if stored.expires_ms:
                 start_ttl(stored, self._runtime)
             is_forwarded = stored.origin and node_id != self._runtime.node_id
             if is_forwarded and has_proof(stored):
                 # If the proof is invalid, this attributes the span to the node that has delivered it.
                 check_origin(stored, self._signer, is_from_server=self._locator.may_serve(node_id))
-        size = sum(stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first) for stored in fresh)
+        size = sum(stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first) for stored in new_spans)
         self.held_bytes += size
 
         def done(_: None, error: Exception | None) -> None:
-            del self._storing[done]
+            del self._uncommitted_batches[done]
             release()
             # A batch without new messages writes nothing, and so says nothing about the journal's health.
-            if fresh:
+            if new_spans:
                 self.store_error = "" if error is None else str(error)
             if error is None:
-                if fresh:
+                if new_spans:
                     self._incidents.end(IncidentKind.JOURNAL_FAILED, source="new messages")
-                self._committed(checked, fresh)
-                return
-            reason = f"cannot store incoming durable messages, so their senders will retry: {error}"
-            self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="new messages", reason=reason)
-            now = self._runtime.clock()
-            self.machine.undo(now, [received_span(stored, now, self._runtime) for stored in fresh])
-            self.held_bytes -= size
-            self._on_room()
+                self._committed(checked, new_spans)
+            else:
+                self._commit_failed(new_spans, size, error)
 
-        self._storing[done] = fresh
-        if not fresh:
+        self._uncommitted_batches[done] = new_spans
+        if not new_spans:
             done(None, None)
             return
         try:
-            self.table.store(fresh, done)
+            self.table.store(new_spans, done)
         except JournalError as error:  # The journal is closed, or too many sequences have messages.
             done(None, error)
 
     def is_storing_for(self, agent_id: int) -> bool:
         """Whether messages for an agent have arrived, and wait for their commit."""
-        return any(stored.to_agent == agent_id for fresh in self._storing.values() for stored in fresh)
+        return any(
+            stored.to_agent == agent_id for new_spans in self._uncommitted_batches.values() for stored in new_spans
+        )
 
-    def _committed(self, checked: Checked, fresh: list[StoredSpan]) -> None:
+    def _committed(self, checked: FirstNewNumbers, new_spans: list[StoredSpan]) -> None:
         now = self._runtime.clock()
-        for stored in fresh:
+        for stored in new_spans:
             self.spans.add(stored)
             self.work.track(stored)
             if stored.earlier_attempts:
                 stored.attempts[stored.first] = stored.earlier_attempts
             self._runtime.statistics.durable_kept += 1 + stored.last - stored.first
-        admitted = [self._expire_if_refused(received_span(stored, now, self._runtime), now) for stored in fresh]
+        admitted = [self._expire_if_refused(received_span(stored, now, self._runtime), now) for stored in new_spans]
         deliveries = self.machine.stored(now, admitted)
         # Acknowledge before delivering, because the sender is waiting and handlers may be slow.
         self._apply(self.machine.answers(checked))
-        if fresh and not self._storing:
+        if new_spans and not self._uncommitted_batches:
             # No other batch is being committed, so send the collected acks now.
-            self._acks.send_open()
+            self._acks.send_collected()
         self._apply(deliveries)
+
+    def _commit_failed(self, new_spans: list[StoredSpan], size: int, error: Exception) -> None:
+        """Forget spans that could not be stored, so that they count as new when they are sent again."""
+        reason = f"cannot store incoming durable messages, so their senders will retry: {error}"
+        self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="new messages", reason=reason)
+        now = self._runtime.clock()
+        self.machine.undo(now, [received_span(stored, now, self._runtime) for stored in new_spans])
+        self.held_bytes -= size
+        self._on_room()
 
     def _expire_if_refused(self, span: ReceivedSpan, now: float) -> ReceivedSpan:
         """Have a span removed at once if the policy refuses it, so that it takes no space while its agent is absent.
@@ -463,14 +469,14 @@ class DurableInbox:
         part, may_send = self._policy_decision(effect.span)
         is_journal_behind = self._updates.uncommitted >= MAX_UNCOMMITTED
         must_wait_for_journal = effect.must_record_attempt or stored.payloads is None or is_journal_behind
-        if self._locator.has_other_pattern(stored):
+        if self._locator.is_pattern_mismatch(stored):
             self._runtime.tasks.spawn(self._return_to_queue(effect.span))
         elif not may_send:  # The policy may have changed while the messages waited.
             self._runtime.loop.call_soon(self._refuse_or_retry, effect.span, part, may_send)
         elif self.spans.earlier_on_other_paths(stored):
             self._runtime.tasks.spawn(self._deliver_in_order(effect, part, stored))
         elif must_wait_for_journal:
-            self._runtime.tasks.spawn(self._count_and_deliver(effect, part, stored))
+            self._runtime.tasks.spawn(self._commit_attempt_and_deliver(effect, part, stored))
         else:
             self._dispatch(DispatchedSpan(effect.span, part.last, stored, effect.attempt, counted=0))
 
@@ -507,9 +513,9 @@ class DurableInbox:
             await self._span_ended.wait()
         del self._held_back_rows[sequence]
         if not self._is_leaving:
-            await self._count_and_deliver(effect, allowed, stored)
+            await self._commit_attempt_and_deliver(effect, allowed, stored)
 
-    async def _count_and_deliver(self, effect: DeliverSpan, allowed: ReceivedSpan, stored: StoredSpan) -> None:
+    async def _commit_attempt_and_deliver(self, effect: DeliverSpan, allowed: ReceivedSpan, stored: StoredSpan) -> None:
         """Deliver the ``allowed`` part of a span on the slow path: first commit the attempt, and read the payloads."""
         span = effect.span
         if self._has_ended_at_last_attempt:
@@ -521,8 +527,8 @@ class DurableInbox:
         _, is_intact = await asyncio.gather(counting, self.spans.load(span, stored))
 
         # The handler may kill this process, so a sender that could resend the message must know of the attempt first.
-        has_copy = stored.is_reassignable or self._progress.is_ephemeral
-        if effect.must_record_attempt and has_copy and self._locator.is_up(stored.from_node):
+        sender_has_copy = stored.is_reassignable or self._progress.is_ephemeral
+        if effect.must_record_attempt and sender_has_copy and self._locator.is_up(stored.from_node):
             await self._acks.wait_until_received(stored.from_node)
 
         part, may_send = self._policy_decision(allowed)
@@ -806,7 +812,7 @@ class DurableInbox:
         """Whether agents have been given messages that they have not finished."""
         return any(self._dispatcher.unfinished())
 
-    def held_up(self, now: float, for_s: float) -> Iterator[tuple[int, str, float]]:
+    def stalled_agents(self, now: float, for_s: float) -> Iterator[tuple[int, str, float]]:
         """Yield (agent, message id, seconds of silence) for each silent agent that has messages waiting."""
         for dispatched in self._dispatcher.unfinished():
             span = dispatched.span

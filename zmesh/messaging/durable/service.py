@@ -348,8 +348,8 @@ class DurableMessages:
         reporter = self.inbox.reporter
         received = filter(self._may_be_only_copy, self.inbox.spans.by_row.values())
         undelivered = self.outbox.count_unstored()
-        # ``senders`` has one entry per message. ``ended_behind`` counts those that are done, but still in the span.
-        unhandled = sum(len(span.senders) - span.ended_behind for span in received)
+        # ``senders`` has one entry per message.
+        unhandled = sum(len(span.senders) - span.ended_out_of_order for span in received)
         dead_letters = 0
         with suppress(JournalError):
             for letter in await self.inbox.written_dead_letters():
@@ -375,7 +375,7 @@ class DurableMessages:
         counts: Counter[str] = Counter()
         for span in filter(self._is_kept, inbox.spans.by_row.values()):
             if not (span.is_reassignable or self.locator.is_up(span.from_node)):
-                counts[span.from_node] += len(span.senders) - span.ended_behind
+                counts[span.from_node] += len(span.senders) - span.ended_out_of_order
         for node_id, count in counts.items():
             logger.warning(AT_ABSENT_SENDER, count, node_id)
 

@@ -177,14 +177,14 @@ class OutboxTable(SpanTable):
         keys = [_OUTBOX_KEY.pack(span.to_agent, span.priority) for span in spans]
         ids = self._table.ids_of(keys)
         for key, span in zip(keys, spans, strict=True):
-            self._producers.record(key, span, self._sequences.get(key).stored)
-            self._sequences.update(key, stored=span.last)
+            self._producers.record(key, span, self._sequences.get(key).last_in_file)
+            self._sequences.update(key, last_in_file=span.last)
         return ids
 
     def known_producers(self, to_agent: int, priority: int) -> list[tuple[int, int]]:
         """The ids of the producers that have numbered messages of a sequence, each with its last number."""
         key = _OUTBOX_KEY.pack(to_agent, priority)
-        ranges = self._producers.of(key).ranges(self._sequences.get(key).stored)
+        ranges = self._producers.of(key).ranges(self._sequences.get(key).last_in_file)
         return [(producer_id, last) for producer_id, _, last in ranges]
 
     def delete(self, spans: Iterable[StoredSpan], done: Done[int] | None = None) -> None:
@@ -304,7 +304,7 @@ class InboxTable(SpanTable):
 
     def last_at_start(self, sequence: tuple[bytes, int, int]) -> int:
         """Return the last number that a sequence (journal id, agent, priority) had when the file was opened."""
-        return self._sequences.get(_INBOX_KEY.pack(*sequence)).stored
+        return self._sequences.get(_INBOX_KEY.pack(*sequence)).last_in_file
 
     def store(self, spans: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
         """Store messages and the last numbers of their sequences, all or none.

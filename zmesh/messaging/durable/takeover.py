@@ -315,7 +315,7 @@ class WaitingMessages:
                 f"progress for {silent_s:.0f} s: add a timeout to the handler, call 'await message.progress()' during "
                 "long work, or start reading the agent's messages"
             )
-            for agent, message_id, silent_s in self._inbox.held_up(now, STUCK_S)
+            for agent, message_id, silent_s in self._inbox.stalled_agents(now, STUCK_S)
         }
         for source in self._stuck:
             if source not in stuck:
@@ -341,9 +341,9 @@ class WaitingMessages:
                 is_member_copy = span.group and not span.target
                 if span.to_agent in unsent and not is_member_copy:
                     waiting.setdefault(span.to_agent, []).append(span)
-        # ``senders`` has one entry per message. ``ended_behind`` counts the messages that have ended out of order.
+        # ``senders`` has one entry per message.
         return {
-            agent: (spans[:MAX_NAMED], sum(len(span.senders) - span.ended_behind for span in spans))
+            agent: (spans[:MAX_NAMED], sum(len(span.senders) - span.ended_out_of_order for span in spans))
             for agent, spans in waiting.items()
         }
 

@@ -45,7 +45,7 @@ from zmesh.messaging.durable.locator import (
     GroupQueue,
     address_of,
     decode_target,
-    heir_of,
+    group_for_event,
     is_queue,
     may_overtake,
 )
@@ -130,9 +130,9 @@ class WorkQueue:
         self._shipper = shipper
         self._machine = shipper.machine
         # The workload has each agent's unfinished work items. Its ``spans`` are keyed by (agent, priority, target).
-        self._workload = shipper.backlog
+        self._workload = shipper.workload
         # A span is *assigned* once its agent's node has stored it.
-        self._assigned = shipper.backlog.assigned
+        self._assigned = shipper.workload.assigned
         # The locator looks up agents and nodes. An agent's *home* is the node that it runs on.
         self._locator = locator
         self._acks = acks
@@ -213,13 +213,13 @@ class WorkQueue:
     def _moves_away_from(self, agent_id: int, target: str, spans: Collection[SentSpan], *, is_lost: bool) -> list[Move]:
         """Choose substitutes for the oldest spans of an unreachable agent. Drop the spans if their group has ended."""
         moves: list[Move] = []
-        # ``ending`` is None unless the target is a queue group that was deleted or replaced.
-        ending = self._locator.ending_of(decode_target(target))
+        # ``end_state`` is None unless the target is a queue group that was deleted or replaced.
+        end_state = self._locator.end_state_of(decode_target(target))
         not_moving = (span for span in spans if span not in self._moving)
         for span in list(islice(not_moving, MOVED_AT_ONCE)):
             stored = self._spans.stored[span]
-            if ending is not None:
-                self._shipper.end_unwanted(span, stored, ending)
+            if end_state is not None:
+                self._shipper.end_unwanted(span, stored, end_state)
                 # As after a reassignment, the span must be deleted both here and on its agent's node.
                 self.reassigned(span, [span])
                 continue
@@ -336,16 +336,15 @@ class WorkQueue:
         """Choose who gets a span in place of its lost agent. Returns None if the span must wait."""
         target = decode_target(stored.target)
         if isinstance(target, GroupQueue):
-            # The *heirs* are the groups that may take the queue's events: its own, and those that have replaced it.
-            heirs = self._locator.heirs(target)
-            heir = heir_of(heirs, stored.group, stored.timestamp_ms)
-            allowed = self._locator.allowed(stored, heir.members) if heir else []
+            eligible_groups = self._locator.eligible_groups(target)
+            group = group_for_event(eligible_groups, stored.group, stored.timestamp_ms)
+            allowed = self._locator.allowed_members(stored, group.members) if group else []
             if allowed:
                 # Claim these members, so that newer events cannot take their room first.
                 self._workload.claimed_members.update(allowed)
                 return self._workload.least_busy(allowed)
             # No present member may take the event. Address it to the queue itself, where it blocks no other event.
-            return address_of(stored.target) if heirs else None
+            return address_of(stored.target) if eligible_groups else None
         # Under an access policy, another node's work may go only to the agents that ``_workers_for`` allows.
         if stored.origin and self._runtime.access.enforced is not None:
             return min(self._workers_for(stored), key=self._workload.work_of, default=None)
@@ -374,20 +373,20 @@ class WorkQueue:
 
     # -- after a reassignment ------------------------------------------------------------------------------------------
 
-    def reassigned(self, before: SentSpan, parts: list[SentSpan]) -> None:
-        """End these parts of the old span ``before``, now that they are committed for another agent."""
-        stored = self._spans.stored.get(before)
+    def reassigned(self, old_span: SentSpan, parts: list[SentSpan]) -> None:
+        """End these parts of the old span, now that they are committed for another agent."""
+        stored = self._spans.stored.get(old_span)
         if stored is None:
             return  # The span has just expired.
         # If the span was sent, the node that may have stored it must be told.
         node_id = ""
-        if not self.is_unsent(before):
-            node_id = self._locator.home_of(before.to_agent) or stored.node
-        self._shipper.receipts.forget(before._replace(first=parts[0].first))
-        self.end_parts(before, [(part.first, part.last) for part in parts])
+        if not self.is_unsent(old_span):
+            node_id = self._locator.home_of(old_span.to_agent) or stored.node
+        self._shipper.receipts.forget(old_span._replace(first=parts[0].first))
+        self.end_parts(old_span, [(part.first, part.last) for part in parts])
         if node_id:
-            last, _ = self._moved_away.get(before.sequence, (0, ""))
-            self._moved_away[before.sequence] = max(before.last, last), node_id
+            last, _ = self._moved_away.get(old_span.sequence, (0, ""))
+            self._moved_away[old_span.sequence] = max(old_span.last, last), node_id
             if len(self._moved_away) > MAX_MOVED_AWAY:
                 # Dropping the oldest entry is safe: its node asks for its assignments when the agent is registered
                 # again.
@@ -708,17 +707,7 @@ class ReceivedWork:
         if unended:
             self.reclaimed_at[sequence] = now
 
-        # Every stored number that is not in one of these ranges is gone.
-        here = [(span.first, span.last) for span in unended]
-        # A dead letter (a message that has failed for good) is not gone until it is on a permanent disk.
-        here += [(number, number) for number in self._progress.uncommitted_letters(sequence)]
-        here.sort()
-        history = self._spans.table.history_of(*sequence)
-        for producer_id, first, last in history.ranges(self._machine.last(sequence)):
-            for begin, end, is_here in parts_in(first, last, here):
-                if not is_here:
-                    self._acks.add_gone(sequence, producer_id, begin, end)
-
+        self._report_gone(sequence, unended)
         for span in unended:
             stored = self._spans.by_row[span.row]
             attempts = stored.attempts.get(span.first, 0)
@@ -730,6 +719,18 @@ class ReceivedWork:
             if last_started is not None:
                 self.suspend_and_ask([sequence])
                 self._acks.add_released(sequence, last_started)
+
+    def _report_gone(self, sequence: SequenceKey, unended: Iterable[ReceivedSpan]) -> None:
+        """Tell the sender which of the numbers that were once stored are no longer here."""
+        here = [(span.first, span.last) for span in unended]
+        # A dead letter (a message that has failed for good) is not gone until it is on a permanent disk.
+        here += [(number, number) for number in self._progress.uncommitted_letters(sequence)]
+        here.sort()
+        history = self._spans.table.history_of(*sequence)
+        for producer_id, first, last in history.ranges(self._machine.last(sequence)):
+            for begin, end, is_here in parts_in(first, last, here):
+                if not is_here:
+                    self._acks.add_gone(sequence, producer_id, begin, end)
 
     def release(self, now: float, sequence: SequenceKey) -> int | None:
         """Suspend a sequence if it is stalled. Returns the number after which no message has started, or None."""

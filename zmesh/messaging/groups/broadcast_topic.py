@@ -1,8 +1,10 @@
 """``BroadcastTopic``: the sending side of broadcasts.
 
-The base class, ``PublishedTopic``, numbers messages and sends them in frames. Its state machine, ``machine``, tracks
-what each subscriber has acknowledged. A ``HeldFrame`` is a sent frame: ``count`` messages from the number ``first`` on,
-published at the time ``at``.
+Like any ``PublishedTopic``, it numbers messages and sends them in frames over PUB/SUB. It adds two things:
+
+- In a large mesh, frames travel along spanning trees (``BroadcastTrees``). So flow control and acknowledgements depend
+  both on the trees and on ``machine``, the base class's state machine for PUB/SUB subscribers.
+- It keeps a history of recent frames, for nodes that miss some while they switch from the trees back to PUB/SUB.
 """
 
 from __future__ import annotations
@@ -27,15 +29,15 @@ HISTORY_S: Final = 60.0
 class BroadcastTopic(PublishedTopic):
     """The topic that all agents receive. In a large mesh, its frames are also forwarded along spanning trees."""
 
-    __slots__ = ("_history", "_history_bytes", "_trees", "_with_ttl")
+    __slots__ = ("_frames_with_ttl", "_history", "_history_bytes", "_trees")
 
     def __init__(self, parts: TopicParts, trees: BroadcastTrees) -> None:
         super().__init__(BROADCAST_TOPIC, parts)
         self._trees = trees
         self._history: deque[HeldFrame] = deque()
         self._history_bytes = 0
-        # This set has the ``first`` of each frame in the history whose message has a TTL.
-        self._with_ttl: dict[int, None] = {}
+        # A frame is identified by the number of its first message.
+        self._frames_with_ttl: dict[int, None] = {}
 
     @property
     def serves_other_nodes(self) -> bool:
@@ -47,32 +49,32 @@ class BroadcastTopic(PublishedTopic):
         # can forward the frame.
         return FRAME_BYTES if self._trees.is_on else super()._burst_bytes
 
-    def _push(self, frame: HeldFrame, data: bytes) -> None:
-        """Add a sent frame to the history, drop what exceeds its limits, and pass the frame to the spanning trees."""
-        # ``data`` is ``frame.data``, typed as bytes.
+    def _on_broadcast_sent(self, frame: HeldFrame, data: bytes) -> None:
+        """Add a frame to the history, trim the history, and pass the frame's bytes, ``data``, to the trees."""
         history = self._history
         history.append(frame)
         self._history_bytes += len(data)
-        # A message with options has a frame of its own, and ``_options`` is set while that frame is sent.
-        if self._options is not None and self._options.ttl_ms:
-            self._with_ttl[frame.first] = None
+        if self._frame_options is not None and self._frame_options.ttl_ms:
+            self._frames_with_ttl[frame.first] = None
+
         expired_before = frame.at - HISTORY_S
         while self._history_bytes > HISTORY_BYTES or len(history) > HISTORY_FRAMES or history[0].at < expired_before:
             oldest = history.popleft()
             self._history_bytes -= len(oldest.data)
-            self._with_ttl.pop(oldest.first, None)
+            self._frames_with_ttl.pop(oldest.first, None)
+
         self._trees.publish(frame.count, data)
 
     def drop_frames(self) -> None:
         self._history.clear()
         self._history_bytes = 0
-        self._with_ttl.clear()
+        self._frames_with_ttl.clear()
         super().drop_frames()
 
     @property
     def acked(self) -> int:
         """The number of the first message that a subscriber or a spanning tree neighbour has yet to acknowledge."""
-        return min(self.machine.acked, self._trees.delivered)
+        return min(self.machine.acked, self._trees.first_unacked)
 
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         """Return the retransmissions for a subscriber that is missing the messages from ``position`` on.
@@ -81,17 +83,17 @@ class BroadcastTopic(PublishedTopic):
         subscriber, but may still need any frame of the history.
         """
         missing = [frame for frame in self._history if frame.first >= position and now - frame.at <= HISTORY_S]
-        missing = [self._with_age(frame, now) for frame in missing]
+        missing = [self._stamp_age(frame, now) for frame in missing]
         # This call also registers the subscriber, so it is needed even if its effects are not used.
         effects = self.machine.receive_repair_request(now, node_id, position, missing)
-        # If the history covers the whole gap, resend from it, whatever the state machine still holds.
-        if missing and missing[0].first == position:
+        history_covers_gap = missing and missing[0].first == position
+        if history_covers_gap:
             return (SendRepair(node_id, tuple(frame.data for frame in missing)),)
         return effects
 
-    def _with_age(self, frame: HeldFrame, now: float) -> HeldFrame:
+    def _stamp_age(self, frame: HeldFrame, now: float) -> HeldFrame:
         """If a frame has a TTL, return a copy that states its age, so that resending does not restart the TTL."""
-        if frame.first not in self._with_ttl:
+        if frame.first not in self._frames_with_ttl:
             return frame
         decoded = decode_topic_frame(cast("bytes", frame.data).removeprefix(BROADCAST_TOPIC))
         decoded.age_ms = round(1000 * (now - frame.at))

@@ -21,7 +21,7 @@ of a ``Positions`` message says which case applies:
 ``BroadcastTrees`` is the entry point. The classes after it provide its flow control:
 
 - ``SharedCredit`` returns a frame's credit to the sender when the last user of the frame has finished.
-- ``DeliveredFrame`` holds that credit for the local agents.
+- ``LocalDeliveryCredit`` holds that credit for the local agents.
 - ``OwnFrame`` and ``OwnBroadcasts`` track this node's frames until its neighbours acknowledge them.
 - ``NeighbourLink`` queues the messages to one neighbour.
 """
@@ -78,12 +78,12 @@ NON_SKIPPING_EQUIVALENT: Final = {
 FIRST_TRY_S: Final = 3.0
 # A new node waits this long to hear from a neighbour. Nodes contact their neighbours only when broadcasts are in use.
 # If none makes contact in time, the new node assumes that nothing has been broadcast yet.
-GREETED_S: Final = 10.0
+GREETING_WAIT_S: Final = 10.0
 # An agent is treated as a slow consumer only if its backlog is at least the flow control window divided by this number.
-HELD_WINDOW_DIVISOR: Final = 8
+LARGE_BACKLOG_DIVISOR: Final = 8
 
 
-class _Member(Struct):
+class _MeshNode(Struct):
     incarnation: int
     certificate: bytes
     is_client: bool
@@ -104,18 +104,17 @@ class BroadcastTrees:
         links: LinkTable,
         members: LocalMembers,
         signer: BroadcastSigning,
-        progressed: Callable[[], None],
+        on_progress: Callable[[], None],
     ) -> None:
-        """Begin with the trees off. ``progressed`` is called when neighbours accept or acknowledge own broadcasts."""
+        """Begin with the trees off. ``on_progress`` is called when neighbours accept or acknowledge own broadcasts."""
         self.is_on = False
         self._runtime = runtime
         self._links = links
-        # The *local members* are this node's agents. All other members in this class are nodes of the mesh.
-        self._local_members = members
+        self._local_agents = members
         self.signer = signer
 
         # -- the choice of neighbours
-        self._members: dict[str, _Member] = {}
+        self._nodes: dict[str, _MeshNode] = {}
         # The rings order the members by their names, alike on every node. The overlay picks neighbours from them.
         self._rings = Rings((runtime.node_id,))
         # Scale the timeouts below if the node's timers are configured to run less often than the default.
@@ -137,21 +136,21 @@ class BroadcastTrees:
         self._is_client = False
         # These nodes were members when the mesh's first broadcast was sent, so they must receive every broadcast. A
         # node that joins later skips the broadcasts from before it joined.
-        self._original_members: dict[str, None] = {}
-        # Until this time, the node waits to learn whether anything was broadcast before it joined (see ``GREETED_S``).
+        self._nodes_at_first_broadcast: dict[str, None] = {}
+        # Until this time, the node waits to learn whether anything was broadcast before it joined.
         self._new_until = 0.0
 
         # -- sending, verifying and forwarding frames
         # This postpones the frames of agents that are not in the registry yet, which the policy cannot authorize.
-        self._newcomers = Newcomers(runtime)
+        self._unregistered_senders = Newcomers(runtime)
         self.machine = Plumtree(runtime.node_id, runtime.incarnation)
         self._neighbours: dict[str, NeighbourLink] = {}
-        self._own_broadcasts = OwnBroadcasts(runtime.window_bytes, progressed)
+        self._own_broadcasts = OwnBroadcasts(runtime.window_bytes, on_progress)
         # This caches the incarnation and the message ``Origin`` of each broadcasting node.
         self._origins: dict[str, tuple[int, Origin]] = {}
         # This maps a publisher whose certificate is missing to the neighbour that forwarded the publisher's broadcast.
         # When the certificate arrives, ``add_member`` requests the broadcast again, so that it can be verified.
-        self._unverified: dict[str, str] = {}
+        self._forwarders_of_unverified: dict[str, str] = {}
         # ``receive`` and ``publish`` put their frame's credit here while the state machine runs. The machine's effects
         # carry no credit, so ``_apply`` and ``_send`` take it from here.
         self._current_credit: SharedCredit | None = None
@@ -164,21 +163,21 @@ class BroadcastTrees:
 
     def add_member(self, node_id: str, incarnation: int, certificate: bytes, *, is_client: bool) -> None:
         """Add a node that has joined the mesh or restarted."""
-        before = self._members.get(node_id)
+        before = self._nodes.get(node_id)
         now = self._runtime.clock()
         if before is not None and before.incarnation != incarnation:
-            self._original_members.pop(node_id, None)
+            self._nodes_at_first_broadcast.pop(node_id, None)
             was_neighbour = self._overlay.down(now, node_id)
             if was_neighbour:
                 self._remove_neighbour(now, node_id)
-        if self._original_members and node_id not in self._original_members:
+        if self._nodes_at_first_broadcast and node_id not in self._nodes_at_first_broadcast:
             # The member joined after broadcasting began, so the handshake must tell it to skip the earlier broadcasts.
-            # The state machine sends such a handshake only after ``settle`` has cleared its ``is_new`` flag.
+            # The state machine sends such a handshake only once it is established.
             self.machine.mark_established()
-        self._members[node_id] = _Member(incarnation, certificate, is_client)
+        self._nodes[node_id] = _MeshNode(incarnation, certificate, is_client)
         self._rings.add(node_id)
         self._overlay.changed(now)
-        sender = self._unverified.pop(node_id, "")
+        sender = self._forwarders_of_unverified.pop(node_id, "")
         if sender in self._neighbours:
             # Repeating the handshake makes the neighbour resend the broadcasts that could not be verified before.
             self._add_neighbour(now, sender, sends_greeting=True)
@@ -195,13 +194,13 @@ class BroadcastTrees:
     def forget_member(self, node_id: str) -> None:
         """Forget a node that is permanently gone."""
         self.member_away(node_id)
-        self._members.pop(node_id, None)
-        self._original_members.pop(node_id, None)
+        self._nodes.pop(node_id, None)
+        self._nodes_at_first_broadcast.pop(node_id, None)
         self._origins.pop(node_id, None)
         self._apply(self.machine.forget(node_id))
 
     def _may_be_neighbour(self, node_id: str) -> bool:
-        member = self._members.get(node_id)
+        member = self._nodes.get(node_id)
         return member is not None and not member.is_client
 
     # -- on in a wide mesh, off in a small one -------------------------------------------------------------------------
@@ -217,7 +216,7 @@ class BroadcastTrees:
         for node_id, incarnation, position in positions:
             self.machine.adopt(node_id, incarnation, position)
         self._is_dormant = not self.machine.trees.positions()
-        self._new_until = self._runtime.clock() + self._runtime.with_min_wait(GREETED_S * self._timeout_scale)
+        self._new_until = self._runtime.clock() + self._runtime.with_min_wait(GREETING_WAIT_S * self._timeout_scale)
         self._overlay.changed(self._runtime.clock())
 
     def act_as_client(self) -> None:
@@ -230,7 +229,7 @@ class BroadcastTrees:
     def _activate(self, now: float) -> None:
         """Connect to the neighbours, because broadcasting has begun. All current members must get every broadcast."""
         self._is_dormant = False
-        self._original_members = dict.fromkeys(self._members)
+        self._nodes_at_first_broadcast = dict.fromkeys(self._nodes)
         self._reconcile_neighbours(now)
 
     def turn_off(self) -> None:
@@ -241,7 +240,7 @@ class BroadcastTrees:
         for node_id in list(self._neighbours):
             was_neighbour = self._overlay.down(now, node_id)
             if was_neighbour:
-                self._neighbours[node_id].push(encode_tree(LeaveTree()), credit=None, own=None)
+                self._neighbours[node_id].send_leave()
                 self._remove_neighbour(now, node_id)
         self._own_broadcasts.clear()
 
@@ -267,7 +266,7 @@ class BroadcastTrees:
             self._own_broadcasts.add(first_number)
         credit = self._current_credit = self._own_broadcasts.credit_for(len(data))
         # The signature stays empty until ``_send`` first sends the frame. An own frame needs no decoded form.
-        unsigned = SignedFrame(data, b"", None)
+        unsigned = SignedFrame(data, signature=b"", topic_frame=None)
         self._apply(machine.publish(self._runtime.clock(), count, len(data), unsigned))
         self._current_credit = None
         credit.release()
@@ -278,10 +277,10 @@ class BroadcastTrees:
         return self._own_broadcasts.waiting_bytes
 
     @property
-    def delivered(self) -> int:
+    def first_unacked(self) -> int:
         """The sequence number below which all of this node's broadcasts have been acknowledged by its neighbours."""
-        undelivered = self._own_broadcasts.undelivered
-        return self.machine.own.expected if undelivered is None else undelivered
+        oldest_unacked = self._own_broadcasts.oldest_unacked
+        return self.machine.own.expected if oldest_unacked is None else oldest_unacked
 
     # -- messages from neighbours --------------------------------------------------------------------------------------
 
@@ -300,7 +299,7 @@ class BroadcastTrees:
                 self._runtime.refuse(sender, violation)
                 continue
             credit = self._current_credit = SharedCredit(credit_bytes, credit_window.release)
-            if self.is_on and sender in self._members:
+            if self.is_on and sender in self._nodes:
                 self._receive(self._runtime.clock(), sender, message)
             self._current_credit = None
             is_still_held = credit.drop_first_reference()
@@ -339,7 +338,7 @@ class BroadcastTrees:
         if is_from_established_node and self.machine.is_new:
             # The trees were already in use when this node joined, so it owes nobody the earlier broadcasts.
             self._is_dormant = False
-            self._original_members.clear()
+            self._nodes_at_first_broadcast.clear()
         elif self._is_dormant:
             # This node is witnessing the mesh's first broadcast.
             self._activate(now)
@@ -348,10 +347,10 @@ class BroadcastTrees:
         """Verify a frame's signature. Returns True for any duplicate, because the state machine drops duplicates."""
         if frame.first < self.machine.position_of(frame.origin, frame.incarnation):
             return True
-        member = self._members.get(frame.origin)
+        member = self._nodes.get(frame.origin)
         if member is None:
             # The publisher's certificate has not arrived yet. When it does, ``add_member`` requests the frame again.
-            self._unverified[frame.origin] = sender
+            self._forwarders_of_unverified[frame.origin] = sender
             return False
         return self.is_genuine(frame, member.certificate, sender)
 
@@ -368,9 +367,9 @@ class BroadcastTrees:
 
         record_groups = data.topic_frame.record_groups if data.topic_frame is not None else ()
         origin = self._origin_of(frame.origin, frame.incarnation)
-        must_wait = self._newcomers.postpone(self._runtime.clock(), origin, record_groups)
+        must_wait = self._unregistered_senders.postpone(self._runtime.clock(), origin, record_groups)
         if must_wait:
-            self._unverified[frame.origin] = sender
+            self._forwarders_of_unverified[frame.origin] = sender
         return not must_wait
 
     # -- neighbours ----------------------------------------------------------------------------------------------------
@@ -398,13 +397,13 @@ class BroadcastTrees:
         neighbour = self._neighbours.pop(node_id, None)
         if neighbour is not None:
             neighbour.clear()
-            self._own_broadcasts.lost(neighbour.link)
+            self._own_broadcasts.stop_waiting_for(neighbour.link)
 
     def _reconcile_neighbours(self, now: float) -> None:
         """Add and remove neighbours until they are those that the overlay has chosen."""
         changes = self._overlay.reconcile(now)
         for node_id in changes.leave:
-            self._neighbours[node_id].push(encode_tree(LeaveTree()), credit=None, own=None)
+            self._neighbours[node_id].send_leave()
         for node_id in changes.drop:
             self._remove_neighbour(now, node_id)
         for node_id in changes.greet:
@@ -424,7 +423,7 @@ class BroadcastTrees:
         due = self._neighbours_due()
         if due is not None and due <= now:
             self._reconcile_neighbours(now)
-        self._own_broadcasts.remove_delivered()
+        self._own_broadcasts.remove_acked()
         if any(neighbour.needs_checks for neighbour in self._neighbours.values()):
             return now
         return earliest(self.machine.next_deadline(), self._neighbours_due())
@@ -439,16 +438,16 @@ class BroadcastTrees:
             self._overlay.down(now, node_id)
             self._remove_neighbour(now, node_id)
         elif neighbour.is_lagging(now):
-            self._hold_back(node_id, neighbour)
-        elif neighbour.is_held_back and neighbour.has_room:
-            neighbour.is_held_back = False
+            self._pause_neighbour(node_id, neighbour)
+        elif neighbour.is_paused and neighbour.has_room:
+            neighbour.is_paused = False
             self._apply(self.machine.resume(node_id))
 
-    def _hold_back(self, node_id: str, neighbour: NeighbourLink) -> None:
+    def _pause_neighbour(self, node_id: str, neighbour: NeighbourLink) -> None:
         """Stop sending to a neighbour that accepts nothing, so that publishers need not wait for it."""
-        neighbour.is_held_back = True
+        neighbour.is_paused = True
         neighbour.clear()
-        self._own_broadcasts.lost(neighbour.link)
+        self._own_broadcasts.stop_waiting_for(neighbour.link)
         self.machine.pause(node_id)
 
         prefix = self._origin_of(self._runtime.node_id, self._runtime.incarnation).id_prefix
@@ -476,7 +475,7 @@ class BroadcastTrees:
 
     def _send(self, node_id: str, message: TreeMessage) -> None:
         neighbour = self._neighbours[node_id]
-        if isinstance(message, Positions) and node_id in self._original_members:
+        if isinstance(message, Positions) and node_id in self._nodes_at_first_broadcast:
             message = Positions(NON_SKIPPING_EQUIVALENT.get(message.kind, message.kind), message.entries)
         if not isinstance(message, Gossip):
             neighbour.push(encode_tree(message), credit=None, own=None)
@@ -502,16 +501,16 @@ class BroadcastTrees:
             topic_frame.record_groups, frame.first, topic_frame.timestamp, frame.size, options_of(topic_frame)
         )
         origin = self._origin_of(frame.origin, frame.incarnation)
-        credit_window = DeliveredFrame(origin, credit, self._runtime.window_bytes // HELD_WINDOW_DIVISOR)
-        unhandled_bytes = self._local_members.deliver(BROADCAST_TOPIC, origin, published, credit_window)
-        credit_window.delivered(unhandled_bytes)
+        credit_window = LocalDeliveryCredit(origin, credit, self._runtime.window_bytes // LARGE_BACKLOG_DIVISOR)
+        unhandled_bytes = self._local_agents.deliver(BROADCAST_TOPIC, origin, published, credit_window)
+        credit_window.hold_for(unhandled_bytes)
 
     def _report_lost(self, lost: LostBroadcasts) -> None:
         origin = self._origin_of(lost.origin, lost.incarnation)
         self._runtime.losses.record(
             LossCause.TOPIC_GAP, origin.id_prefix, lost.first, lost.count, from_node=lost.origin
         )
-        self._local_members.report_missed(BROADCAST_TOPIC, origin, lost.first, lost.count)
+        self._local_agents.report_missed(BROADCAST_TOPIC, origin, lost.first, lost.count)
         logger.warning(
             "lost %d broadcast(s) from node %s: no peer still has them buffered for retransmission",
             lost.count,
@@ -540,20 +539,20 @@ class SharedCredit:
     creates this object holds the first reference.
     """
 
-    __slots__ = ("_holders", "_release", "_size")
+    __slots__ = ("_references", "_release", "_size")
 
     def __init__(self, size: int, release: Callable[[int], None]) -> None:
         self._size = size
         self._release = release
-        self._holders = 1
+        self._references = 1
 
     def hold(self) -> None:
-        self._holders += 1
+        self._references += 1
 
     def release(self) -> None:
         """Drop one reference, and return the credit to the sender if that was the last."""
-        self._holders -= 1
-        if not self._holders:
+        self._references -= 1
+        if not self._references:
             self._release(self._size)
 
     def drop_first_reference(self) -> bool:
@@ -561,26 +560,25 @@ class SharedCredit:
 
         This method never gives the credit back to the sender. The caller must do so if the result is False.
         """
-        self._holders -= 1
-        return self._holders > 0
+        self._references -= 1
+        return self._references > 0
 
 
-class DeliveredFrame:
+class LocalDeliveryCredit:
     """Withholds a frame's flow control credit from the sender until all local agents have handled the frame."""
 
-    __slots__ = ("_credit", "_held_bytes", "_is_held", "_max_bytes", "origin")
+    __slots__ = ("_credit", "_held_bytes", "_is_held", "_large_backlog_bytes", "origin")
     # This tells the detector of slow consumers that withholding this credit stalls other nodes too.
     serves_other_nodes = True
 
-    def __init__(self, origin: Origin, credit: SharedCredit, max_bytes: int) -> None:
-        """``max_bytes`` is the backlog size above which ``is_held_up`` checks whether an agent is making progress."""
+    def __init__(self, origin: Origin, credit: SharedCredit, large_backlog_bytes: int) -> None:
         self.origin = origin
-        self._max_bytes = max_bytes
+        self._large_backlog_bytes = large_backlog_bytes
         self._credit = credit
         self._held_bytes = 0
         self._is_held = False
 
-    def delivered(self, held_bytes: int) -> None:
+    def hold_for(self, held_bytes: int) -> None:
         """Record how many bytes the agents have yet to handle, and withhold the sender's credit while any remain."""
         self._held_bytes += held_bytes
         if self._held_bytes > 0:
@@ -597,72 +595,71 @@ class DeliveredFrame:
     def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
         """Whether the agent has a large backlog, and has finished no whole frame for ``BEHIND_S``."""
         consumer = credit.consumer
-        return consumer.held_bytes >= self._max_bytes and now - consumer.oldest_credit_since >= BEHIND_S
+        return consumer.held_bytes >= self._large_backlog_bytes and now - consumer.oldest_credit_since >= BEHIND_S
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
         """Whether the agent that holds ``credit`` has a large backlog, and has made no progress for ``wait_s``."""
-        return credit.consumer.held_bytes >= self._max_bytes and now - credit.consumer.progress_at >= wait_s
+        return credit.consumer.held_bytes >= self._large_backlog_bytes and now - credit.consumer.progress_at >= wait_s
 
 
 # -- broadcasts of this node, until its neighbours have them: for receipts and for backpressure ------------------------
 
 # Publishers wait once this many frames are unacknowledged.
-MAX_FRAMES: Final = 512
+MAX_UNACKED_FRAMES: Final = 512
 
 
 class OwnFrame:
     """Tracks which neighbours have yet to acknowledge a frame that this node has broadcast."""
 
-    __slots__ = ("_given_up", "_has_any_ack", "_sent", "_waiting", "first")
+    __slots__ = ("_awaiting_ack", "_given_up", "_has_any_ack", "_queued_link_count", "first")
 
     def __init__(self, first: int) -> None:
         self.first = first
-        # This counts the links on which the frame is still queued.
-        self._waiting = 0
+        self._queued_link_count = 0
         # These links have sent the frame and await an acknowledgement. Each value is the record number on that link.
-        self._sent: dict[Outbox, int] = {}
+        self._awaiting_ack: dict[Outbox, int] = {}
         # The node has stopped waiting for these links. A late acknowledgement on one still sets ``_has_any_ack``.
         self._given_up: dict[Outbox, int] = {}
         self._has_any_ack = False
 
     def on_queued(self) -> None:
         """Count one more link that will send the frame."""
-        self._waiting += 1
+        self._queued_link_count += 1
 
     def on_dequeued(self, sent: tuple[Outbox, int] | None) -> None:
         """Record that the frame is no longer queued on one link.
 
         ``sent`` is a (link, record number) pair if the frame was sent, or None if it was dropped.
         """
-        self._waiting -= 1
+        self._queued_link_count -= 1
         if sent is not None:
             link, number = sent
-            self._sent[link] = number
+            self._awaiting_ack[link] = number
 
-    def lost(self, link: Outbox) -> None:
+    def stop_waiting_for(self, link: Outbox) -> None:
         """Stop waiting for an acknowledgement on ``link``."""
-        if link in self._sent:
-            self._given_up[link] = self._sent.pop(link)
+        if link in self._awaiting_ack:
+            self._given_up[link] = self._awaiting_ack.pop(link)
 
-    def is_delivered(self) -> bool:
+    def check_acked(self) -> bool:
         """Whether a neighbour has the frame, and no other acknowledgement is expected."""
-        for link, number in list(self._sent.items()):
+        for link, number in list(self._awaiting_ack.items()):
             is_acknowledged = link.is_acknowledged(number)
             if is_acknowledged:
                 self._has_any_ack = True
             if is_acknowledged or link.closed is not None:
-                del self._sent[link]
+                del self._awaiting_ack[link]
         if not self._has_any_ack:
             self._has_any_ack = any(link.is_acknowledged(number) for link, number in self._given_up.items())
-        return self._has_any_ack and not self._sent and not self._waiting
+        return self._has_any_ack and not self._awaiting_ack and not self._queued_link_count
 
 
 class OwnBroadcasts:
     """Tracks the frames that this node has broadcast, until its neighbours acknowledge them."""
 
-    def __init__(self, window_bytes: int, progressed: Callable[[], None]) -> None:
+    def __init__(self, window_bytes: int, on_progress: Callable[[], None]) -> None:
         self._window_bytes = window_bytes
-        self._progressed = progressed
+        self._on_progress = on_progress
         # The frames are keyed by the number of their first message.
         self._frames: dict[int, OwnFrame] = {}
         self._held_bytes = 0
@@ -682,42 +679,42 @@ class OwnBroadcasts:
 
     def _release(self, size: int) -> None:
         self._held_bytes -= size
-        self._progressed()
+        self._on_progress()
 
     @property
     def waiting_bytes(self) -> int:
         """The number of bytes that are queued for neighbours. Publishers wait while this value is too high.
 
-        Publishers must also wait once ``MAX_FRAMES`` frames are unacknowledged. In that case, the value is the size of
-        the whole flow control window.
+        Publishers must also wait once ``MAX_UNACKED_FRAMES`` frames are unacknowledged. In that case, the value is the
+        size of the whole flow control window.
         """
-        return self._held_bytes if len(self._frames) < MAX_FRAMES else self._window_bytes
+        return self._held_bytes if len(self._frames) < MAX_UNACKED_FRAMES else self._window_bytes
 
     @property
-    def undelivered(self) -> int | None:
+    def oldest_unacked(self) -> int | None:
         """The sequence number of the oldest broadcast that is not fully acknowledged, or None if there is none."""
         return next(iter(self._frames), None)
 
-    def lost(self, link: Outbox) -> None:
+    def stop_waiting_for(self, link: Outbox) -> None:
         """Stop waiting for acknowledgements on ``link``, because the neighbour is gone or stalled."""
         for frame in self._frames.values():
-            frame.lost(link)
+            frame.stop_waiting_for(link)
 
-    def remove_delivered(self) -> None:
+    def remove_acked(self) -> None:
         """Remove the frames that have been acknowledged."""
         before = len(self._frames)
         while self._frames:
             oldest = next(iter(self._frames.values()))
-            if not oldest.is_delivered():
+            if not oldest.check_acked():
                 break
             del self._frames[oldest.first]
         if len(self._frames) < before:
-            self._progressed()
+            self._on_progress()
 
     def clear(self) -> None:
         """Forget all frames, without waiting for their acknowledgements."""
         self._frames.clear()
-        self._progressed()
+        self._on_progress()
 
 
 # -- one neighbour -----------------------------------------------------------------------------------------------------
@@ -737,8 +734,8 @@ class NeighbourLink:
 
     def __init__(self, runtime: NodeRuntime, link: Link) -> None:
         self.link = link
-        # Sending is paused while the neighbour accepts no messages.
-        self.is_held_back = False
+        # This is set while the neighbour accepts no messages.
+        self.is_paused = False
         self._runtime = runtime
         self._route = Route(link, Kind.TREE, to_agent=0, from_agent=0, message_type=0, priority=0, ttl_ms=0)
         self._queue: deque[_QueuedPayload] = deque()
@@ -768,6 +765,10 @@ class NeighbourLink:
         if not self._is_sending_queue:
             self._is_sending_queue = True
             self._runtime.tasks.spawn(self._send_queue())
+
+    def send_leave(self) -> None:
+        """Tell the node that it is no longer this node's neighbour."""
+        self.push(encode_tree(LeaveTree()), credit=None, own=None)
 
     async def _send_queue(self) -> None:
         try:
@@ -806,11 +807,11 @@ class NeighbourLink:
     @property
     def needs_checks(self) -> bool:
         """Whether the neighbour needs periodic checks, because it may be lagging or unreachable."""
-        return self._is_sending_queue or self.is_held_back or self.link.connection.is_reconnecting
+        return self._is_sending_queue or self.is_paused or self.link.connection.is_reconnecting
 
     def is_lagging(self, now: float) -> bool:
         """Whether the queued messages have made no progress for ``LAG_LIMIT_S``."""
-        is_waiting = self._is_sending_queue and not self.is_held_back
+        is_waiting = self._is_sending_queue and not self.is_paused
         return is_waiting and now - self._progress_at > self._runtime.with_min_wait(LAG_LIMIT_S)
 
     @property

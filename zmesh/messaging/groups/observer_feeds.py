@@ -2,9 +2,11 @@
 
 An observer watches a group's messages without slowing the publishers down. The receiving side is in ``observers.py``.
 
-An ``ObservedFrame`` begins with its *position*: the observer, the group, the publisher's incarnation, and the number of
-its first message. The count of messages follows, and then the encoded frame as ``data``. A payload that is not inside
-``data`` is in ``body``.
+Each observer has an ``ObserverFeed``, which queues the published frames and sends them at a limited rate. When the
+queue is full, old frames are dropped, and the observer is told of the *gap*.
+
+An ``ObservedFrame`` stands for ``count`` messages from the number ``first`` on. Its ``data`` is the encoded frame, or
+is empty for a gap. A large or retained payload is kept apart, in ``body``, so that it is not copied.
 """
 
 from __future__ import annotations
@@ -95,7 +97,7 @@ def queued_size(frame: ObservedFrame) -> int:
     return len(frame.data) + len(frame.body) + MESSAGE_BYTES * frame.count
 
 
-def _content_of(data: bytes | LargeFrame) -> tuple[bytes, bytes]:
+def _data_and_body(data: bytes | LargeFrame) -> tuple[bytes, bytes]:
     """Return the ``data`` and the ``body`` of an ``ObservedFrame``. Only a large frame has a separate body."""
     return (data.head, data.body) if isinstance(data, LargeFrame) else (data, b"")
 
@@ -114,7 +116,7 @@ def may_observe(runtime: NodeRuntime, node_id: str, group: str) -> bool:
 class ObserverFeed:
     """Sends published frames to one observer. Drops frames if they are published faster than they can be sent.
 
-    Small frames are sent at once until ``WINDOW_BYTES`` are unconfirmed. Other frames wait in a queue, which a task
+    Small frames are sent at once until ``WINDOW_BYTES`` are unacknowledged. Other frames wait in a queue, which a task
     sends. After each window, that task waits for the acknowledgement, and for as long as the rate limits require.
     """
 
@@ -132,7 +134,7 @@ class ObserverFeed:
         self._queue: SkippingQueue[ObservedFrame] = SkippingQueue()
         # For each group, this holds a frame without data that tells the observer which messages were skipped.
         self._gaps: dict[str, ObservedFrame] = {}
-        self._unconfirmed_bytes = 0
+        self._unacked_bytes = 0
         # The rate limits allow the next window to begin at this time.
         self._next_window_at = 0.0
 
@@ -141,11 +143,19 @@ class ObserverFeed:
 
     def offer_retained(self, group: str, records: Iterable[RetainedMessage]) -> None:
         for record in records:
-            # The payload is sent as the frame's body, so that it is not copied.
             without_payload = replace(record, payload=b"")
             data = encode(RetainedRecord(*astuple(without_payload)))
-            position = self.request.observer, group, self._runtime.incarnation, record.number
-            self._retained.append(ObservedFrame(*position, 1, data, record.payload, is_retained=True))
+            frame = ObservedFrame(
+                self.request.observer,
+                group,
+                self._runtime.incarnation,
+                first=record.number,
+                count=1,
+                data=data,
+                body=record.payload,
+                is_retained=True,
+            )
+            self._retained.append(frame)
             self._start_sending()
 
     def offer_earlier(self, group: str, first: int, frames: Sequence[HeldFrame], end: int) -> None:
@@ -153,23 +163,26 @@ class ObserverFeed:
 
         ``frames`` has those that the publisher still holds. The earlier ones are reported to the observer as skipped.
         """
-        position = self.request.observer, group, self._runtime.incarnation
+        observer = self.request.observer
+        incarnation = self._runtime.incarnation
         oldest = frames[0].first if frames else end
         if first < oldest:
-            self.offer(ObservedFrame(*position, first, oldest - first))
+            gap = ObservedFrame(observer, group, incarnation, first, count=oldest - first)
+            self.offer(gap)
         for frame in frames:
-            self.offer(ObservedFrame(*position, frame.first, frame.count, *_content_of(frame.data)))
+            data, body = _data_and_body(frame.data)
+            self.offer(ObservedFrame(observer, group, incarnation, frame.first, frame.count, data, body))
 
     def offer(self, frame: ObservedFrame) -> None:
         """Send a frame now, or queue it. This never waits."""
-        is_ready = self.sending is None and self._unconfirmed_bytes < WINDOW_BYTES
-        if is_ready and self._is_inline(frame):
-            is_allowed = self._charge_and_authorize(frame)
-            if is_allowed:
+        is_ready = self.sending is None and self._unacked_bytes < WINDOW_BYTES
+        if is_ready and self._fits_control_message(frame):
+            self._charge(frame)
+            if may_observe(self._runtime, self.node_id, frame.group):
                 self._unicast.send_control(self.node_id, frame)
             return
         for dropped in self._queue.put(frame.group, queued_size(frame), frame):
-            self._skip(dropped)
+            self._add_to_gap(dropped)
         self._start_sending()
 
     def close(self, *, reports_gaps: bool = False) -> None:
@@ -177,10 +190,10 @@ class ObserverFeed:
             self.sending.cancel()
         if reports_gaps:
             while self._queue:
-                self._skip(self._queue.pop())
+                self._add_to_gap(self._queue.pop())
             self._send_gaps(list(self._gaps))
 
-    def _skip(self, frame: ObservedFrame) -> None:
+    def _add_to_gap(self, frame: ObservedFrame) -> None:
         """Extend the range of skipped messages of a frame's group to include that frame."""
         if frame.group in self._gaps or len(self._gaps) < MAX_GROUPS:
             first = self._gaps.get(frame.group, frame).first
@@ -193,35 +206,31 @@ class ObserverFeed:
             if gap is not None and may_observe(self._runtime, self.node_id, group):
                 self._unicast.send_control(self.node_id, gap)
 
-    def _is_inline(self, frame: ObservedFrame) -> bool:
+    def _fits_control_message(self, frame: ObservedFrame) -> bool:
         return len(frame.data) + len(frame.body) <= INLINE_BYTES or self.node_id == self._runtime.node_id
 
-    def _charge_and_authorize(self, frame: ObservedFrame) -> bool:
-        """Return whether the access policy allows the observer to receive ``frame``.
-
-        Even a forbidden frame is counted against the send window and the rate limits.
-        """
+    def _charge(self, frame: ObservedFrame) -> None:
+        """Count a frame against the send window and the rate limits, even if the policy then forbids it."""
         size = queued_size(frame)
         cost_s = max(frame.count / MAX_MESSAGES_PER_S, size / MAX_BYTES_PER_S)
-        self._unconfirmed_bytes += size
+        self._unacked_bytes += size
         self._next_window_at = max(self._next_window_at, self._runtime.clock()) + cost_s
-        return may_observe(self._runtime, self.node_id, frame.group)
 
     def _start_sending(self) -> None:
         if self.sending is None:
-            self.sending = self._runtime.tasks.spawn(self._send_waiting(), "sending to an observer")
+            self.sending = self._runtime.tasks.spawn(self._drain_queues(), "sending to an observer")
 
-    async def _send_waiting(self) -> None:
-        while self._retained or self._queue or self._unconfirmed_bytes >= WINDOW_BYTES:
+    async def _drain_queues(self) -> None:
+        while self._retained or self._queue or self._unacked_bytes >= WINDOW_BYTES:
             try:
-                if self._unconfirmed_bytes >= WINDOW_BYTES:
+                if self._unacked_bytes >= WINDOW_BYTES:
                     await self._wait_for_window()
                 else:
                     await self._send(self._retained.popleft() if self._retained else self._queue.pop())
             except PeerLost:
                 # Lost frames are not resent. The observer detects the gap from the message numbers of later frames.
                 await asyncio.sleep(RETRY_S)
-                self._unconfirmed_bytes = 0
+                self._unacked_bytes = 0
         self._send_gaps(list(self._gaps))
         self.sending = None
 
@@ -229,24 +238,23 @@ class ObserverFeed:
         if self.node_id != self._runtime.node_id:
             await self._links.link_to_node(self.node_id).flush_control_messages()
         await asyncio.sleep(self._next_window_at - self._runtime.clock())
-        self._unconfirmed_bytes = 0
+        self._unacked_bytes = 0
 
     async def _send(self, frame: ObservedFrame) -> None:
         if not frame.is_retained:
             self._send_gaps([frame.group])
-        is_allowed = self._charge_and_authorize(frame)
-        if not is_allowed:
+        self._charge(frame)
+        if not may_observe(self._runtime, self.node_id, frame.group):
             return
-        # If the frame is not small, its bulk is sent apart from its header.
-        body = frame.body or frame.data
-        if self._is_inline(frame):
+        bulk = frame.body or frame.data
+        if self._fits_control_message(frame):
             self._unicast.send_control(self.node_id, frame)
-        elif self._unicast.is_too_large(self.node_id, len(body)):
-            # A frame without content tells the observer that its messages were skipped.
-            self._unicast.send_control(self.node_id, replace(frame, data=b"", body=b""))
+        elif self._unicast.is_too_large(self.node_id, len(bulk)):
+            gap = replace(frame, data=b"", body=b"")
+            self._unicast.send_control(self.node_id, gap)
         else:
             header = replace(frame, body=b"") if frame.body else replace(frame, data=b"")
-            await self._unicast.send(self._links.link_to_node(self.node_id), header, body, MessagePriority.LOW)
+            await self._unicast.send(self._links.link_to_node(self.node_id), header, bulk, MessagePriority.LOW)
 
 
 class ObserverFeeds:
@@ -257,26 +265,26 @@ class ObserverFeeds:
     """
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:
-        self.feeds: dict[tuple[str, str], ObserverFeed] = {}
+        self.feeds: dict[tuple[str, str], ObserverFeed] = {}  # The key is (node id, observer id).
         self._runtime = runtime
         self._links = links
         self._unicast = unicast
-        # These peers are dead or have left.
-        self._away = away
-        self._matching: dict[str, list[ObserverFeed]] = {}
+        self._departed_nodes = away
+        self._feeds_by_group: dict[str, list[ObserverFeed]] = {}
 
     def update(self, node_id: str, request: ObserveRequest) -> ObserverFeed | None:
         """Add an observer, or remove it if ``request.groups`` is empty. Returns the feed only if it is new."""
         key = node_id, request.observer
         if not request.groups:
             self._remove([key])
-        elif key not in self.feeds:
-            self.feeds[key] = ObserverFeed(self._runtime, self._links, self._unicast, node_id, request)
-            oldest_beyond_limit = self._keys_of(node_id)[:-MAX_OBSERVERS_PER_NODE]
-            # This also clears the cache of matching feeds, even if nothing is removed.
-            self._remove(oldest_beyond_limit)
-            return self.feeds[key]
-        return None
+            return None
+        if key in self.feeds:
+            return None
+        self.feeds[key] = ObserverFeed(self._runtime, self._links, self._unicast, node_id, request)
+        self._feeds_by_group.clear()
+        oldest_beyond_limit = self._keys_of(node_id)[:-MAX_OBSERVERS_PER_NODE]
+        self._remove(oldest_beyond_limit)
+        return self.feeds[key]
 
     def forget_peer(self, node_id: str) -> None:
         self._remove(self._keys_of(node_id))
@@ -289,12 +297,14 @@ class ObserverFeeds:
         for key in keys:
             if key in self.feeds:
                 feed = self.feeds.pop(key)
-                feed.close(reports_gaps=reports_gaps and feed.node_id not in self._away)
-        self._matching.clear()
+                feed.close(reports_gaps=reports_gaps and feed.node_id not in self._departed_nodes)
+        self._feeds_by_group.clear()
 
     async def finish(self, timeout_s: float) -> None:
         """At shutdown, keep sending for up to ``timeout_s``, and then report the unsent messages as skipped."""
-        tasks = [feed.sending for feed in self.feeds.values() if feed.sending and feed.node_id not in self._away]
+        tasks = [
+            feed.sending for feed in self.feeds.values() if feed.sending and feed.node_id not in self._departed_nodes
+        ]
         if tasks:
             await asyncio.wait(tasks, timeout=timeout_s)
         self._remove(list(self.feeds), reports_gaps=True)
@@ -308,13 +318,14 @@ class ObserverFeeds:
         ``first`` is the sequence number of the frame's first message, and ``messages`` is the frame's message count.
         """
         for feed in self._feeds_of(group):
-            if feed.node_id not in self._away:
-                position = feed.request.observer, group, self._runtime.incarnation, first
-                feed.offer(ObservedFrame(*position, messages, *_content_of(data)))
+            if feed.node_id not in self._departed_nodes:
+                head, body = _data_and_body(data)
+                observer = feed.request.observer
+                feed.offer(ObservedFrame(observer, group, self._runtime.incarnation, first, messages, head, body))
 
     def _feeds_of(self, group: str) -> list[ObserverFeed]:
-        if group not in self._matching:
-            if len(self._matching) >= MAX_GROUPS:
-                self._matching.clear()
-            self._matching[group] = [feed for feed in self.feeds.values() if feed.matches(group)]
-        return self._matching[group]
+        if group not in self._feeds_by_group:
+            if len(self._feeds_by_group) >= MAX_GROUPS:
+                self._feeds_by_group.clear()
+            self._feeds_by_group[group] = [feed for feed in self.feeds.values() if feed.matches(group)]
+        return self._feeds_by_group[group]

@@ -4,7 +4,7 @@ A *feed* is this node's subscription to one topic of one publishing peer. The pu
 the feed's *position* is the number that it expects next. The feed sends the publisher *reports*: an acknowledgement of
 its position (POSITION), or a request to retransmit missing frames (REPAIR).
 
-A *prompt* report is sent after ``REPORT_DELAY_S``. During a steady stream of small frames, a *shared* report waits for
+A *prompt* report is sent after ``REPORT_DELAY_S``. During a steady stream of small frames, a *delayed* report waits for
 ``SHARED_ACK_S`` instead, so that one acknowledgement covers many frames.
 
 The publisher sends three control messages: SUBSCRIBED confirms a subscription, TAIL says how far the topic has got, and
@@ -83,9 +83,9 @@ COPIED_BYTES: Final = 2048
 # A publisher numbers each topic's messages from here.
 FIRST_NUMBER: Final = 1
 REPORT_DELAY_S: Final = 0.002
-# Once this many feeds are waiting to send a shared report, their reports are sent early. Hundreds of reports at once
+# Once this many feeds are waiting to send a delayed report, their reports are sent early. Hundreds of reports at once
 # would delay the publisher's next messages.
-MAX_SHARED_REPORTS: Final = 96
+MAX_DELAYED_REPORTS: Final = 96
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
 # This node tracks at most this many topics per peer. A well-behaved peer publishes to at most half as many.
 MAX_TOPICS_PER_PEER: Final = 20_000
@@ -174,19 +174,19 @@ class Subscriptions:
         self._tree_position = tree_position
         # This is false in a large mesh, where broadcasts arrive along trees instead of through subscriptions.
         self._subscribes_to_broadcasts = True
-        self._newcomers = Newcomers(runtime)
+        self._unregistered_senders = Newcomers(runtime)
         self._busy_notices = BusyNotices(runtime, links, unicast, self._live_publishers)
         self.replays = RetainedReplays(runtime, links, mailboxes)
         self.peers: dict[str, PeerSubscription] = {}
         # Only these peers have yet to connect or to confirm something, so ``tick`` skips all others.
         self.pending_peers: dict[PeerSubscription, None] = {}
         self._prompt_reports = ReportQueue(runtime.loop, REPORT_DELAY_S, self._report_all)
-        self._shared_reports = ReportQueue(runtime.loop, SHARED_ACK_S, self._report_all)
+        self._delayed_reports = ReportQueue(runtime.loop, SHARED_ACK_S, self._report_all)
         unicast.register(LargeRepair, self._receive_large)
 
     def close(self) -> None:
         self._prompt_reports.close()
-        self._shared_reports.close()
+        self._delayed_reports.close()
         for peer in self.peers.values():
             peer.close()
         self.peers.clear()
@@ -503,7 +503,7 @@ class Subscriptions:
 
         ``data`` is the topic, which ends with a NUL byte, followed by the encoded frame. A large frame's payload
         arrives separately, as ``body``. ``path`` tracks the arrivals on the frame's route: the SUB socket or the link.
-        ``is_burst`` says that the frame has arrived in one packet with at least ``MAX_SHARED_REPORTS`` frames.
+        ``is_burst`` says that the frame has arrived in one packet with at least ``MAX_DELAYED_REPORTS`` frames.
         """
         topic_end = data.find(b"\0") + 1
         feed = peer.feeds.get(data[:topic_end])
@@ -532,7 +532,8 @@ class Subscriptions:
         path.published_at_ms = frame.timestamp
         path.arrived_at = now
         record_group = record_groups[0]
-        if self._newcomers.postpone(now, feed.origin, record_groups):
+        is_postponed = self._unregistered_senders.postpone(now, feed.origin, record_groups)
+        if is_postponed:
             # The sending agent is not in the registry yet, so the policy cannot be checked. Drop the frame: the
             # publisher will retransmit it.
             return
@@ -561,11 +562,11 @@ class Subscriptions:
         peer.last_frame_at = now
         # ``sharing_acks`` lists the peers that accept one acknowledgement for several frames.
         if is_streaming and size <= SMALL_FRAME_BYTES and peer.node_id in self._links.sharing_acks:
-            self._shared_reports.add(feed)
+            self._delayed_reports.add(feed)
             # Reporting early keeps the batches of reports small. After a burst, the batch is large anyway, and waiting
             # lets it cover the next burst too.
-            if not is_burst and len(self._shared_reports.feeds) == MAX_SHARED_REPORTS:
-                self._shared_reports.hurry()
+            if not is_burst and len(self._delayed_reports.feeds) == MAX_DELAYED_REPORTS:
+                self._delayed_reports.hurry()
         else:
             self._prompt_reports.add(feed)
 
@@ -597,7 +598,7 @@ class Subscriptions:
         peer = self.peers.get(node_id)
         if peer is None:
             return
-        is_burst = len(repairs) >= MAX_SHARED_REPORTS
+        is_burst = len(repairs) >= MAX_DELAYED_REPORTS
         for data in repairs:
             if data[:1] == RETAINED:
                 self._receive_retained(peer, data)
@@ -649,7 +650,7 @@ class Subscriptions:
             # TAIL means that the publisher is waiting for an acknowledgement.
             feed.subscriber.receive_position(now, control.position)
             peer.prompt_until = now + PROMPT_POSITIONS_S
-            self._shared_reports.hurry()
+            self._delayed_reports.hurry()
         self._report(feed, now)
 
     def _subscription_confirmed(
@@ -674,7 +675,7 @@ class Subscriptions:
     def _subscribe_by_pattern(self, peer: PeerSubscription, topic: bytes) -> TopicFeed | None:
         """Subscribe to a group that a publisher has announced, if it matches a local agent's wildcard pattern."""
         if len(peer.feeds) >= CROWDED_FEEDS:
-            self._forget_idle(peer)
+            self._evict_idle_feeds(peer)
         if len(peer.feeds) >= MAX_TOPICS_PER_PEER:
             reason = f"the node publishes to more than {MAX_TOPICS_PER_PEER} groups, which is the limit"
             self._runtime.incidents.report(IncidentKind.TOO_MANY_GROUPS, source=peer.node_id, reason=reason)
@@ -685,7 +686,7 @@ class Subscriptions:
         except UnicodeDecodeError:
             return None
 
-    def _forget_idle(self, peer: PeerSubscription) -> None:
+    def _evict_idle_feeds(self, peer: PeerSubscription) -> None:
         """Evict the idle subscriptions to groups that agents receive only through a wildcard pattern.
 
         When such a group is used again, its publisher announces it, and this node resubscribes.
@@ -794,7 +795,7 @@ class Subscriptions:
     @property
     def unreported(self) -> list[TopicFeed]:
         """The feeds that have yet to send an acknowledgement, or are missing messages."""
-        return [feed for feed in self._prompt_reports.feeds | self._shared_reports.feeds if feed.is_subscribed]
+        return [feed for feed in self._prompt_reports.feeds | self._delayed_reports.feeds if feed.is_subscribed]
 
     def _report_all(self, feeds: Iterable[TopicFeed]) -> None:
         """Send acknowledgements, which tell the publishers how far this node has got in their topics."""
@@ -827,7 +828,7 @@ class Subscriptions:
         if due < now + SHARED_ACK_S:
             self._prompt_reports.add(feed)
         else:
-            self._shared_reports.add(feed)
+            self._delayed_reports.add(feed)
 
     def _wait_for_frames_in_transit(self, feed: TopicFeed, missing: int, now: float) -> None:
         """Delay the request to retransmit message number ``missing`` for as long as it may still be on its way."""

@@ -128,162 +128,6 @@ MAX_LISTED_AGENTS: Final = 8
 NO_SENDER: Final = -1
 
 
-class TopicMeter:
-    """Measures a topic's message and byte rates for ``zmesh topics``, averaged over the last one or two periods."""
-
-    __slots__ = ("_bytes", "_current", "_period_end", "_previous", "agents", "last_at", "messages")
-
-    def __init__(self) -> None:
-        self.messages = 0
-        self.agents: list[int] = []
-        self.last_at = self._period_end = -inf
-        self._bytes = 0
-        # These are (time, total messages, total bytes) at the start of the current and the previous averaging period.
-        self._current = self._previous = (0.0, 0, 0)
-
-    def add(self, now: float, messages: int, size: int, record_groups: Iterable[TopicRecordGroup]) -> None:
-        if now >= self._period_end:
-            start = now, self.messages, self._bytes
-            self._previous = self._current if now - self.last_at < 2 * RATE_PERIOD_S else start
-            self._current = start
-            self._period_end = now + RATE_PERIOD_S
-        self.messages += messages
-        self._bytes += size
-        self.last_at = now
-        for record_group in record_groups:
-            if record_group.from_agent not in self.agents:
-                self.agents.append(record_group.from_agent)
-                del self.agents[:-MAX_LISTED_AGENTS]
-
-    def rates(self, now: float) -> tuple[float, float]:
-        """Return (messages per second, bytes per second). Both are zero after two periods without a message."""
-        if now - self.last_at >= 2 * RATE_PERIOD_S:
-            return 0.0, 0.0
-        since, messages, size = self._previous
-        elapsed_s = max(1.0, now - since)
-        return (self.messages - messages) / elapsed_s, (self._bytes - size) / elapsed_s
-
-
-class FlushBatch:
-    """Collects the frames of many topics, and sends them to each subscriber as one batch."""
-
-    __slots__ = ("_links", "frames", "now", "room_bytes", "timestamp")
-
-    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
-        self._links = links
-        self.now = runtime.clock()
-        self.timestamp = runtime.wall_ms()
-        # The frames are keyed by the subscribing node's id.
-        self.frames: dict[str, list[bytes]] = {}
-        # The batch may grow by this many bytes before it fills the congestion window of one of its links.
-        self.room_bytes = MAX_NUMBER
-
-    def open(self, node_id: str) -> bool:
-        """Start collecting frames for a node. Returns False if it is not connected, or its link is congested."""
-        link = self._links.by_node.get(node_id)
-        if link is None or not link.is_reachable:
-            return False
-        room = link.room_for_repairs()
-        if room <= 0:
-            return False
-        self.frames[node_id] = []
-        self.room_bytes = min(self.room_bytes, room)
-        return True
-
-    def send(self) -> None:
-        # A link's *preamble* names the CAUSAL writes that this node has seen. It must precede the messages.
-        if self._links.uses_preambles:
-            self._links.send_preambles(self.frames)
-        for node_id, frames in self.frames.items():
-            # A link carries all published frames as repairs, even if they are sent for the first time.
-            self._links.link_to_node(node_id).add_repairs(frames)
-
-
-class TopicFlusher:
-    """Flushes all topics that have new messages, at most once per event loop iteration."""
-
-    def __init__(self, runtime: NodeRuntime, links: LinkTable, positions: PositionRequests) -> None:
-        # The node's ``SendPacer`` keeps its state here. ``pace.is_scheduled`` means that the pacer will cause a flush.
-        # With ``pace.is_coalescing``, it first waits a moment for more messages to share the frames.
-        self.pace = QueuePace()
-        self._positions = positions
-        self._runtime = runtime
-        self._links = links
-        self._unsent: dict[PublishedTopic, None] = {}
-        # ``send_now`` has flushed these topics. They are kept apart, so that its next call need not visit them again.
-        self._undelivered: dict[PublishedTopic, None] = {}
-        # Unlike ``pace.is_scheduled``, this means that ``flush`` is already queued on the event loop.
-        self._is_scheduled = False
-        links.pacer.on_flush.append(self.send_now)
-
-    def add(self, topic: PublishedTopic) -> None:
-        """Schedule the flush of a topic that has begun a record group."""
-        self._unsent[topic] = None
-        if self._is_scheduled:
-            return
-        if not self.pace.is_scheduled:
-            self._links.pacer.flush_later(self)
-        elif self.pace.is_coalescing and not topic.may_coalesce():
-            self.schedule_flush()
-
-    def schedule_flush(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._runtime.loop.call_soon(self.flush)
-
-    def may_coalesce(self) -> bool:
-        return bool(self._unsent) and all(map(PublishedTopic.may_coalesce, self._unsent))
-
-    def count_appended(self) -> int:
-        return self._runtime.statistics.messages_published + sum(topic.unsent_count for topic in self._unsent)
-
-    def send_now(self) -> None:
-        """Send pending messages to other nodes now. Local agents get them in the next event loop iteration."""
-        if not self._unsent:
-            return
-        for topic in self._send_together():
-            self._undelivered[topic] = None
-            topic.send_pending()
-
-    def flush(self) -> None:
-        """Send pending messages, and deliver them to local agents. Only a callback of the event loop may call this."""
-        self._is_scheduled = False
-        due = self._undelivered | self._send_together()
-        self._undelivered = {}
-        for topic in due:
-            topic.end_tick()
-
-    def _send_together(self) -> dict[PublishedTopic, None]:
-        """Send the frames of many topics in one batch. Returns the topics that must still be flushed one by one."""
-        due = self._unsent
-        self._unsent = {}
-        # Batching pays off for many topics. For a steady stream (see ``pacing.py``), it also does if it saves packets.
-        is_steady_stream = self.pace.points >= START_POINTS
-        if len(due) >= MANY_TOPICS or (is_steady_stream and _needs_fewer_packets_on_links(due)):
-            batch = FlushBatch(self._runtime, self._links)
-            remaining: dict[PublishedTopic, None] = {}
-            for topic in due:
-                is_flushed = topic.flush_into(batch)
-                if not is_flushed:
-                    remaining[topic] = None
-            due = remaining
-            batch.send()
-            # Any count above 1 says that frames follow closely, so subscribers may delay their acknowledgements.
-            self._positions.frames_published(batch.now, MANY_TOPICS)
-            self._runtime.timers.wake(TimerGroup.TOPICS)
-        return due
-
-
-def _needs_fewer_packets_on_links(topics: Collection[PublishedTopic]) -> bool:
-    """Return whether sending these topics over the links takes fewer packets than using the PUB socket.
-
-    The PUB socket takes one packet for each topic, and the links take one for each subscribing node.
-    """
-    if len(topics) <= 1:
-        return False
-    return len({node_id for topic in topics for node_id in topic.machine.subscribers}) < len(topics)
-
-
 class TopicParts(Struct, frozen=True):
     """The parts of a node that all its topics use."""
 
@@ -320,21 +164,21 @@ class PublishedTopic(SendQueue):
 
     1. ``append`` adds it to ``_record_groups``, the frame that is being built.
     2. ``flush`` sends the frame to other nodes, and queues it in ``_undelivered``.
-    3. ``end_tick`` delivers the queued frames to local agents, from a callback of the event loop.
+    3. ``send_and_deliver`` delivers the queued frames to local agents, from a callback of the event loop.
 
-    Stage 2 has two variants. ``send_pending`` skips the queue if no local agent needs the frame. Like ``flush``, it
-    leaves the sending to ``_send``. ``flush_into`` instead adds the frame to a batch of many topics.
+    Stage 2 has two shortcuts. ``send_pending`` skips the queue if no local agent needs the frame, and
+    ``try_send_in_batch`` adds the frame to a batch of many topics.
     """
 
     __slots__ = (
         "_encoding",
-        "_expiring",
+        "_frame_options",
         "_last_critical",
         "_last_urgent",
         "_local_backlog_bytes",
-        "_next",
-        "_options",
-        "_overdrawn_bytes",
+        "_longest_ttl_s",
+        "_next_number",
+        "_numbers_with_ttl",
         "_parts",
         "_payloads",
         "_priority",
@@ -342,8 +186,8 @@ class PublishedTopic(SendQueue):
         "_record_groups",
         "_runtime",
         "_trace",
-        "_ttl_s",
         "_undelivered",
+        "_urgent_excess_bytes",
         "listed_at",
         "machine",
         "meter",
@@ -380,7 +224,7 @@ class PublishedTopic(SendQueue):
         self._record_groups: list[TopicRecordGroup] = []
         self._priority = NORMAL
         # A message that has options is always sent in a frame of its own.
-        self._options: BroadcastOptions | None = None
+        self._frame_options: BroadcastOptions | None = None
         # The trace headers and the encoding are those of the last entry of ``_record_groups``.
         self._trace: TraceHeaders | None = None
         self._encoding = BYTES
@@ -389,16 +233,16 @@ class PublishedTopic(SendQueue):
         self._last_urgent = 0
         self._last_critical = 0
         # This counts the bytes of urgent frames that were sent since the flow control window became full.
-        self._overdrawn_bytes = 0
-        self._next = past.next_record  # the number of the next message
+        self._urgent_excess_bytes = 0
+        self._next_number = past.next_record
         # These frames were sent to other nodes, but have not been delivered to local agents yet.
         self._undelivered: list[PublishedMessages] = []
         self.undelivered_bytes = 0
         # Local agents have yet to handle this many bytes, including the undelivered ones.
         self._local_backlog_bytes = 0
         # These are the numbers of the latest run of messages with a ttl, and the longest ttl among them.
-        self._expiring = range(0)
-        self._ttl_s = 0.0
+        self._numbers_with_ttl = range(0)
+        self._longest_ttl_s = 0.0
         self._receipts = AckWaiters(runtime.loop)
         if parts.throttles.groups:
             throttled_room = max(0, parts.throttles.room_bytes(self.origin.group))
@@ -426,8 +270,8 @@ class PublishedTopic(SendQueue):
             self._trace = None
             self._parts.flusher.add(self)
         self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
-        number = self._next
-        self._next = number + 1
+        number = self._next_number
+        self._next_number = number + 1
         return Receipt(self, number)
 
     def append(
@@ -459,8 +303,8 @@ class PublishedTopic(SendQueue):
         if record_group.keys is not None:
             record_group.keys.append(key)
             size += len(key) if key.isascii() else len(key.encode())
-        number = self._next
-        self._next = number + 1
+        number = self._next_number
+        self._next_number = number + 1
         self.budget -= size
         pending_bytes = self.budget_base - self.budget
         if pending_bytes > self.frame_bytes:
@@ -515,34 +359,22 @@ class PublishedTopic(SendQueue):
     ) -> int:
         """Number a message and send it in a frame of its own, with its options and its trace. Returns the number."""
         self.flush()
-        self._options = options
+        self._frame_options = options
         self._priority = priority
         record_group = self._open_record_group(from_agent, key, trace, encoding)
         record_group.payloads.append(payload)
         if record_group.keys is not None:
             record_group.keys.append(key)
-        self._next += 1
+        self._next_number += 1
         self.flush()
-        self._options = None
-        return self._next - 1
-
-    def readers(self) -> list[str]:
-        """Return the ids of this node and of all nodes that are known to receive the group's messages."""
-        group = self.origin.group or ""
-        parts = self._parts
-        names = [
-            *self.machine.subscribers,
-            *parts.patterns.matching(group),
-            *parts.conflating_publisher.nodes_of(group),
-            *parts.observers.nodes_of(group),
-        ]
-        return list(dict.fromkeys([self._runtime.node_id, *names]))
+        self._frame_options = None
+        return self._next_number - 1
 
     def send_sealed(
         self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, priority: int, encoding: Encoding
     ) -> int:
         """Send the end-to-end encrypted payload ``sealed`` in its own frame. Returns the message number."""
-        message_id = f"{self.receipt_prefix}{self._next:x}"
+        message_id = f"{self.receipt_prefix}{self._next_number:x}"
         options = BroadcastOptions(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
         return self.send_alone(from_agent, sealed, "", options, trace, priority, encoding)
 
@@ -555,72 +387,17 @@ class PublishedTopic(SendQueue):
 
     @property
     def unsent_count(self) -> int:
-        return self._next - self.machine.next_record
+        return self._next_number - self.machine.next_record
 
-    def flush_into(self, batch: FlushBatch) -> bool:
-        """Try to add this topic's pending frame to ``batch``. This is a fast path for small frames.
+    def flush(self) -> None:
+        """Send everything appended so far as one frame."""
+        frame = self._send_frame()
+        if frame is not None:
+            # Queue the frame for local delivery even if there are no local subscribers. Queued frames use up credit,
+            # which forces a task that publishes in a tight loop to yield to the event loop.
+            self._queue_for_local_agents(frame)
 
-        Returns False if the frame was not added, or if local agents need it too. The caller then calls ``end_tick``.
-
-        The fast path matters to programs with many topics, such as one per sensor, where each frame has one message.
-        """
-        record_groups = self._record_groups
-        machine = self.machine
-        parts = self._parts
-        group = self.origin.group
-        frames = batch.frames
-
-        # Broadcasts, and the first frame of a group, need the extra steps of ``_send``.
-        if group is None or not machine.was_published_to:
-            return False
-        has_frame = record_groups and self.closed is None
-        pending_bytes = self.budget_base - self.budget
-        fits_in_batch = pending_bytes <= INLINE_BYTES and batch.room_bytes > 0
-        if not (has_frame and fits_in_batch and self._priority == NORMAL):
-            return False
-        for node_id, subscriber in machine.subscribers.items():
-            # Do not batch for a lagging subscriber, because frames could pile up on its link without limit. Returning
-            # False makes the caller send the frame on the PUB socket, which drops frames when its queue is full.
-            is_open = not subscriber.lagging and (node_id in frames or batch.open(node_id))
-            if not is_open:
-                return False
-
-        # Encode the frame, and keep it for retransmission, as ``_send`` does.
-        self._record_groups = []
-        self.sender = NO_SENDER
-        first = machine.next_record
-        count = self._next - first
-        now = batch.now
-        runtime = self._runtime
-        data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups))
-        size = len(data)
-        machine.published(now, count, data)
-        parts.history.add(HeldFrame(first, count, data, now, group))
-        self.meter.add(now, count, size, record_groups)
-        if parts.observers.feeds:
-            parts.observers.offer(group, first, count, data)
-        if parts.throttles.groups:
-            parts.throttles.charge(group, size)
-
-        batch.room_bytes -= size
-        for node_id in machine.subscribers:
-            frames[node_id].append(data)
-        parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
-        runtime.statistics.messages_published += count
-        runtime.statistics.bytes_sent += size
-
-        # An agent that joins before ``end_tick`` gets the undelivered frames, and must also get those that follow.
-        is_received_here = self._undelivered or parts.members.members_of(self.topic)
-        if is_received_here or self.retained is not None or parts.conflating_publisher.buffers:
-            frame = PublishedMessages(record_groups, first, batch.timestamp, size)
-            self._offer_and_retain(group, frame)
-            if is_received_here:
-                self._queue_for_local_agents(frame)
-                return False
-        self._refill()
-        return True
-
-    def end_tick(self) -> None:
+    def send_and_deliver(self) -> None:
         """Send the pending messages, and deliver them to local agents. This runs once per event loop iteration."""
         if self._record_groups:
             self.send_pending()
@@ -636,51 +413,20 @@ class PublishedTopic(SendQueue):
         if self._undelivered or self._parts.members.count(self.topic):
             self.flush()
             return
-        frame = self._send()
+        frame = self._send_frame()
         if frame is not None:
-            self._refill()
-
-    def flush(self) -> None:
-        """Send everything appended so far as one frame."""
-        frame = self._send()
-        if frame is not None:
-            # Queue the frame for local delivery even if there are no local subscribers. Queued frames use up credit,
-            # which forces a task that publishes in a tight loop to yield to the event loop.
-            self._queue_for_local_agents(frame)
+            self._reset_budget()
 
     def _queue_for_local_agents(self, frame: PublishedMessages) -> None:
         """Queue a frame for delivery to local agents. It uses flow control credit until they have handled it."""
         self._undelivered.append(frame)
         self.undelivered_bytes += frame.size
         self._local_backlog_bytes += frame.size
-        self._refill()
+        self._reset_budget()
         if self._parts.flusher.pace.is_scheduled:
             self._parts.flusher.schedule_flush()
 
-    def _refill(self) -> None:
-        """Reset ``budget``, the bytes that the next frame may take, from the remaining flow control credit."""
-        credit = self._credit()
-        self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
-        if self._receipts.waiting:
-            self.request_positions()
-        # Wake any waiting tasks. ``_ticket`` is 0 if no sender has ever waited, which saves checking ``waiters``.
-        if self._receipts.waiting or (self._ticket and self.waiters):
-            self.update_room()
-
-    def receive_position(self, now: float, node_id: str, position: int) -> None:
-        """Record that a subscriber has every message below ``position``."""
-        is_all_acknowledged = self.machine.receive_position(now, node_id, position)
-        if is_all_acknowledged:
-            self._parts.behind.pop(self, None)
-        else:
-            self._parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
-            self.skip_too_large(node_id, position)
-        is_short_of_credit = self.budget_base < self.frame_bytes
-        may_have_waiters = self._ticket or self._receipts.waiting
-        if is_short_of_credit or may_have_waiters:
-            self.update_room()
-
-    def _send(self) -> PublishedMessages | None:  # noqa: C901  # Splitting this hot path would add calls.
+    def _send_frame(self) -> PublishedMessages | None:  # noqa: C901  # Splitting this hot path would add calls.
         """Encode the pending messages as one frame, and send it. Returns the frame, or None if nothing was sent."""
         record_groups = self._record_groups
         machine = self.machine
@@ -694,10 +440,10 @@ class PublishedTopic(SendQueue):
         first = machine.next_record
         group = self.origin.group
         statistics = runtime.statistics
-        count = self._next - first
+        count = self._next_number - first
         timestamp_ms = runtime.wall_ns() // 1_000_000
         # The frame's size is 0 until it has been encoded.
-        frame = PublishedMessages(record_groups, first, timestamp_ms, 0, self._options, self._priority)
+        frame = PublishedMessages(record_groups, first, timestamp_ms, 0, self._frame_options, self._priority)
         data = self._encode(frame, record_groups)
         frame.size = size = len(data)
         if group is not None:
@@ -707,7 +453,7 @@ class PublishedTopic(SendQueue):
             self._last_urgent = first
             if frame.priority > HIGH:
                 self._last_critical = first
-            self._overdrawn_bytes += max(size, URGENT_FRAME_BYTES)
+            self._urgent_excess_bytes += max(size, URGENT_FRAME_BYTES)
         statistics.messages_published += count
         is_burst = self.budget <= 0 and count >= BURST_MESSAGES
         self.frame_bytes = self._burst_bytes if is_burst else FRAME_BYTES
@@ -742,8 +488,71 @@ class PublishedTopic(SendQueue):
         statistics.frames_sent += 1
         statistics.bytes_sent += size
         if group is None:
-            self._push(HeldFrame(first, count, data, now), data)
+            self._on_broadcast_sent(HeldFrame(first, count, data, now), data)
         return frame
+
+    def try_send_in_batch(self, batch: FlushBatch) -> bool:
+        """Try to add this topic's pending frame to ``batch``. This is a fast path for small frames.
+
+        Returns False if ``send_and_deliver`` must follow: the frame was not added, or local agents need it too.
+
+        The fast path matters to programs with many topics, such as one per sensor, where each frame has one message.
+        """
+        record_groups = self._record_groups
+        machine = self.machine
+        parts = self._parts
+        group = self.origin.group
+        frames = batch.frames
+
+        # Broadcasts, and the first frame of a group, need the extra steps of ``_send_frame``.
+        if group is None or not machine.was_published_to:
+            return False
+        has_frame = record_groups and self.closed is None
+        pending_bytes = self.budget_base - self.budget
+        fits_in_batch = pending_bytes <= INLINE_BYTES and batch.room_bytes > 0
+        if not (has_frame and fits_in_batch and self._priority == NORMAL):
+            return False
+        for node_id, subscriber in machine.subscribers.items():
+            # Do not batch for a lagging subscriber, because frames could pile up on its link without limit. Returning
+            # False makes the caller send the frame on the PUB socket, which drops frames when its queue is full.
+            is_open = not subscriber.lagging and (node_id in frames or batch.open(node_id))
+            if not is_open:
+                return False
+
+        # Encode the frame, and keep it for retransmission, as ``_send_frame`` does.
+        self._record_groups = []
+        self.sender = NO_SENDER
+        first = machine.next_record
+        count = self._next_number - first
+        now = batch.now
+        runtime = self._runtime
+        data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups))
+        size = len(data)
+        machine.published(now, count, data)
+        parts.history.add(HeldFrame(first, count, data, now, group))
+        self.meter.add(now, count, size, record_groups)
+        if parts.observers.feeds:
+            parts.observers.offer(group, first, count, data)
+        if parts.throttles.groups:
+            parts.throttles.charge(group, size)
+
+        batch.room_bytes -= size
+        for node_id in machine.subscribers:
+            frames[node_id].append(data)
+        parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
+        runtime.statistics.messages_published += count
+        runtime.statistics.bytes_sent += size
+
+        # An agent that joins now gets the undelivered frames, and must also get those that follow.
+        is_received_here = self._undelivered or parts.members.members_of(self.topic)
+        if is_received_here or self.retained is not None or parts.conflating_publisher.buffers:
+            frame = PublishedMessages(record_groups, first, batch.timestamp, size)
+            self._offer_and_retain(group, frame)
+            if is_received_here:
+                self._queue_for_local_agents(frame)
+                return False
+        self._reset_budget()
+        return True
 
     @property
     def _burst_bytes(self) -> int:
@@ -796,7 +605,7 @@ class PublishedTopic(SendQueue):
             if frame is not None and unicast.is_too_large(node_id, len(frame.body)):
                 self.notify_subscribers([NotifySubscriber(node_id, PublisherSignal.GONE, position + 1)])
 
-    def _push(self, frame: HeldFrame, data: bytes) -> None:
+    def _on_broadcast_sent(self, frame: HeldFrame, data: bytes) -> None:
         """Do nothing. ``BroadcastTopic`` overrides this hook to send each frame along the broadcast trees too."""
 
     @property
@@ -808,6 +617,18 @@ class PublishedTopic(SendQueue):
 
     # -- subscribers ---------------------------------------------------------------------------------------------------
 
+    def readers(self) -> list[str]:
+        """Return the ids of this node and of all nodes that are known to receive the group's messages."""
+        group = self.origin.group or ""
+        parts = self._parts
+        names = [
+            *self.machine.subscribers,
+            *parts.patterns.matching(group),
+            *parts.conflating_publisher.nodes_of(group),
+            *parts.observers.nodes_of(group),
+        ]
+        return list(dict.fromkeys([self._runtime.node_id, *names]))
+
     def matches(self, pattern: str) -> bool:
         """Whether ``pattern`` matches this topic's group name. Always False for the broadcast topic."""
         return self.origin.group is not None and matches(pattern, self.origin.group)
@@ -815,6 +636,19 @@ class PublishedTopic(SendQueue):
     def enlist(self, node_id: str) -> None:
         """Subscribe a node whose wildcard pattern matches this topic, and announce the topic to that node."""
         self.notify_subscribers(self.machine.enlist(self._runtime.clock(), node_id))
+
+    def receive_position(self, now: float, node_id: str, position: int) -> None:
+        """Record that a subscriber has every message below ``position``."""
+        is_all_acknowledged = self.machine.receive_position(now, node_id, position)
+        if is_all_acknowledged:
+            self._parts.behind.pop(self, None)
+        else:
+            self._parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
+            self.skip_too_large(node_id, position)
+        is_short_of_credit = self.budget_base < self.frame_bytes
+        may_have_waiters = self._ticket or self._receipts.waiting
+        if is_short_of_credit or may_have_waiters:
+            self.update_room()
 
     def rewind(self, node_id: str, since: float, first: int, frames: Sequence[HeldFrame]) -> tuple[int, int]:
         """Hold earlier frames for a late subscriber, which then requests them. See ``TopicPublisher.rewind``.
@@ -877,9 +711,9 @@ class PublishedTopic(SendQueue):
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         """Return the retransmissions for a subscriber that is missing the messages from ``position`` on."""
         history = self._parts.history.frames_since(self.origin.group or "", -inf)
-        if position in self._expiring:
-            expired_before = now - max(self._ttl_s, LAG_LIMIT_S)
-            end = self._expiring.stop
+        if position in self._numbers_with_ttl:
+            expired_before = now - max(self._longest_ttl_s, LAG_LIMIT_S)
+            end = self._numbers_with_ttl.stop
             unexpired = [frame for frame in history if frame.at >= expired_before or frame.first + frame.count > end]
             # Leave out the expired frames only if the gap is large. A small gap is always repaired in full, because
             # older zmesh versions deliver those messages too.
@@ -889,12 +723,12 @@ class PublishedTopic(SendQueue):
 
     def set_ttl(self, number: int, ttl_s: float) -> None:
         """Record that a message expires, so that a subscriber does not get it too late after an outage."""
-        if number == self._expiring.stop:
-            self._expiring = range(self._expiring.start, number + 1)
-            self._ttl_s = max(self._ttl_s, ttl_s)
+        if number == self._numbers_with_ttl.stop:
+            self._numbers_with_ttl = range(self._numbers_with_ttl.start, number + 1)
+            self._longest_ttl_s = max(self._longest_ttl_s, ttl_s)
         else:
-            self._expiring = range(number, number + 1)
-            self._ttl_s = ttl_s
+            self._numbers_with_ttl = range(number, number + 1)
+            self._longest_ttl_s = ttl_s
 
     # -- retained messages ---------------------------------------------------------------------------------------------
 
@@ -944,6 +778,11 @@ class PublishedTopic(SendQueue):
 
         records = [RetainedRecord(*astuple(record)) for record in page.records]
         answer = RetainedPage(WIRE_VERSION, self._runtime.incarnation, last, page.first, page.until, records)
+        self._send_retained_page(node_id, answer)
+
+    def _send_retained_page(self, node_id: str, answer: RetainedPage) -> None:
+        """Send a page over a node's link. If it exceeds the node's size limit, send it without its message."""
+        records = answer.records
         data = encode_retained(self.topic, answer)
         parts = self._parts
         if len(data) <= LAST_CHUNK_BYTES:
@@ -970,7 +809,7 @@ class PublishedTopic(SendQueue):
         origin = Origin(self.origin.node_id, self.origin.id_prefix, self.origin.group, is_retained=True)
         return list(retained_messages(opened_records(self._runtime, origin, wanted), origin))
 
-    # -- backpressure and receipts -------------------------------------------------------------------------------------
+    # -- flow control --------------------------------------------------------------------------------------------------
 
     def release(self, size: int) -> None:
         """Release the flow control credit for ``size`` bytes that local agents have finished with."""
@@ -1001,6 +840,16 @@ class PublishedTopic(SendQueue):
             self._receipts.acknowledge(self.acked)
         self.update_credit(self._credit())
 
+    def _reset_budget(self) -> None:
+        """Reset ``budget``, the bytes that the next frame may take, from the remaining flow control credit."""
+        credit = self._credit()
+        self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
+        if self._receipts.waiting:
+            self.request_positions()
+        # Wake any waiting tasks. ``_ticket`` is 0 if no sender has ever waited, which saves checking ``waiters``.
+        if self._receipts.waiting or (self._ticket and self.waiters):
+            self.update_room()
+
     def _credit(self) -> int:
         """Return the number of bytes that flow control allows to be sent now.
 
@@ -1013,8 +862,8 @@ class PublishedTopic(SendQueue):
             room = min(room, self._parts.throttles.room_bytes(self.origin.group))
         room_here = self._runtime.window_bytes - self._local_backlog_bytes
         if room <= 0 or room_here <= 0 or self._parts.history.is_full:
-            return -self._overdrawn_bytes
-        self._overdrawn_bytes = 0
+            return -self._urgent_excess_bytes
+        self._urgent_excess_bytes = 0
         return room if room < room_here else room_here
 
     @property
@@ -1030,7 +879,7 @@ class PublishedTopic(SendQueue):
     @property
     def undelivered_count(self) -> int:
         """The number of messages that local agents get in the next iteration of the event loop."""
-        return self._next - (self._undelivered[0].first if self._undelivered else self.machine.next_record)
+        return self._next_number - (self._undelivered[0].first if self._undelivered else self.machine.next_record)
 
     @property
     def throttled_backlog_bytes(self) -> int:
@@ -1043,6 +892,8 @@ class PublishedTopic(SendQueue):
     def request_positions(self) -> None:
         """Keep the subscribers from postponing their acknowledgements of the frames that were sent."""
         self._parts.positions.request(self.topic, self.machine)
+
+    # -- what a ``Receipt`` asks about its message ---------------------------------------------------------------------
 
     @property
     def acked(self) -> int:
@@ -1085,6 +936,167 @@ class PublishedTopic(SendQueue):
     def close(self, error: NetworkError) -> None:
         super().close(error)
         self._receipts.fail(error)
+
+
+# -- flushing all topics of a node -------------------------------------------------------------------------------------
+
+
+class FlushBatch:
+    """Collects the frames of many topics, and sends them to each subscriber as one batch."""
+
+    __slots__ = ("_links", "frames", "now", "room_bytes", "timestamp")
+
+    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
+        self._links = links
+        self.now = runtime.clock()
+        self.timestamp = runtime.wall_ms()
+        # The frames are keyed by the subscribing node's id.
+        self.frames: dict[str, list[bytes]] = {}
+        # The batch may grow by this many bytes before it fills the congestion window of one of its links.
+        self.room_bytes = MAX_NUMBER
+
+    def open(self, node_id: str) -> bool:
+        """Start collecting frames for a node. Returns False if it is not connected, or its link is congested."""
+        link = self._links.by_node.get(node_id)
+        if link is None or not link.is_reachable:
+            return False
+        room = link.room_for_repairs()
+        if room <= 0:
+            return False
+        self.frames[node_id] = []
+        self.room_bytes = min(self.room_bytes, room)
+        return True
+
+    def send(self) -> None:
+        # A link's *preamble* names the CAUSAL writes that this node has seen. It must precede the messages.
+        if self._links.uses_preambles:
+            self._links.send_preambles(self.frames)
+        for node_id, frames in self.frames.items():
+            # A link carries all published frames as repairs, even if they are sent for the first time.
+            self._links.link_to_node(node_id).add_repairs(frames)
+
+
+class TopicFlusher:
+    """Flushes all topics that have new messages, at most once per event loop iteration."""
+
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, positions: PositionRequests) -> None:
+        # The node's ``SendPacer`` keeps its state here. ``pace.is_scheduled`` means that the pacer will cause a flush.
+        # With ``pace.is_coalescing``, it first waits a moment for more messages to share the frames.
+        self.pace = QueuePace()
+        self._positions = positions
+        self._runtime = runtime
+        self._links = links
+        self._unsent: dict[PublishedTopic, None] = {}
+        # ``send_now`` has flushed these topics. They are kept apart, so that its next call need not visit them again.
+        self._undelivered: dict[PublishedTopic, None] = {}
+        self._is_flush_queued = False
+        links.pacer.on_flush.append(self.send_now)
+
+    def add(self, topic: PublishedTopic) -> None:
+        """Schedule the flush of a topic that has begun a record group."""
+        self._unsent[topic] = None
+        if self._is_flush_queued:
+            return
+        if not self.pace.is_scheduled:
+            self._links.pacer.flush_later(self)
+        elif self.pace.is_coalescing and not topic.may_coalesce():
+            self.schedule_flush()
+
+    def schedule_flush(self) -> None:
+        if not self._is_flush_queued:
+            self._is_flush_queued = True
+            self._runtime.loop.call_soon(self.flush)
+
+    def may_coalesce(self) -> bool:
+        return bool(self._unsent) and all(map(PublishedTopic.may_coalesce, self._unsent))
+
+    def count_appended(self) -> int:
+        return self._runtime.statistics.messages_published + sum(topic.unsent_count for topic in self._unsent)
+
+    def send_now(self) -> None:
+        """Send pending messages to other nodes now. Local agents get them in the next event loop iteration."""
+        if not self._unsent:
+            return
+        for topic in self._batch_unsent():
+            self._undelivered[topic] = None
+            topic.send_pending()
+
+    def flush(self) -> None:
+        """Send pending messages, and deliver them to local agents. Only a callback of the event loop may call this."""
+        self._is_flush_queued = False
+        due = self._undelivered | self._batch_unsent()
+        self._undelivered = {}
+        for topic in due:
+            topic.send_and_deliver()
+
+    def _batch_unsent(self) -> dict[PublishedTopic, None]:
+        """Send the frames of many topics in one batch. Returns the topics that must still be flushed one by one."""
+        due = self._unsent
+        self._unsent = {}
+        # Batching pays off for many topics. For a steady stream (see ``pacing.py``), it also does if it saves packets.
+        is_steady_stream = self.pace.points >= START_POINTS
+        if len(due) >= MANY_TOPICS or (is_steady_stream and _needs_fewer_packets_on_links(due)):
+            batch = FlushBatch(self._runtime, self._links)
+            remaining: dict[PublishedTopic, None] = {}
+            for topic in due:
+                is_flushed = topic.try_send_in_batch(batch)
+                if not is_flushed:
+                    remaining[topic] = None
+            due = remaining
+            batch.send()
+            # Any count above 1 says that frames follow closely, so subscribers may delay their acknowledgements.
+            self._positions.frames_published(batch.now, MANY_TOPICS)
+            self._runtime.timers.wake(TimerGroup.TOPICS)
+        return due
+
+
+def _needs_fewer_packets_on_links(topics: Collection[PublishedTopic]) -> bool:
+    """Return whether sending these topics over the links takes fewer packets than using the PUB socket.
+
+    The PUB socket takes one packet for each topic, and the links take one for each subscribing node.
+    """
+    if len(topics) <= 1:
+        return False
+    return len({node_id for topic in topics for node_id in topic.machine.subscribers}) < len(topics)
+
+
+# -- rates and wildcard subscriptions ----------------------------------------------------------------------------------
+
+
+class TopicMeter:
+    """Measures a topic's message and byte rates for ``zmesh topics``, averaged over the last one or two periods."""
+
+    __slots__ = ("_bytes", "_current", "_period_end", "_previous", "agents", "last_at", "messages")
+
+    def __init__(self) -> None:
+        self.messages = 0
+        self.agents: list[int] = []
+        self.last_at = self._period_end = -inf
+        self._bytes = 0
+        # These are (time, total messages, total bytes) at the start of the current and the previous averaging period.
+        self._current = self._previous = (0.0, 0, 0)
+
+    def add(self, now: float, messages: int, size: int, record_groups: Iterable[TopicRecordGroup]) -> None:
+        if now >= self._period_end:
+            start = now, self.messages, self._bytes
+            self._previous = self._current if now - self.last_at < 2 * RATE_PERIOD_S else start
+            self._current = start
+            self._period_end = now + RATE_PERIOD_S
+        self.messages += messages
+        self._bytes += size
+        self.last_at = now
+        for record_group in record_groups:
+            if record_group.from_agent not in self.agents:
+                self.agents.append(record_group.from_agent)
+                del self.agents[:-MAX_LISTED_AGENTS]
+
+    def rates(self, now: float) -> tuple[float, float]:
+        """Return (messages per second, bytes per second). Both are zero after two periods without a message."""
+        if now - self.last_at >= 2 * RATE_PERIOD_S:
+            return 0.0, 0.0
+        since, messages, size = self._previous
+        elapsed_s = max(1.0, now - since)
+        return (self.messages - messages) / elapsed_s, (self._bytes - size) / elapsed_s
 
 
 class PatternSubscribers:

@@ -1,11 +1,11 @@
-"""``KeptRecovery``: decides what becomes of kept messages after the node that stored them has lost them.
+"""``KeptRecovery``: decides which messages to resend after their receiving node has vanished with its disk.
 
-An ephemeral node, such as a container, may vanish with its disk. So a sender *keeps* its messages to such a node, the
-*holder*, until they are handled. When the holder shuts down, it leaves a *bookmark* on a few permanent nodes, the
-*trustees*. The bookmark says how far the holder has handled a sequence (the messages to one agent at one priority).
+A sender keeps its messages to an ephemeral node, such as a container, until they are handled (``KeptMessages``). When
+that node shuts down, it leaves a *bookmark* on a few permanent nodes. The bookmark says how far it has handled a
+*sequence*: the messages to one agent at one priority.
 
-A message has *ended* when the sender need not keep it any more, for example because it was handled or is a dead letter.
-A sequence is *stranded* if its holder is down or its agent has moved, and *lost* if it stays so.
+For example, this node has kept the messages 1 to 10. The old container's bookmark says that it has finished 1 to 7, of
+which 4 has failed. So 4 becomes a dead letter here, and only 8 to 10 are sent to the new container.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from zmesh.registry.initial_sync import InitialSync
 
 DISCOVERY_S: Final = 0.1  # A node that is still discovering the mesh asks again at this interval.
 # The dead letters that this module makes carry one of these errors.
-FAILED: Final = "the message became a dead letter on the ephemeral node {}, which has logged the error"
-UNKNOWN: Final = (
+FAILED_ERROR: Final = "the message became a dead letter on the ephemeral node {}, which has logged the error"
+UNKNOWN_OUTCOME_ERROR: Final = (
     "the ephemeral node {} stopped while this node was down, and no other node knows whether it handled the message"
 )
 
 
 class KeptRecovery:
-    """Asks for the bookmark of a sequence's former *holder*, before the sequence is sent to another node.
+    """Asks for the bookmark of a sequence's old node, before the sequence is sent to another node.
 
-    If there is a bookmark, only the unhandled messages are sent again. If there is none, the holder has crashed, is
-    unreachable, or had no trustee. The messages then wait until their agent is registered on a node again:
+    If there is a bookmark, only the unhandled messages are sent again. If there is none, that node has crashed, is
+    unreachable, or had nowhere to leave one. The messages then wait until their agent is registered again:
 
-    - If this node has been receiving the holder's progress reports, it resends the messages that have not ended.
+    - If this node has been receiving the old node's progress reports, it resends the unfinished messages.
     - If this node was down, resending could repeat any number of handled messages, so they become dead letters.
     """
 
@@ -57,22 +57,22 @@ class KeptRecovery:
         self._locator = locator
         self._exchange = exchange
         self._kept = kept
-        self._copies = copies
-        self._running: dict[OutboxKey, asyncio.Task[None]] = {}
+        self._letter_copies = copies
+        self._recoveries: dict[OutboxKey, asyncio.Task[None]] = {}
 
     def start_due(self) -> None:
-        """Begin to recover the sequences that were found to be lost."""
+        """Begin to recover the sequences whose receiving node is gone, or has lost their messages."""
         for sequence in self._kept.lost:
-            if sequence not in self._running:
-                self._running[sequence] = self._runtime.tasks.spawn(self._recover(sequence))
+            if sequence not in self._recoveries:
+                self._recoveries[sequence] = self._runtime.tasks.spawn(self._recover(sequence))
 
     async def finish(self, timeout_s: float) -> None:
-        """Before this node leaves, wait briefly for the kept messages to end, because new ones may wait behind them."""
+        """Before this node leaves, wait briefly for the kept messages to be handled. New ones may wait behind them."""
         await self._discover_receivers(timeout_s)
-        self._kept.find_stranded(self._runtime.clock())
+        self._kept.find_lost(self._runtime.clock())
         self.start_due()
         await self._kept.wait_for_outcomes()
-        awaited = [task for (to_agent, _), task in self._running.items() if self._locator.home_of(to_agent)]
+        awaited = [task for (to_agent, _), task in self._recoveries.items() if self._locator.home_of(to_agent)]
         if awaited:
             await asyncio.wait(awaited, timeout=timeout_s)
             await self._kept.wait_for_outcomes()
@@ -88,13 +88,13 @@ class KeptRecovery:
                 await self._initial_sync.wait_for_agent(agent_id, deadline - self._runtime.clock())
 
     def close(self) -> None:
-        for task in self._running.values():
+        for task in self._recoveries.values():
             task.cancel()
 
     async def _recover(self, sequence: OutboxKey) -> None:
         source = "kept messages"
         try:
-            may_resend = await self._end_unrepeatable(sequence)
+            may_resend = await self._prepare_resend(sequence)
             if may_resend:
                 self._kept.resend(sequence)
             else:
@@ -105,41 +105,49 @@ class KeptRecovery:
             self._runtime.incidents.begin(IncidentKind.JOURNAL_FAILED, source=source, reason=reason)
             await asyncio.sleep(RETRY_S)
         finally:
-            del self._running[sequence]
+            del self._recoveries[sequence]
 
-    async def _end_unrepeatable(self, sequence: OutboxKey) -> bool:
-        """End the messages that must not be sent again. Returns False if it is too early to tell."""
-        to_agent, _ = sequence
-        holder = self._kept.holder_of(sequence)
-        if holder is None:
-            return True  # The holder's last reports have ended all messages.
-        bookmark = await self._fetch(holder, sequence)
+    async def _prepare_resend(self, sequence: OutboxKey) -> bool:
+        """Remove the messages that must not be sent again. Returns whether the rest may be sent now."""
+        old_node = self._kept.holder_of(sequence)
+        if old_node is None:
+            return True  # No kept message is left, but later messages may be waiting.
+        bookmark = await self._fetch_bookmark(old_node, sequence)
         if not self._kept.is_still_lost(sequence):
             return False
-        if bookmark is not None:
-            failed = set(bookmark.failed)
-            # The holder's dead letters are gone with it, so recreate them here. Without any, skip the search.
-            keys = [key for key in self._kept.unfinished(sequence) if key.number in failed] if failed else []
-            await self._copies.make_dead_letters(holder, keys, FAILED.format(holder), attempts=1)
-            self._kept.end_up_to(sequence, bookmark.ended)
-            return True
+        if bookmark is None:
+            return await self._prepare_without_bookmark(sequence, old_node)
+        await self._apply_bookmark(sequence, old_node, bookmark)
+        return True
 
-        # There is no bookmark, so the decision waits until the agent is on a node again.
-        has_successor = self._locator.home_of(to_agent) is not None
-        # A sequence is unobserved if its messages may have been handled while this node was down.
-        if has_successor and self._kept.is_unobserved(sequence):
+    async def _apply_bookmark(self, sequence: OutboxKey, old_node: str, bookmark: Bookmark) -> None:
+        """Recreate the dead letters that have vanished with the old node, and drop all that it has finished."""
+        failed = set(bookmark.failed)
+        keys = [key for key in self._kept.unfinished(sequence) if key.number in failed] if failed else []
+        await self._letter_copies.make_dead_letters(old_node, keys, FAILED_ERROR.format(old_node), attempts=1)
+        self._kept.end_up_to(sequence, bookmark.ended)
+
+    async def _prepare_without_bookmark(self, sequence: OutboxKey, old_node: str) -> bool:
+        """Once the agent is back, dead-letter what it may have handled. Returns whether the rest may be sent now."""
+        to_agent, _ = sequence
+        is_agent_back = self._locator.home_of(to_agent) is not None
+        if is_agent_back and self._kept.is_progress_unknown(sequence):
             keys = list(self._kept.unfinished(sequence))
-            # No attempt is known to have failed. With 0 attempts, these dead letters cannot push out others.
-            await self._copies.make_dead_letters(holder, keys, UNKNOWN.format(holder), attempts=0)
-        # Without a holder, all messages have ended in the meantime, so nothing is left to wait for.
-        return has_successor or self._kept.holder_of(sequence) is None
+            # No attempt is known to have failed. With 0 attempts, these letters cannot push out others.
+            await self._letter_copies.make_dead_letters(
+                old_node, keys, UNKNOWN_OUTCOME_ERROR.format(old_node), attempts=0
+            )
+        return is_agent_back or not self._has_kept_messages(sequence)
 
-    async def _fetch(self, holder: str, sequence: OutboxKey) -> Bookmark | None:
-        """Fetch the holder's bookmark. Keep trying while this node may not have discovered all trustees yet."""
+    def _has_kept_messages(self, sequence: OutboxKey) -> bool:
+        return self._kept.holder_of(sequence) is not None
+
+    async def _fetch_bookmark(self, old_node: str, sequence: OutboxKey) -> Bookmark | None:
+        """Fetch the old node's bookmark. Keep trying while this node may not have discovered all nodes yet."""
         first = self._kept.first_number(sequence)
         while True:
-            knows_all_trustees = self._initial_sync.is_complete()
-            bookmark = await self._exchange.fetch(holder, *sequence, first)
-            if bookmark is not None or knows_all_trustees:
+            knows_all_nodes = self._initial_sync.is_complete()
+            bookmark = await self._exchange.fetch(old_node, *sequence, first)
+            if bookmark is not None or knows_all_nodes:
                 return bookmark
             await asyncio.sleep(DISCOVERY_S)

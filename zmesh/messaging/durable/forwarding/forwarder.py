@@ -215,7 +215,7 @@ class Forwarder:
         """
         if len(stored.target) > MAX_TARGET_CHARS:
             return False
-        would_hide_sender = bool(stored.origin) or self._locator.is_for_earlier_group(stored)
+        would_hide_sender = bool(stored.origin) or self._locator.is_for_pre_0_8_group(stored)
         if not (would_hide_sender or self._has_earlier_nodes):
             return True
         # A message that stays on a leaving node may be lost, which is worse than showing the wrong sender.

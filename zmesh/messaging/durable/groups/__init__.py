@@ -5,6 +5,7 @@ group that the directory lists, whether or not the group has a running member.
 
 - ``table``: ``GroupTable`` has the records, merges them, and decides what a changed pattern means
 - ``directory``: ``GroupDirectory`` stores the table in the journal, and replicates it
+- ``members``: how a publisher knows the absent members of groups that are not in the directory
 - ``quorum``: whether a node sees enough of the mesh to know all groups
 - ``backlogs``: events that wait on their publisher's disk until a member of their queue group has room
 - ``held``: a publisher that is cut off keeps its events for the groups that it cannot know yet

@@ -6,8 +6,8 @@ This module uses these terms:
 - A *row* of the outbox (``StoredSpan``) holds consecutive events. Its ``group`` is their topic, and ``len(senders)``
   is their number. A *sequence* is all rows for one agent id at one priority.
 - A member's *prefetch* is how many unfinished events it may have. Below that number, the member *has room*.
-- An *heir* of a backlog is a group whose members may take its events: the original group, or one that has taken its
-  place after a deploy changed the topic pattern.
+- A group is *eligible* for a backlog if it is the original group, or has taken its place after a deploy changed the
+  topic pattern.
 - A *provisional* copy of an event is stored for a group that may have been replaced. The copy is dropped once the
   replacement is certain.
 - A row's *head* is its metadata, without the payloads.
@@ -28,11 +28,11 @@ from zmesh.base.process.loop import wait_for_callback
 from zmesh.messaging.durable.locator import (
     HELD,
     AgentLocator,
+    EligibleGroup,
     GroupQueue,
-    QueueHeir,
     address_of,
     decode_target,
-    heir_of,
+    group_for_event,
 )
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
@@ -49,7 +49,7 @@ MAX_NAMED: Final = 3  # A problem's description names at most this many messages
 
 
 class BacklogCursor:
-    """How far a backlog has been searched for the events of one heir (``QueueHeir``)."""
+    """How far a backlog has been searched for the events of one ``EligibleGroup``."""
 
     def __init__(self) -> None:
         self.after = 0  # The rows up to this message number have been read.
@@ -73,14 +73,14 @@ class QueueBacklog:
         self.last = 0  # The newest message has this number.
         self.oldest: list[StoredSpan] = []  # The list has at least one row, and at most ``MAX_NAMED``.
         self.origins: set[str] = set()  # These other nodes have had events in the backlog.
-        self.heirs: list[QueueHeir] = []  # The members of these groups may take the events.
-        self.ending: GroupState | None = None  # If set, the group was deleted or replaced, and needs no events.
-        self.cursors: dict[str, BacklogCursor] = {}  # The key is the heir's pattern.
-        # This is set when a cursor skips an event because none of the heir's current members may receive it.
+        self.eligible_groups: list[EligibleGroup] = []
+        self.end_state: GroupState | None = None  # If set, the group was deleted or replaced, and needs no events.
+        self.cursors: dict[str, BacklogCursor] = {}  # The key is the eligible group's pattern.
+        # This is set when a cursor skips an event because none of the group's current members may receive it.
         self.has_skipped_forbidden = False
 
     def is_searched(self, pattern: str) -> bool:
-        """Whether the heir with this pattern has been offered every row."""
+        """Whether the group with this pattern has been offered every row."""
         cursor = self.cursors.get(pattern)
         return cursor is not None and not cursor.ahead and cursor.after >= self.last
 
@@ -92,7 +92,7 @@ class QueueBacklog:
     @property
     def is_stalled(self) -> bool:
         """Whether no member that is present will get any of these events."""
-        return all(self.is_searched(heir.pattern) for heir in self.heirs)
+        return all(self.is_searched(group.pattern) for group in self.eligible_groups)
 
 
 class QueueBacklogs:
@@ -103,7 +103,7 @@ class QueueBacklogs:
     deploy, the groups of several patterns may share a backlog. Each has its own cursor, so none holds up another, and
     no group has to skip the same event twice.
 
-    The events for groups that are not known yet (``held.py``) form a backlog without heirs, under the address ``HELD``.
+    The events for groups that are not known yet (``held.py``) wait in a backlog under the address ``HELD``.
 
     ``DurableOutbox`` and ``Assigner`` commit the rows, and call ``add`` and ``remove`` afterwards.
     """
@@ -114,13 +114,13 @@ class QueueBacklogs:
         self._table = spans.table
         # The shipper sends the outbox's rows. It must be told of those that are dropped or damaged.
         self._shipper = shipper
-        # The workload counts the unfinished events of each member, and of each queue's address. Its set ``awaited``
-        # has the members whose next free room is promised to older events.
-        self._workload = shipper.backlog
-        # The locator knows each queue's heirs and members, and what the policy lets them receive.
+        # The workload counts the unfinished events of each member, and of each queue's address. The next free room
+        # of its ``claimed_members`` is promised to older events.
+        self._workload = shipper.workload
+        # The locator knows each queue's eligible groups and members, and what the policy lets them receive.
         self._locator = locator
         self.all: dict[OutboxKey, QueueBacklog] = {}
-        # These backlogs have work to do, because they have heirs, or their group has ended.
+        # These backlogs have work to do, because they have eligible groups, or their group has ended.
         self._active: dict[QueueBacklog, None] = {}
         # One transaction assigns at most this many rows. The limit shrinks while commits fail.
         self._max_assigned_rows = MAX_STEP_ROWS
@@ -146,29 +146,28 @@ class QueueBacklogs:
         if len(backlog.oldest) < MAX_NAMED:
             backlog.oldest.append(stored)
 
-    def find_heirs(self, *, everywhere: bool) -> list[QueueBacklog]:
-        """Update the heirs of the backlogs. Returns the backlogs that have work, by priority and then by age.
+    def update_eligible_groups(self, *, everywhere: bool) -> list[QueueBacklog]:
+        """Update each backlog's eligible groups. Returns the backlogs that have work, by priority and then by age.
 
         Without ``everywhere``, only the backlogs that already had work are updated.
         """
         backlogs = self.all.values() if everywhere else list(self._active)
         for backlog in backlogs:
-            heirs = self._locator.heirs(backlog.queue)
-            ending = self._locator.ending_of(backlog.queue)
+            eligible_groups = self._locator.eligible_groups(backlog.queue)
+            end_state = self._locator.end_state_of(backlog.queue)
 
-            # Search from the start again if an event that was skipped may now have a taker. An heir without its members
-            # describes only which events that group takes.
-            topics = [heir.without_members() for heir in heirs]
-            has_new_topics = topics != [heir.without_members() for heir in backlog.heirs]
-            has_new_ending = ending is not backlog.ending
-            may_be_allowed_now = backlog.has_skipped_forbidden and heirs != backlog.heirs
-            if has_new_topics or has_new_ending or may_be_allowed_now:
+            # Search from the start again if an event that was skipped may now have a taker.
+            filters = [group.without_members() for group in eligible_groups]
+            has_new_filters = filters != [group.without_members() for group in backlog.eligible_groups]
+            has_new_end_state = end_state is not backlog.end_state
+            may_be_allowed_now = backlog.has_skipped_forbidden and eligible_groups != backlog.eligible_groups
+            if has_new_filters or has_new_end_state or may_be_allowed_now:
                 backlog.cursors.clear()
                 backlog.has_skipped_forbidden = False
 
-            backlog.heirs = heirs
-            backlog.ending = ending
-            if heirs or ending:
+            backlog.eligible_groups = eligible_groups
+            backlog.end_state = end_state
+            if eligible_groups or end_state:
                 self._active[backlog] = None
             else:
                 self._active.pop(backlog, None)
@@ -199,13 +198,13 @@ class QueueBacklogs:
 
     # -- choosing members for waiting events ---------------------------------------------------------------------------
 
-    async def choose(self, backlog: QueueBacklog, heir: QueueHeir) -> list[tuple[StoredSpan, StoredSpan]]:
-        """Choose members of an heir for the next rows of a backlog, and reserve their room.
+    async def choose(self, backlog: QueueBacklog, group: EligibleGroup) -> list[tuple[StoredSpan, StoredSpan]]:
+        """Choose members of a group for the next rows of a backlog, and reserve their room.
 
         Returns (row, copy) pairs. Each copy is addressed to the chosen member, and the caller must commit it.
         """
-        unclaimed = [agent_id for agent_id in heir.members if agent_id not in self._workload.claimed_members]
-        if backlog.is_searched(heir.pattern) or not unclaimed:
+        unclaimed = [agent_id for agent_id in group.members if agent_id not in self._workload.claimed_members]
+        if backlog.is_searched(group.pattern) or not unclaimed:
             return []
         # Claim these members for this backlog, so that newer events cannot take room that appears during the awaits
         # below.
@@ -213,17 +212,17 @@ class QueueBacklogs:
         if all(self._workload.room(agent_id) <= 0 for agent_id in unclaimed):
             return []
 
-        cursor = backlog.cursors.setdefault(heir.pattern, BacklogCursor())
+        cursor = backlog.cursors.setdefault(group.pattern, BacklogCursor())
         ahead = await self._read_ahead(backlog, cursor)
         chosen: list[tuple[StoredSpan, int]] = []
         size = 0
         while ahead and size < PAGE_BYTES and len(chosen) < self._max_assigned_rows:
             stored = ahead[0]
-            is_for_this_heir = heir_of(backlog.heirs, stored.group, stored.timestamp_ms) is heir
-            if not is_for_this_heir:
+            is_for_this_group = group_for_event(backlog.eligible_groups, stored.group, stored.timestamp_ms) is group
+            if not is_for_this_group:
                 ahead.popleft()
                 continue
-            members = self._locator.allowed(stored, heir.members)
+            members = self._locator.allowed_members(stored, group.members)
             if not members:
                 backlog.has_skipped_forbidden = True
                 ahead.popleft()
@@ -249,7 +248,7 @@ class QueueBacklogs:
             unwanted: list[StoredSpan] = []
             for stored in page:
                 is_provisional = backlog.queue.unless_replaced_by != ""
-                if is_provisional and self._locator.ending_of(backlog.queue, stored.group):
+                if is_provisional and self._locator.end_state_of(backlog.queue, stored.group):
                     unwanted.append(stored)
                 else:
                     cursor.ahead.append(stored)
@@ -280,12 +279,12 @@ class QueueBacklogs:
 
     # -- searching and removing rows -----------------------------------------------------------------------------------
 
-    async def drop(self, backlog: QueueBacklog, rows: list[StoredSpan], ending: GroupState) -> None:
-        """Delete rows that no group needs any more. ``ending`` says whether their group was deleted or replaced."""
+    async def drop(self, backlog: QueueBacklog, rows: list[StoredSpan], end_state: GroupState) -> None:
+        """Delete rows that no group needs any more. ``end_state`` says whether their group was deleted or replaced."""
         if rows:
             await wait_for_callback(partial(self._table.delete, rows))
         for stored in rows:
-            self._shipper.end_unwanted(sent_span(stored), stored, ending)
+            self._shipper.end_unwanted(sent_span(stored), stored, end_state)
             self.remove(backlog, stored)
 
     async def rows(self, backlog: QueueBacklog) -> AsyncIterator[StoredSpan]:
@@ -340,7 +339,9 @@ class QueueBacklogs:
     def _end(self, backlog: QueueBacklog) -> None:
         del self.all[backlog.sequence]
         self._active.pop(backlog, None)
-        self._workload.claimed_members.difference_update(member for heir in backlog.heirs for member in heir.members)
+        self._workload.claimed_members.difference_update(
+            member for group in backlog.eligible_groups for member in group.members
+        )
 
     async def holds(self, message_id: str) -> bool:
         """Whether a message waits here. ``message_id`` must be the id of a durable message."""

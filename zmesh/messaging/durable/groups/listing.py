@@ -116,8 +116,7 @@ class GroupListing:
             target = decode_target(encoded)
             if not isinstance(target, GroupQueue):
                 continue
-            # ``heirs`` yields the group itself, and then the chain of its successors.
-            for key in table.heirs(target):
+            for key in table.with_successors(target):
                 if key in table.records and not table.records[key].has_ended:
                     found.append(GroupBacklog(*key, events, oldest_ms))
                     break

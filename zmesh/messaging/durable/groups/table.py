@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from zmesh.base.limits import MAX_NUMBER
 from zmesh.base.wildcards import WildcardIndex, matches, overlaps
-from zmesh.messaging.durable.locator import GroupQueue, QueueHeir
+from zmesh.messaging.durable.locator import EligibleGroup, GroupQueue
 from zmesh.messaging.protocol.control_codec import DurableGroup, GroupState
 
 # A group is identified by its pattern and its queue name.
@@ -74,9 +74,9 @@ class GroupTable:
         self.version = 0  # It grows with each change.
         self._index: WildcardIndex[Key] = WildcardIndex()
         # These groups have, or once had, a successor.
-        self._with_successor: dict[Key, None] = {}
+        self._ever_succeeded: dict[Key, None] = {}
         self._absence_ms = absence_ms
-        self._is_served = is_served
+        self._has_running_member = is_served
         self._skipped_ms = skipped_ms
 
     def merge(self, group: DurableGroup) -> bool:
@@ -92,7 +92,7 @@ class GroupTable:
         self.records[group.key] = group
         self._index.add(group.pattern, group.key)
         if group.successor:
-            self._with_successor[group.key] = None
+            self._ever_succeeded[group.key] = None
         self.version += 1
         return True
 
@@ -104,7 +104,7 @@ class GroupTable:
         for key in removed:
             group = self.records.pop(key)
             self._index.discard(group.pattern, key)
-            self._with_successor.pop(key, None)
+            self._ever_succeeded.pop(key, None)
         return removed
 
     # -- publishing ----------------------------------------------------------------------------------------------------
@@ -114,7 +114,7 @@ class GroupTable:
         unseen_ms = now_ms - group.seen_ms - self._skipped_ms(self._absence_ms)
         # ``seen_ms`` is refreshed only every ``SEEN_MS``, so a member may have been present that much longer.
         is_recent = unseen_ms <= self._absence_ms + SEEN_MS
-        return not group.has_ended and (is_recent or self._is_served(group.key))
+        return not group.has_ended and (is_recent or self._has_running_member(group.key))
 
     def targets(self, topic: str, others: Iterable[Key], now_ms: int) -> list[GroupQueue]:
         """The queues that get a copy of an event. ``others`` are matching queues that are known to have members."""
@@ -140,15 +140,15 @@ class GroupTable:
 
         ``copied_to`` are the queues that did get a copy. Their successors inherit it, and so are not returned.
         """
-        heirs = [heir for key in copied_to for heir in self.heirs(GroupQueue(*key))]
-        groups = [self.records[key] for key in heirs if key in self.records]
-        # ``heirs`` leaves out successors that are only presumed, so add those.
+        reached = [key for first in copied_to for key in self.with_successors(GroupQueue(*first))]
+        groups = [self.records[key] for key in reached if key in self.records]
+        # ``with_successors`` leaves out successors that are only presumed, so add those.
         successors = {(group.successor, group.queue) for group in groups}
-        supplied = set(heirs) | successors
+        supplied = set(reached) | successors
 
         missed = []
         for target in self.targets(topic, (), published_ms):
-            lacks_copy = supplied.isdisjoint(self.heirs(target))
+            lacks_copy = supplied.isdisjoint(self.with_successors(target))
             if lacks_copy and self.records[target.pattern, target.name].since_ms <= published_ms:
                 missed.append(target)
         return missed
@@ -160,7 +160,7 @@ class GroupTable:
             return None
         return group.successor, group.queue
 
-    def heirs(self, target: GroupQueue) -> Iterator[Key]:
+    def with_successors(self, target: GroupQueue) -> Iterator[Key]:
         """Yield the queues whose members may handle a stored copy: its own queue, then the chain of successors."""
         seen: dict[Key, None] = {}
         key: Key | None = (target.pattern, target.name)
@@ -173,7 +173,7 @@ class GroupTable:
             yield key
             key = self.successor_of(key)
 
-    def split_off(self, target: GroupQueue) -> list[QueueHeir]:
+    def split_off(self, target: GroupQueue) -> list[EligibleGroup]:
         """Return the groups that share a replaced group's backlog with its last successor, oldest first.
 
         For example, a deploy may split ``orders.*`` into ``orders.new`` and ``orders.paid``. Only one of them is the
@@ -182,19 +182,19 @@ class GroupTable:
         group = self.records.get((target.pattern, target.name))
         if group is None or group.state is not GroupState.REPLACED:
             return []
-        chain = list(self.heirs(target))
+        chain = list(self.with_successors(target))
         if not chain:
             return []
         others = sorted((other.since_ms, other.pattern) for other in self._overlapping(group) if other.key not in chain)
         last_successor, _ = chain[-1]
-        return [QueueHeir(pattern, since_ms + CLOCK_SKEW_MS, last_successor) for since_ms, pattern in others]
+        return [EligibleGroup(pattern, since_ms + CLOCK_SKEW_MS, last_successor) for since_ms, pattern in others]
 
-    def ending_of(self, target: GroupQueue, topic: str = "") -> GroupState | None:
+    def end_state_of(self, target: GroupQueue, topic: str = "") -> GroupState | None:
         """Return why a stored copy can be dropped (DELETED or REPLACED), or None if a group still needs it.
 
         ``topic`` is the topic of the copy's event, if it is known.
         """
-        for key in self.heirs(target):
+        for key in self.with_successors(target):
             group = self.records.get(key)
             if group is None or not group.has_ended:
                 break
@@ -225,7 +225,7 @@ class GroupTable:
         replaced = []
         if earlier_versions:
             for old in earlier_versions:
-                state = GroupState.ROLLING if self._is_served(old.key) else GroupState.REPLACED
+                state = GroupState.ROLLING if self._has_running_member(old.key) else GroupState.REPLACED
                 replaced.append(changed(old, now_ms, state=state, successor=own.pattern))
         else:
             for old in self._unserved_of_same_program(own, overlapping):
@@ -240,7 +240,7 @@ class GroupTable:
         """Whether a new member of an old group undoes a deploy: the new version is being replaced, or runs nowhere."""
         if group.state is not GroupState.ROLLING:
             return False
-        return group.successor == former_pattern or not self._is_served((group.successor, group.queue))
+        return group.successor == former_pattern or not self._has_running_member((group.successor, group.queue))
 
     def _unserved_of_same_program(self, own: DurableGroup, candidates: list[DurableGroup]) -> Iterator[DurableGroup]:
         """Yield the candidates that belong to the same program and machine as ``own``, and have no member."""
@@ -248,7 +248,7 @@ class GroupTable:
         program, _, _ = own.function.partition(":")
         for old in candidates:
             is_same_program = old.machine == own.machine and old.function.startswith(f"{program}:")
-            if is_same_program and not self._is_served(old.key):
+            if is_same_program and not self._has_running_member(old.key):
                 yield old
 
     def _overlapping(self, group: DurableGroup) -> Iterator[DurableGroup]:
@@ -280,7 +280,7 @@ class GroupTable:
 
     def predecessors(self, keys: Collection[Key]) -> list[DurableGroup]:
         """The groups that these groups have replaced, or are about to replace."""
-        groups = (self.records[key] for key in self._with_successor)
+        groups = (self.records[key] for key in self._ever_succeeded)
         return [group for group in groups if (group.successor, group.queue) in keys]
 
 

@@ -1,7 +1,7 @@
 """``Assigner``: moves the messages of the outbox to the agents that take them, or out of the outbox.
 
 A *work item* is a message that any of several agents may handle. A queue group's *backlog* is its events that have no
-member yet, and the backlog's *heirs* are the groups whose members may take them (``groups/backlogs.py``).
+member yet (``groups/backlogs.py``).
 
 Each *row* of the outbox holds a *span*, which is a run of consecutive messages. A *sequence* is all rows for one agent
 at one priority. To *ship* a span means to send it to its agent's node.
@@ -92,7 +92,7 @@ class Assigner:
         # The sender's state machine decides what to send, and knows what each agent's node has acknowledged.
         self._machine = shipper.machine
         # The workload counts the unfinished work items of each agent.
-        self._workload = shipper.backlog
+        self._workload = shipper.workload
         self._locator = locator
         self._work_queue = work
         self._renumberer = renumberer
@@ -104,7 +104,7 @@ class Assigner:
         self._progress_made = asyncio.Event()
         self._is_assigning = False  # The task of ``_assign`` is running.
         self._is_assignment_due = False  # That task must run one more step.
-        # If true, ``_assign`` must look at all backlogs, and not only at those that had heirs.
+        # If true, ``_assign`` must look at all backlogs, and not only at those that had eligible groups.
         self._has_mesh_changed = False
 
     def mesh_changed(self) -> None:
@@ -164,7 +164,7 @@ class Assigner:
                 # Then fill the members' remaining room from the backlogs.
                 everywhere = self._has_mesh_changed
                 self._has_mesh_changed = False
-                for backlog in self.backlogs.find_heirs(everywhere=everywhere):
+                for backlog in self.backlogs.update_eligible_groups(everywhere=everywhere):
                     try:
                         await self._assign_from(backlog)
                     except JournalError:  # The next check tries again.
@@ -176,20 +176,20 @@ class Assigner:
             self._progress_made.set()
 
     async def _assign_from(self, backlog: QueueBacklog) -> None:
-        """Assign the next rows of a backlog to its heirs, or drop a page if its group has ended."""
+        """Assign the next rows of a backlog to its eligible groups, or drop a page if its group has ended."""
         # ``progress`` changes whenever rows are read, skipped or removed, and another step is then due. ``ending`` is
         # set once the group was deleted or replaced.
         progress_before = backlog.progress
-        if backlog.ending is not None:
+        if backlog.end_state is not None:
             page = await self.backlogs.heads(backlog, after=0, limit=PAGE_ROWS)
-            await self.backlogs.drop(backlog, page, backlog.ending)
+            await self.backlogs.drop(backlog, page, backlog.end_state)
         else:
-            for heir in backlog.heirs:
-                moves = await self.backlogs.choose(backlog, heir)
+            for group in backlog.eligible_groups:
+                moves = await self.backlogs.choose(backlog, group)
                 if moves:
                     await self._move(backlog, moves)
 
-        if backlog.count and (backlog.ending or backlog.progress != progress_before):
+        if backlog.count and (backlog.end_state or backlog.progress != progress_before):
             self._writer.store()
             await self.backlogs.find_oldest(backlog)
         self._is_assignment_due = self._is_assignment_due or backlog.progress != progress_before

@@ -2,12 +2,10 @@
 
 A sender normally deletes a message once the receiving node has stored it. An ephemeral machine may vanish with its
 disk, so the sender *keeps* the message until it has ended, for example by being handled. The ephemeral node is the
-*holder*. A sequence (the messages to one agent at one priority) with kept messages can be:
+*holder*.
 
-- *stranded*: its holder is down, or its agent is now on another node.
-- *lost*: it has stayed stranded, or its node has reported that it lacks the messages. ``bookmarks/recovery.py`` then
-  decides what to send again.
-- *unobserved*: it was restored from the journal, and the holder has not reported its progress to this process.
+A sequence (the messages to one agent at one priority) is *lost* if its holder stays down, its agent has moved to
+another node, or its node reports that it lacks the messages. ``bookmarks/recovery.py`` then decides what to resend.
 
 Messages are stored in *spans*: runs of consecutive messages that share a row of the journal. An agent's *home* is the
 node on which it is registered now, which is normally the holder.
@@ -34,7 +32,7 @@ from zmesh.messaging.protocol.durable.effects import OutboxKey, SentSpan
 from zmesh.messaging.protocol.durable.work_queue import ABSENT_S
 from zmesh.messaging.runtime import NodeRuntime
 
-# A stranded sequence counts as lost only after this time, because the holder's last reports may arrive after the news
+# A sequence counts as lost only after this time, because the holder's last reports may arrive after the news
 # that its agent has gone.
 LAST_REPORTS_S: Final = ABSENT_S
 # A node that leaves waits this long for acks about kept messages. That suffices for a receiver without a backlog.
@@ -62,21 +60,21 @@ class KeptMessages:
         self._spans = spans
         # The shipper sends spans. Its state machine, a ``DurableSender``, has those that are not acknowledged yet.
         self._machine = shipper.machine
-        self._backlog = shipper.backlog
+        self._workload = shipper.workload
         # A span is *assigned* to a node from when that node has stored it until its messages have ended.
-        self._assigned = shipper.backlog.assigned
+        self._assigned = shipper.workload.assigned
         self._work = work
         self._locator = locator
         # The keys are the lost sequences. If a node has reported missing messages, the value is the number of the last
-        # message that it has. If the sequence is lost because it stayed stranded, the value is None.
+        # message that it has. If the sequence is lost because its receiver is gone, the value is None.
         self.lost = work.lost_kept
         self.awaits_acks = False  # Acks are passed to ``receive_ack`` only if this is set, which keeps them cheap.
         self._ack_arrived = asyncio.Event()
         # A sequence counts as lost at this time. Each key is (sequence, its agent's new node).
         self._lost_at: dict[tuple[OutboxKey, str | None], float] = {}
         # The holders of these sequences have not reported to this process. The values are their last kept numbers.
-        self._unobserved: dict[OutboxKey, int] = {}
-        self._marked: list[SentSpan] = []  # The rows of these spans name a holder.
+        self._progress_unknown: dict[OutboxKey, int] = {}
+        self._spans_naming_holder: list[SentSpan] = []  # The rows of these spans name a holder.
 
     def restore(self, rows: list[StoredSpan]) -> list[StoredSpan]:
         """Track the spans that an earlier process has left with their holders. Returns the others."""
@@ -91,25 +89,25 @@ class KeptMessages:
                 continue
             span = self._shipper.add(stored)
             if stored.node and not stored.target:
-                self._marked.append(span)
+                self._spans_naming_holder.append(span)
             self._shipper.assign(span, mark.node)
-        self._unobserved = {sequence: mark.last for sequence, mark in marks.items()}
+        self._progress_unknown = {sequence: mark.last for sequence, mark in marks.items()}
         self.awaits_acks = bool(marks)
         return others
 
     def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
-        """Mark the sequences as observed whose holder reports progress in this ack."""
+        """Note the sequences whose progress is known again, because their holder reports it in this ack."""
         for position in ack.ended:
             sequence = position.to_agent, position.priority
             # A report of 0 does not count. It may come from a new machine that has taken the holder's name, and that
             # knows nothing about what the holder has handled.
             if position.last and self.holder_of(sequence) == node_id:
-                self._unobserved.pop(sequence, None)
+                self._progress_unknown.pop(sequence, None)
         self._ack_arrived.set()
 
-    def is_unobserved(self, sequence: OutboxKey) -> bool:
+    def is_progress_unknown(self, sequence: OutboxKey) -> bool:
         """Whether any of the sequence's kept messages may have been handled while this node was down."""
-        return 0 < self.first_number(sequence) <= self._unobserved.get(sequence, 0)
+        return 0 < self.first_number(sequence) <= self._progress_unknown.get(sequence, 0)
 
     def holder_of(self, sequence: OutboxKey) -> str | None:
         """The node that has stored the sequence's kept messages; None if there are none."""
@@ -128,19 +126,19 @@ class KeptMessages:
 
     # -- when a holder is lost -----------------------------------------------------------------------------------------
 
-    def find_stranded(self, now: float) -> None:
-        """Add the sequences that have been stranded for long enough to ``lost``.
+    def find_lost(self, now: float) -> None:
+        """Add the sequences whose receivers have been gone for long enough to ``lost``.
 
         A sequence is added once when its holder is gone, and once more when its agent appears on another node.
         """
         before = self._lost_at
         self._lost_at = {}
         for sequence in self._spans.kept:
-            if not self._is_stranded(sequence):
+            if not self._is_receiver_gone(sequence):
                 continue
             to_agent, _ = sequence
             home = self._locator.home_of(to_agent)
-            wait_s = 0.0 if self.is_unobserved(sequence) else LAST_REPORTS_S
+            wait_s = 0.0 if self.is_progress_unknown(sequence) else LAST_REPORTS_S
             lost_at = before.get((sequence, home), now + wait_s)
             if lost_at <= now and sequence not in self.lost:
                 self.lost[sequence] = None
@@ -148,7 +146,8 @@ class KeptMessages:
                 lost_at = inf
             self._lost_at[sequence, home] = lost_at
 
-    def _is_stranded(self, sequence: OutboxKey) -> bool:
+    def _is_receiver_gone(self, sequence: OutboxKey) -> bool:
+        """Whether the agent has moved to another node, or has vanished while the holder is down."""
         to_agent, _ = sequence
         holder = self.holder_of(sequence)
         home = self._locator.home_of(to_agent)
@@ -161,7 +160,7 @@ class KeptMessages:
 
         A node's own report that it lacks the messages needs no second check.
         """
-        return self.lost[sequence] is not None or self._is_stranded(sequence)
+        return self.lost[sequence] is not None or self._is_receiver_gone(sequence)
 
     def end_up_to(self, sequence: OutboxKey, last: int) -> None:
         """Mark the sequence's messages up to the number ``last`` as ended, so that they are not sent again."""
@@ -172,7 +171,7 @@ class KeptMessages:
         """Return the rest of a lost sequence to the send queue. It waits there for the agent, and can expire."""
         last_at_receiver = self.lost.pop(sequence) or 0
         position = SequencePosition(*sequence, last_at_receiver)
-        self._unobserved.pop(sequence, None)
+        self._progress_unknown.pop(sequence, None)
         if self._assigned.last_stored(*sequence) > position.last:
             self._work.resend_after(position)
             return
@@ -191,7 +190,7 @@ class KeptMessages:
     async def wait_for_outcomes(self) -> None:
         """Wait up to ``LAST_ACKS_S`` for the messages to running ephemeral nodes to end."""
         self.awaits_acks = True
-        if self._unobserved:
+        if self._progress_unknown:
             # A new machine may have taken a holder's name, and only its answer shows that it lacks the messages.
             self._work.ask_for_progress()
         with suppress(TimeoutError):
@@ -228,7 +227,7 @@ class KeptMessages:
                     firsts[stored.row] = unfinished.first
 
         # Clear the holder names that an earlier process has written, then set the current ones.
-        holders = {self._spans.stored[span].row: "" for span in self._marked if span in self._spans.stored}
+        holders = {self._spans.stored[span].row: "" for span in self._spans_naming_holder if span in self._spans.stored}
         for spans in self._spans.kept.values():
             last = self._spans.stored[next(reversed(spans))]
             holders[last.row] = last.node
@@ -263,7 +262,7 @@ class KeptMessages:
             self._work.end_parts(span, [(key.number, key.number)])
             if span not in self._spans.stored:
                 # That was the span's last unfinished message, so the whole span counts as finished.
-                self._backlog.finished[key.to_agent] += span.length
+                self._workload.finished[key.to_agent] += span.length
 
     def _find(self, key: LetterKey) -> SentSpan | None:
         """Return the span that contains a message, whether or not its receiver has acknowledged it."""

@@ -110,7 +110,7 @@ class DurableOutbox:
         # The state machine decides what to send and resend. ``Shipper.apply`` carries out its effects.
         self.machine = self._shipper.machine
         # The workload counts the unfinished work items of each agent. It is unrelated to the queues' ``backlogs``.
-        self._workload = self._shipper.backlog
+        self._workload = self._shipper.workload
         self._receipts = self.receipts = self._shipper.receipts
         self.acks = acks
         # On an ephemeral machine, this is offered each new span, and returns whether it will store the span elsewhere.
@@ -308,7 +308,7 @@ class DurableOutbox:
         """Store messages that were numbered earlier, or elsewhere (``forwarding/``). They keep their ids."""
         stored = msgspec.structs.replace(span, from_node="", is_reassignable=False)
         if is_queue(stored.target) and stored.to_agent != HELD:
-            members = self._locator.allowed(stored, self._locator.workers(stored))
+            members = self._locator.allowed_members(stored, self._locator.workers(stored))
             stored.to_agent = min(members, key=self.work_of, default=address_of(stored.target))
         # A submission with options counts as new, so ``_commit`` may still redirect it to its queue's backlog.
         submitted = SubmittedSpan(stored, SendOptions())
@@ -545,7 +545,7 @@ class DurableOutbox:
         has_begun_check = has_work and self._work_queue.begin_check(now)
         if has_begun_check:
             self._work_queue.reclaim()
-            self.kept.find_stranded(now)
+            self.kept.find_lost(now)
             self._workload.update_prefetch()
             self._work_queue.poll_assigned_work(now)
             self.assigner.mesh_changed()  # The directory and the members' reports change without notice.

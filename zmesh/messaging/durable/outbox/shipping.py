@@ -113,8 +113,8 @@ class Shipper:
         self._link_to = link_to
         self._loopback = loopback
         # The backlog tracks unfinished work items. Its ``assigned`` has the spans that are assigned to a node.
-        self.backlog = WorkBacklog()
-        self.machine = DurableSender(self.backlog.assigned.last_stored)
+        self.workload = WorkBacklog()
+        self.machine = DurableSender(self.workload.assigned.last_stored)
         self.receipts = DurableReceipts(runtime.loop, self.machine.is_out)
         # The key is the name of the receiving node.
         self._queues: dict[str, DurableBatchQueue] = {}
@@ -140,19 +140,19 @@ class Shipper:
         if stored.origin:
             self._has_forwarded_spans = True
         if stored.target:
-            self.backlog.add(span, stored.target)
+            self.workload.add(span, stored.target)
         return span
 
     def remove(self, span: SentSpan) -> StoredSpan:
         """The inverse of ``add``. The caller deletes the row."""
         stored = self._spans.remove(span)
         if stored.target:
-            self.backlog.remove(span, stored.target)
+            self.workload.remove(span, stored.target)
         return stored
 
     def oldest(self, to_agent: int, priority: int) -> int:
         """The lowest number of a sequence that is stored here; 0 if there is none."""
-        first_assigned = self.backlog.assigned.first_stored(to_agent, priority)
+        first_assigned = self.workload.assigned.first_stored(to_agent, priority)
         if first_assigned:
             return first_assigned
         return next((span.first for span in self.machine.spans_of(to_agent, priority)), 0)
@@ -248,7 +248,7 @@ class Shipper:
     def assign(self, span: SentSpan, node_id: str) -> None:
         """Record that the node of the agent has stored these messages, which stay here until they have ended."""
         stored = self._spans.stored[span]
-        self.backlog.assigned.mark_stored(span, node_id)
+        self.workload.assigned.mark_stored(span, node_id)
         stored.node = node_id
         if not stored.target:
             self._spans.mark_kept(span)

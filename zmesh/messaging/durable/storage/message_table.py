@@ -1,22 +1,18 @@
-"""What the outbox and the inbox have in common: rows of messages, and the last number of each sequence.
+"""What the SQLite tables of sent (``outbox``) and received (``inbox``) durable messages have in common.
 
-The *outbox* and the *inbox* are SQLite tables, for the durable messages that a node sends and receives. A ``Row`` is
-the tuple (row number, head, payload), where the *head* is the encoded metadata. A ``row`` of type int is a row number.
+Messages are numbered per *sequence*: from one sender's journal to one agent at one priority. A sequence's *key* is
+those values as bytes, and its *id* is a small integer. The schema and the error messages call a sequence a "stream".
 
-A *sequence* is the numbered messages from one journal to one agent at one priority. Stored names say "stream" for a
-sequence, and "epoch" for the id of the process that numbered its messages, the *producer*.
+    table                 columns                       content
+    inbox                 row, head, payload            a span: consecutive messages, with their metadata in ``head``
+    inbox_streams         stream, key, last, checksum   a sequence's id, key and last message number
+    inbox_streams_copy    the same                      a second copy, from which a damaged row is restored
 
-The last number outlives the messages of its sequence: if a number were used twice, the receiver would drop the second
-message as a duplicate. So the last numbers are stored in two tables, and each row has a checksum: a damaged row is
-restored from the other table.
+The outbox has the same three tables. ``MessageTable`` manages the first, and ``SequenceNumbers`` the other two. The
+column ``row`` is the row id: ``sequence_id << NUMBER_BITS | message number``.
 
-A sequence has a *key* and an *id*. The key is its agent and priority as bytes, which in the inbox follow the id of the
-sender's journal. The id is a small integer that forms the upper bits of the sequence's row numbers: ``row = id <<
-NUMBER_BITS | message number``.
-
-- ``MessageTable`` reads and writes the rows. Each row holds a *span*, which is a run of consecutive messages.
-- ``SequenceNumbers`` has the id and the last number of each sequence. ``LastNumbers`` shows those numbers as a mapping.
-- ``ProducerTable`` stores which producer has numbered which messages.
+A sequence's last number outlives its messages. If a number were used twice, the receiver would drop the second message
+as a duplicate.
 """
 
 from __future__ import annotations
@@ -49,7 +45,7 @@ from zmesh.messaging.durable.storage.sender_epochs import ProducerHistory
 
 T = TypeVar("T")
 K = TypeVar("K", bound=tuple[object, ...])
-# A row number is a positive 64-bit integer, which leaves room for 1,048,575 sequences.
+# A row id is a positive 64-bit integer, which leaves room for 1,048,575 sequences.
 MAX_SEQUENCES: Final = (1 << (63 - NUMBER_BITS)) - 1
 RECYCLED_IDS: Final = 256  # Once all ids of sequences are taken, one blocking commit frees this many.
 # A single row is inserted through an SQL view, which is faster (``_insert_view_statements``). Payloads above this size
@@ -89,91 +85,6 @@ class MessageJournal(Protocol):
     def close(self) -> None: ...
 
 
-class ProducerTable:
-    """Stores which producer has numbered which messages of each sequence (``ProducerHistory``).
-
-    A history is stored as its ``starts``. For example, ``[(7, 0), (9, 40)]`` means that producer 7 numbered the
-    messages 1 to 40, and producer 9 all later ones. ``SequenceNumbers``, below, keeps the encoded list in memory.
-
-    Each sequence has a row in the table ``meta``, named ``epochs:<table>:<key in hexadecimal>``. The constructor blocks
-    while it reads those rows.
-    """
-
-    def __init__(self, journal: MessageJournal, table: str, sequences: SequenceNumbers) -> None:
-        self._journal = journal
-        self._prefix = f"epochs:{table}:"
-        self._sequences = sequences
-        journal.run(self._load)
-        # The histories of these sequences have changes that are not committed yet.
-        self._unsaved: dict[bytes, None] = {}
-        # This is the subset of ``_unsaved`` that has had new spans since the last call of ``store``. The next call
-        # writes their histories in the same transaction as the spans.
-        self._to_write: dict[bytes, None] = {}
-
-    def _load(self, connection: sqlite3.Connection) -> None:
-        query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
-        for name, value, checksum in connection.execute(query, (f"{self._prefix}*",)).fetchall():
-            if isinstance(name, bytes) and isinstance(value, bytes) and crc32(name + value) == checksum:
-                key = bytes.fromhex(name.decode().removeprefix(self._prefix))
-                self._sequences.update(key, starts=value)
-            else:
-                # The name was read as bytes, so it needs the cast.
-                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))
-                detail = "the recovery metadata (epochs) of a durable message stream was corrupt, and has been reset"
-                self._journal.report_loss(JournalLoss("repaired_stream", detail))
-
-    def of(self, key: bytes) -> ProducerHistory:
-        return ProducerHistory(_starts_decoder.decode(self._sequences.get(key).starts))
-
-    def record(self, key: bytes, span: StoredSpan, after: int) -> None:
-        """Record the producer id of a span that follows the number ``after``. Call ``store`` for the span next."""
-        history = self.of(key)
-        has_changed = history.record(span.producer_id, after, span.oldest)
-        if has_changed:
-            self._sequences.update(key, starts=msgpack.encode(history.starts))
-            self._unsaved[key] = None
-        if key in self._unsaved:
-            self._to_write[key] = None
-
-    def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
-        """Store rows, and in the same transaction the producer ids that have changed with them.
-
-        ``sink(connection, rows)`` does the writing. A single small row may be passed to it outside a transaction, and
-        must then be written with one statement, as ``MessageTable.insert`` does.
-
-        A caller that only moves messages passes no ``rows``. Its sink is still called, and works even on a full disk.
-        """
-        if rows and not self._to_write:
-            _, _, payload = rows[0]
-            is_one_statement = len(rows) == 1 and len(payload) <= MAX_VIEW_BYTES
-            self._journal.store(sink, rows, done, is_atomic=is_one_statement)
-            return
-        written = {key: self._sequences.get(key).starts for key in self._to_write}
-        self._to_write.clear()
-
-        def write(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
-            sink(connection, rows)
-            for key, value in written.items():
-                name = f"{self._prefix}{key.hex()}"
-                row = name, value, crc32(name.encode() + value)
-                connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
-
-        def finish(_: None, error: Exception | None) -> None:
-            for key, starts in written.items():
-                if error is None and starts == self._sequences.get(key).starts:
-                    self._unsaved.pop(key, None)
-            if done is not None:
-                done(None, error)
-
-        if rows:
-            self._journal.store(write, rows, finish)  # Unlike ``submit``, this never uses the disk's reserved space.
-        else:
-            self._journal.submit(lambda connection: write(connection, ()), finish)
-
-
-_starts_decoder: Final = msgpack.Decoder(list[tuple[int, int]])
-
-
 class MessageTable:
     """The outbox or the inbox, with its sequences. All methods but ``ids_of`` run in the journal's thread."""
 
@@ -181,11 +92,11 @@ class MessageTable:
         self.sequences = SequenceNumbers(f"{table}_streams")
         self._max_id = max_sequences
         self._free_ids: deque[int] = deque()
-        self._checked_id = 0  # The search for ids without rows continues after this one.
+        self._idle_search_cursor = 0  # The search for ids without rows continues after this one.
         self.journal = journal
         self._table = table
-        # The number of the last committed row saves ``insert_next`` a query. It is 0 unless it is known for certain.
-        self._newest_row = 0
+        # The id of the last committed row saves ``insert_next`` a query. It is 0 unless it is known for certain.
+        self._newest_row_id = 0
 
         self._insert = f"INSERT INTO {table} VALUES (?, ?, ?)"  # noqa: S608  # one of two names, here and below
         self._insert_into_view = f"INSERT INTO new_{table} VALUES (?, ?, ?, ?, ?, ?, ?)"  # noqa: S608  # as above
@@ -206,7 +117,7 @@ class MessageTable:
     def ids_of(self, keys: Sequence[bytes]) -> list[int]:
         """Return the id for each sequence key, and assign ids where necessary. Raises ``JournalError``.
 
-        Only ids up to ``MAX_SEQUENCES`` fit into a row number. Once all are taken, ids are recycled: sequences without
+        Only ids up to ``MAX_SEQUENCES`` fit into a row id. Once all are taken, ids are recycled: sequences without
         rows get ids above that limit, which preserves their last numbers and frees their old ids. This method blocks
         only to commit such changes of ids.
         """
@@ -232,7 +143,7 @@ class MessageTable:
 
     def _free_more_ids(self, needed: Container[bytes]) -> None:
         """Refill ``_free_ids`` from sequences without rows, except those whose keys are in ``needed``."""
-        idle = self.journal.run(partial(self._idle_ids, needed))
+        idle = self.journal.run(partial(self._find_idle_ids, needed))
         # Park the idle sequences under new ids above the limit, where they keep their last numbers.
         idle_keys = filter(None, map(self.sequences.key_of, idle))
         parking_ids = {key: new_id for new_id, key in enumerate(idle_keys, start=self.sequences.next_id)}
@@ -244,17 +155,17 @@ class MessageTable:
                 "limit: start the receiving agents, or purge waiting messages and dead letters"
             )
 
-    def _idle_ids(self, needed: Container[bytes], connection: sqlite3.Connection) -> list[int]:
+    def _find_idle_ids(self, needed: Container[bytes], connection: sqlite3.Connection) -> list[int]:
         """The next ids that have neither rows nor dead letters."""
-        # The id within the cached row number may be about to pass to another sequence.
-        self._newest_row = 0
+        # The sequence id within the cached row id may be about to pass to another sequence.
+        self._newest_row_id = 0
         letters = connection.execute("SELECT row FROM dead_letters").fetchall()
-        skipped = {*self._free_ids, *(row >> NUMBER_BITS for (row,) in letters)}
+        skipped = {*self._free_ids, *(row_id >> NUMBER_BITS for (row_id,) in letters)}
         idle = []
         for _ in range(self._max_id):
             # After the highest id, the search wraps around to 1.
-            self._checked_id = self._checked_id % self._max_id + 1
-            sequence_id = self._checked_id
+            self._idle_search_cursor = self._idle_search_cursor % self._max_id + 1
+            sequence_id = self._idle_search_cursor
             base = sequence_id << NUMBER_BITS
             has_rows = connection.execute(self._select_heads, (base, base | MAX_NUMBER, 1)).fetchall()
             is_unavailable = has_rows or sequence_id in skipped or self.sequences.key_of(sequence_id) in needed
@@ -271,15 +182,15 @@ class MessageTable:
 
         Outside a transaction, there must be exactly one row. It is written atomically, through a view with a trigger.
         """
-        self._newest_row = 0
+        self._newest_row_id = 0
         if connection.in_transaction:
             self._inserts.run(connection, rows)
             self.sequences.write(connection, rows)
         else:
             (row,) = rows
-            row_number, _, _ = row
-            connection.execute(self._insert_into_view, row + self.sequences.pack(row_number))
-            self._newest_row = row_number
+            row_id, _, _ = row
+            connection.execute(self._insert_into_view, row + self.sequences.pack(row_id))
+            self._newest_row_id = row_id
 
     def insert_next(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
         """Like ``insert``, but raise ``JournalError`` if a row would leave a gap in its sequence.
@@ -289,19 +200,19 @@ class MessageTable:
         """
         # Map each sequence's id to its last number, beginning with the one that is known without a query. If none is
         # known, the entry is a harmless ``{0: 0}``.
-        lasts = {self._newest_row >> NUMBER_BITS: self._newest_row & MAX_NUMBER}
-        for row, head, _ in rows:
-            sequence_id = row >> NUMBER_BITS
+        last_numbers = {self._newest_row_id >> NUMBER_BITS: self._newest_row_id & MAX_NUMBER}
+        for row_id, head, _ in rows:
+            sequence_id = row_id >> NUMBER_BITS
             # A row's head names the number that must precede its messages, or ``UNCHECKED`` if any number may.
             follows = int.from_bytes(head[FOLLOWS_BYTES], "little")
-            last = lasts.get(sequence_id)
+            last = last_numbers.get(sequence_id)
             if last is None:
                 last = self.sequences.last(connection, sequence_id)
             if follows not in (last, UNCHECKED):
                 raise JournalError(
                     f"message {follows} of a stream could not be stored, so later messages were not stored either"
                 )
-            lasts[sequence_id] = row & MAX_NUMBER
+            last_numbers[sequence_id] = row_id & MAX_NUMBER
         self.insert(connection, rows)
 
     def load(
@@ -313,30 +224,30 @@ class MessageTable:
         """
         while True:
             rows = connection.execute(self._select_heads, (after, last, limit)).fetchall()
-            found = [(row, unpack_head(row, head)) for row, head in rows]
-            for row, span in found:
+            found = [(row_id, unpack_head(row_id, head)) for row_id, head in rows]
+            for row_id, span in found:
                 if span is None:
-                    self.set_aside(connection, row)
-            spans = [self._interpret(span) for _, span in found if span is not None]
+                    self.set_aside(connection, row_id)
+            spans = [self._fix_outbox_target(span) for _, span in found if span is not None]
             # If all rows were damaged, read again, because an empty result means that there are no more.
             if spans or not rows:
                 return spans
 
-    def payloads(self, connection: sqlite3.Connection, rows: Iterable[int]) -> dict[int, list[bytes]]:
+    def payloads(self, connection: sqlite3.Connection, row_ids: Iterable[int]) -> dict[int, list[bytes]]:
         """Read the payloads of these rows. Missing rows are left out, damaged ones are set aside."""
-        found = [self.undamaged_span(connection, row) for row in rows]
+        found = [self.undamaged_span(connection, row_id) for row_id in row_ids]
         return {span.row: span.payloads for span in found if span is not None and span.payloads is not None}
 
-    def undamaged_span(self, connection: sqlite3.Connection, row: int) -> StoredSpan | None:
+    def undamaged_span(self, connection: sqlite3.Connection, row_id: int) -> StoredSpan | None:
         """Read a row. Returns None if it is missing, or was damaged and is now set aside."""
-        for head, payload in connection.execute(self._select_row, (row,)).fetchall():
-            span = unpack_row(row, head, payload)
+        for head, payload in connection.execute(self._select_row, (row_id,)).fetchall():
+            span = unpack_row(row_id, head, payload)
             if span is not None:
-                return self._interpret(span)
-            self.set_aside(connection, row)
+                return self._fix_outbox_target(span)
+            self.set_aside(connection, row_id)
         return None
 
-    def _interpret(self, span: StoredSpan) -> StoredSpan:
+    def _fix_outbox_target(self, span: StoredSpan) -> StoredSpan:
         """Correct an outbox span: its row stores the target where ``unpack_head`` expects the sender's node."""
         if self._table == "outbox":
             span.target = span.from_node
@@ -345,26 +256,26 @@ class MessageTable:
 
     def replace(self, connection: sqlite3.Connection, span: StoredSpan) -> None:
         """Store a span again that has changed."""
-        row, head, payload = pack_row(span.row >> NUMBER_BITS, span)
-        connection.execute(self._update, (head, payload, row))
+        row_id, head, payload = pack_row(span.row >> NUMBER_BITS, span)
+        connection.execute(self._update, (head, payload, row_id))
 
     def put_back(self, connection: sqlite3.Connection, packed: Row) -> StoredSpan:
         """Store a row that was taken from this table before."""
         connection.execute(self._insert, packed)
-        row, head, _ = packed
-        span = unpack_head(row, head)
+        row_id, head, _ = packed
+        span = unpack_head(row_id, head)
         check(span is not None, "a journal row is corrupt, although it was verified when it was read")
         return cast("StoredSpan", span)
 
-    def delete(self, connection: sqlite3.Connection, rows: Iterable[int]) -> int:
+    def delete(self, connection: sqlite3.Connection, row_ids: Iterable[int]) -> int:
         """Delete rows. Returns the number of deleted ones."""
-        return self._deletes.run(connection, [(row,) for row in rows])
+        return self._deletes.run(connection, [(row_id,) for row_id in row_ids])
 
-    def set_aside(self, connection: sqlite3.Connection, row: int) -> None:
+    def set_aside(self, connection: sqlite3.Connection, row_id: int) -> None:
         """Move a row that fails its checksum to the table `damaged`."""
-        for head, payload in connection.execute(self._select_row, (row,)).fetchall():
-            self.journal.report_loss(keep_damaged(connection, self._table, row, head, payload))
-        self.delete(connection, [row])
+        for head, payload in connection.execute(self._select_row, (row_id,)).fetchall():
+            self.journal.report_loss(keep_damaged(connection, self._table, row_id, head, payload))
+        self.delete(connection, [row_id])
 
 
 # -- the last numbers of sequences -------------------------------------------------------------------------------------
@@ -399,15 +310,13 @@ def _insert_view_statements(table: str) -> tuple[str, str]:
 class SequenceState(Struct, array_like=True, frozen=True):
     """What a table remembers of a sequence, even after all its messages are deleted."""
 
-    # The id forms the upper bits of the sequence's row numbers. It is 0 until there is a row.
+    # The id forms the upper bits of the sequence's row ids. It is 0 until there is a row.
     id: int = 0
-    # The last message number in the file. In the outbox, it includes writes that are not committed yet. In the inbox,
-    # it stays as it was when the file was opened.
-    stored: int = 0
+    # The outbox raises this number with each write, even before the commit. The inbox sets it only on opening.
+    last_in_file: int = 0
     # The last message number in memory, which may be ahead of the file.
     last: int = 0
-    # The sequence's producers (``ProducerHistory.starts``) are kept encoded, as in the file.
-    starts: bytes = msgpack.encode([])
+    encoded_producers: bytes = msgpack.encode([])
 
 
 _state_decoder: Final = msgpack.Decoder(SequenceState)
@@ -475,7 +384,7 @@ class SequenceNumbers:
                 self.repaired += 1
                 self._put(connection, sequence_id, *best)
             key, last = best
-            self._set_id(key, sequence_id, stored=last, last=last)
+            self._set_id(key, sequence_id, last_in_file=last, last=last)
 
     def get(self, key: bytes) -> SequenceState:
         encoded = self.states.get(key)
@@ -525,15 +434,15 @@ class SequenceNumbers:
 
     def write(self, connection: sqlite3.Connection, rows: Iterable[Row]) -> None:
         """Store the last number of each sequence in ``rows``. Within a sequence, numbers must ascend."""
-        last_rows = {row >> NUMBER_BITS: row for row, _, _ in rows}
+        last_rows = {row_id >> NUMBER_BITS: row_id for row_id, _, _ in rows}
         packed = list(map(self.pack, last_rows.values()))
         for statement in self._write:
             connection.executemany(statement, packed)
 
-    def pack(self, row: int) -> tuple[int, bytes, int, int]:
+    def pack(self, row_id: int) -> tuple[int, bytes, int, int]:
         """The columns for a sequence that ends with this row of messages."""
-        sequence_id = row >> NUMBER_BITS
-        last = row & MAX_NUMBER
+        sequence_id = row_id >> NUMBER_BITS
+        last = row_id & MAX_NUMBER
         key = cast("bytes", self._keys[sequence_id])
         return sequence_id, key, last, _sequence_checksum(sequence_id, key, last)
 
@@ -564,3 +473,91 @@ class SequenceNumbers:
 
 def _sequence_checksum(sequence_id: int, key: bytes, last: int) -> int:
     return crc32(b"%d %d " % (sequence_id, last) + key)
+
+
+# -- which process has numbered which messages -------------------------------------------------------------------------
+
+
+class ProducerTable:
+    """Stores which *producer*, a process of the sender, has numbered which messages of each sequence.
+
+    A ``ProducerHistory`` is stored as a list. For example, ``[(7, 0), (9, 40)]`` means that producer 7 numbered the
+    messages 1 to 40, and producer 9 all later ones. ``SequenceNumbers`` keeps the encoded list in memory.
+
+    Each sequence has a row in the table ``meta``, named ``epochs:<table>:<key in hexadecimal>``. The constructor blocks
+    while it reads those rows.
+    """
+
+    def __init__(self, journal: MessageJournal, table: str, sequences: SequenceNumbers) -> None:
+        self._journal = journal
+        self._prefix = f"epochs:{table}:"
+        self._sequences = sequences
+        journal.run(self._load)
+        # The histories of these sequences have changes that are not committed yet.
+        self._uncommitted: dict[bytes, None] = {}
+        # This is the subset of ``_uncommitted`` that has had new spans since the last call of ``store``. The next call
+        # writes their histories in the same transaction as the spans.
+        self._in_next_write: dict[bytes, None] = {}
+
+    def _load(self, connection: sqlite3.Connection) -> None:
+        query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
+        for name, value, checksum in connection.execute(query, (f"{self._prefix}*",)).fetchall():
+            if isinstance(name, bytes) and isinstance(value, bytes) and crc32(name + value) == checksum:
+                key = bytes.fromhex(name.decode().removeprefix(self._prefix))
+                self._sequences.update(key, encoded_producers=value)
+            else:
+                # The name was read as bytes, so it needs the cast.
+                connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))
+                detail = "the recovery metadata (epochs) of a durable message stream was corrupt, and has been reset"
+                self._journal.report_loss(JournalLoss("repaired_stream", detail))
+
+    def of(self, key: bytes) -> ProducerHistory:
+        return ProducerHistory(_starts_decoder.decode(self._sequences.get(key).encoded_producers))
+
+    def record(self, key: bytes, span: StoredSpan, after: int) -> None:
+        """Record the producer id of a span that follows the number ``after``. Call ``store`` for the span next."""
+        history = self.of(key)
+        has_changed = history.record(span.producer_id, after, span.oldest)
+        if has_changed:
+            self._sequences.update(key, encoded_producers=msgpack.encode(history.starts))
+            self._uncommitted[key] = None
+        if key in self._uncommitted:
+            self._in_next_write[key] = None
+
+    def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
+        """Store rows, and in the same transaction the producer ids that have changed with them.
+
+        ``sink(connection, rows)`` does the writing. A single small row may be passed to it outside a transaction, and
+        must then be written with one statement, as ``MessageTable.insert`` does.
+
+        A caller that only moves messages passes no ``rows``. Its sink is still called, and works even on a full disk.
+        """
+        if rows and not self._in_next_write:
+            _, _, payload = rows[0]
+            is_one_statement = len(rows) == 1 and len(payload) <= MAX_VIEW_BYTES
+            self._journal.store(sink, rows, done, is_atomic=is_one_statement)
+            return
+        written = {key: self._sequences.get(key).encoded_producers for key in self._in_next_write}
+        self._in_next_write.clear()
+
+        def write(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
+            sink(connection, rows)
+            for key, value in written.items():
+                name = f"{self._prefix}{key.hex()}"
+                row = name, value, crc32(name.encode() + value)
+                connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
+
+        def finish(_: None, error: Exception | None) -> None:
+            for key, starts in written.items():
+                if error is None and starts == self._sequences.get(key).encoded_producers:
+                    self._uncommitted.pop(key, None)
+            if done is not None:
+                done(None, error)
+
+        if rows:
+            self._journal.store(write, rows, finish)  # Unlike ``submit``, this never uses the disk's reserved space.
+        else:
+            self._journal.submit(lambda connection: write(connection, ()), finish)
+
+
+_starts_decoder: Final = msgpack.Decoder(list[tuple[int, int]])

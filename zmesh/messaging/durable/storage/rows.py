@@ -93,7 +93,7 @@ class StoredSpan(Struct):
     is_reassignable: bool = False  # The sender keeps a copy, and may reassign the span (inbox only).
     payload_checksum: int = 0
     # This many messages have ended out of order. They stay in the span, because it can shrink only at its front.
-    ended_behind: int = 0
+    ended_out_of_order: int = 0
     trace: dict[str, str] | None = None  # A traced message is a span by itself, with these headers.
     # This identifies the sender's process that numbered the messages. Earlier releases of zmesh leave it ``UNKNOWN``.
     producer_id: int = UNKNOWN
@@ -131,7 +131,7 @@ class StoredSpan(Struct):
             payloads=payloads[begin:end],
             payload_bytes=sum(map(len, payloads[begin:end])),
             attempts={},
-            ended_behind=0,
+            ended_out_of_order=0,
             earlier_attempts=self.attempts.get(first, self.earlier_attempts) if first == last else 0,
         )
 
@@ -157,10 +157,10 @@ class StoredSpan(Struct):
         """Mark these messages as ended. Returns whether all have ended."""
         if first > self.first:
             # These messages are not at the front, so they cannot be removed, and are only counted.
-            self.ended_behind += 1 + last - first
+            self.ended_out_of_order += 1 + last - first
         else:
             self.drop_before(last + 1)
-        return self.first + self.ended_behind > self.last
+        return self.first + self.ended_out_of_order > self.last
 
     def drop_before(self, number: int) -> None:
         """Remove the messages before this one, which have ended."""
@@ -228,7 +228,7 @@ def size_in_row(span: StoredSpan) -> int:
 def part_of(span: StoredSpan, number: int, message_id: str = "") -> StoredSpan:
     """One message of a span as a span by itself. The span must have its payloads.
 
-    Unlike ``StoredSpan.part``, this leaves ``earlier_attempts`` and ``ended_behind`` as they are.
+    Unlike ``StoredSpan.part``, this leaves ``earlier_attempts`` and ``ended_out_of_order`` as they are.
     """
     at = number - span.first
     payload = (span.payloads or [])[at]

@@ -70,7 +70,7 @@ class ProducerHistory:
         producer_id, _ = self.starts[index - 1]
         return producer_id
 
-    def has_others(self, producer_id: int, first: int, last: int) -> bool:
+    def has_other_producers(self, producer_id: int, first: int, last: int) -> bool:
         """Whether the sequence has messages of another producer under these numbers."""
         if producer_id == UNKNOWN:
             return False
