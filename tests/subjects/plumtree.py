@@ -214,7 +214,7 @@ class DeliveryLog(Checker):
 
     def _holders(self, process: TreeProcess, missed: Missed) -> list[str]:
         tree = process.machine.trees.known(missed.origin, missed.incarnation)
-        told = [] if tree is None else [name for name, heard in tree.heard.items() if heard.position > missed.first]
+        told = [] if tree is None else [name for name, heard in tree.reports.items() if heard.position > missed.first]
         holders = []
         for name in told:
             other = self.world.hosts[name].process

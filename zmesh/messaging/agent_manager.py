@@ -198,7 +198,7 @@ class AgentManager:
         self._announce_timer: asyncio.TimerHandle | None = None
         self._announced_at = 0.0
         # This timer discards the cached session keys of end-to-end encrypted messages.
-        self._key_expiry: asyncio.TimerHandle | None = None
+        self._key_expiry_timer: asyncio.TimerHandle | None = None
         # These agents have cached routes, which ``forget_routes`` must discard.
         self._agents_with_routes: dict[Agent, None] = {}
         # ``send_message`` sends without an ``Agent`` object, so it has a route cache of its own.
@@ -230,7 +230,7 @@ class AgentManager:
         """Create an agent on this node, and announce it to the mesh. Raises ``AgentExists`` or ``UsageError``."""
         is_lasting = agent_id is not None  # An id that the program chose stays the same after a restart.
         if agent_id is None:
-            agent_id = self._free_id(random_ids)
+            agent_id = self._unused_id(random_ids)
         names = checked_capabilities(capabilities)
         check_agent_settings(agent_id, names, handler, metadata, health, weight)
         check_mailbox(mailbox_limit, overflow)
@@ -354,7 +354,7 @@ class AgentManager:
         """Return the load and the circuit breaker state of each agent that has ``capability``."""
         return self.router.routes(capability)
 
-    def _free_id(self, ids: range) -> int:
+    def _unused_id(self, ids: range) -> int:
         """Return an unused random agent id. With 12 digits, it is unlikely to collide with an id chosen elsewhere."""
         while True:
             agent_id = self._rng.randrange(ids.start, ids.stop)
@@ -524,7 +524,7 @@ class AgentManager:
         expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else 0.0
         while True:
             self.check_open(agent)
-            destination, outbox = router.choose_open(to, from_agent)
+            destination, outbox = router.choose_with_room(to, from_agent)
             chosen_has_room = has_room(outbox, destination.agent_id)
             is_immediate = chosen_has_room and len(payload) <= outbox.max_unchunked_bytes
 
@@ -562,7 +562,7 @@ class AgentManager:
             # These strategies count each agent's unacknowledged messages, and so need prompt acknowledgements.
             if to.choice in COUNTED:
                 outbox.want_ack()
-                router.sent(destination, outbox, number, 1)
+                router.sent(destination, outbox, number, count=1)
             return Receipt(outbox, number)
 
     # -- waiting for room ----------------------------------------------------------------------------------------------
@@ -575,7 +575,7 @@ class AgentManager:
         outbox = route.outbox
         # A timeout is needed only if the message has a TTL, and may have to wait.
         if not route.ttl_ms or (len(payload) <= outbox.max_unchunked_bytes and has_room(outbox, route.to_agent)):
-            return await self._append_when_possible(route, payload, label)
+            return await self._wait_and_append(route, payload, label)
 
         # Waiting reduces ``route.ttl_ms``, so work on a copy and leave the cached route unchanged.
         route = route.copy()
@@ -584,7 +584,7 @@ class AgentManager:
         expires_at = self._runtime.clock() + ttl_ms / 1000
         try:
             async with asyncio.timeout(ttl_ms / 1000):
-                return await self._append_when_possible(route, payload, label, expires_at)
+                return await self._wait_and_append(route, payload, label, expires_at)
         except TimeoutError:
             raise self._record_expiry(route, ttl_ms, to_node, label) from None
 
@@ -607,7 +607,7 @@ class AgentManager:
         )
         return MessageFailed(message_id or "(no id assigned yet)", LossCause.EXPIRED, text)
 
-    async def _append_when_possible(
+    async def _wait_and_append(
         self, route: Route, payload: bytes, label: Label | None, expires_at: float | None = None
     ) -> int:
         """Wait for the receiver's mailbox, then for credit, and append the message. Returns its record number."""
@@ -699,12 +699,12 @@ class AgentManager:
         _, cached_key = agent.route_cache.sealed.get(to_agent, (None, None))
         if cached_key is not None and cached_key.reader == node_id and cached_key.is_valid():
             return cached_key
-        if self._key_expiry is None:
-            self._key_expiry = self._runtime.loop.call_later(KEY_LIFETIME_S, self._discard_session_keys)
+        if self._key_expiry_timer is None:
+            self._key_expiry_timer = self._runtime.loop.call_later(KEY_LIFETIME_S, self._discard_session_keys)
         return SessionKey(sealer, node_id, purpose_of_message(agent.agent_id, to_agent))
 
     def _discard_session_keys(self) -> None:
-        self._key_expiry = None
+        self._key_expiry_timer = None
         for agent in self._agents_with_routes:
             agent.route_cache.sealed.clear()
 
@@ -898,8 +898,8 @@ class AgentManager:
     def close(self, error: NetworkError) -> None:
         """Close all agents, because the node leaves."""
         self._has_left = True
-        if self._key_expiry is not None:
-            self._key_expiry.cancel()
+        if self._key_expiry_timer is not None:
+            self._key_expiry_timer.cancel()
         if self._announce_timer is not None:
             self._announce_timer.cancel()
         self.forget_routes()

@@ -104,15 +104,14 @@ class OpenRequests:
         self.clock = clock
         self.create_future = loop.create_future
         # This describes the last stall of the event loop, as (end time, duration in seconds).
-        self._stall = -inf, 0.0
+        self._last_stall = -inf, 0.0
         self._statistics = statistics
-        # These outboxes may have requests with a deadline, so ``expire`` checks them.
-        self._outboxes: dict[Outbox, None] = {}
+        self._outboxes_with_deadlines: dict[Outbox, None] = {}
         # A request is *followed* if it receives progress reports, keepalives or stream items before its reply.
         self._followed: dict[OpenRequest, FollowedRequest] = {}
         # This maps the ``asyncio.Timeout`` of each pending ``unless_dead`` call to that call's outbox. To abort a call,
         # ``fail`` replaces the outbox with an error and triggers the timeout.
-        self._waiting: dict[asyncio.Timeout, Outbox | NetworkError] = {}
+        self._abortable_waits: dict[asyncio.Timeout, Outbox | NetworkError] = {}
 
     async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
         """Wait until there is room to send a request on ``route``. ``waiting`` must complete when there is room.
@@ -128,17 +127,17 @@ class OpenRequests:
     async def unless_dead(self, outbox: Outbox, waiting: Awaitable[T], timeout_s: float | None = None) -> T:
         """Await ``waiting``. Raises ``PeerLost`` if the outbox's peer is lost first, or ``TimeoutError`` on timeout."""
         scope = asyncio.timeout(timeout_s)
-        self._waiting[scope] = outbox
+        self._abortable_waits[scope] = outbox
         try:
             async with scope:
                 return await waiting
         except TimeoutError:
-            lost = self._waiting[scope]
+            lost = self._abortable_waits[scope]
             if isinstance(lost, NetworkError):
                 raise lost from None
             raise
         finally:
-            del self._waiting[scope]
+            del self._abortable_waits[scope]
 
     def within_deadline(self, timeout_s: float) -> float:
         """Cap a timeout at the current handler's remaining time. Raises ``RequestTimeout`` if no time remains."""
@@ -172,7 +171,7 @@ class OpenRequests:
             request.options = followed.begin()  # These extra records are sent right after the request.
         if request.deadline < outbox.earliest_deadline:
             outbox.earliest_deadline = request.deadline
-            self._outboxes[outbox] = None
+            self._outboxes_with_deadlines[outbox] = None
         return request
 
     def give_up(self, request: OpenRequest) -> None:
@@ -185,9 +184,9 @@ class OpenRequests:
 
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail all requests that were sent over this outbox. Answers that still arrive are counted as late."""
-        for scope in [scope for scope, waits_for in self._waiting.items() if waits_for is outbox]:
+        for scope in [scope for scope, waits_for in self._abortable_waits.items() if waits_for is outbox]:
             # Each caller gets a copy of the error, so that they do not share one traceback.
-            self._waiting[scope] = type(error)(*error.args)
+            self._abortable_waits[scope] = type(error)(*error.args)
             if not scope.expired():
                 scope.reschedule(self._loop.time())
         # The newest requests get their numbers, and enter ``outbox.requests``, only when their record group ends.
@@ -214,12 +213,12 @@ class OpenRequests:
     def record_delay(self, now: float, late_s: float) -> None:
         """Record an event loop stall if a timer has fired more than ``STALL_S`` seconds late."""
         if late_s > STALL_S:
-            self._stall = now, late_s
+            self._last_stall = now, late_s
 
     def expire(self, now: float) -> float:
         """End the requests whose deadline has passed. Returns when to call this again."""
         due = inf
-        for outbox in list(self._outboxes):
+        for outbox in list(self._outboxes_with_deadlines):
             if outbox.earliest_deadline <= now:
                 self._expire(outbox, now)
             due = min(due, outbox.earliest_deadline)
@@ -239,7 +238,7 @@ class OpenRequests:
                 request.future.set_exception(error)
         outbox.earliest_deadline = min((request.deadline for request in requests.values()), default=inf)
         if not requests:
-            del self._outboxes[outbox]
+            del self._outboxes_with_deadlines[outbox]
 
     def deliver(self, outbox: Outbox, record_group: RecordGroup, first: int, timestamp: int) -> None:
         """Match each REPLY or FAILURE record in a batch to its request, and resolve that request's future."""
@@ -255,7 +254,7 @@ class OpenRequests:
             try:
                 request = requests.pop(correlation)
                 if failed:
-                    request.future.set_exception(_failure(reply))
+                    request.future.set_exception(_error_from_reply(reply))
                 else:
                     request.future.set_result(reply)
             # The request has already timed out, failed or been cancelled.
@@ -277,7 +276,7 @@ class OpenRequests:
     def timeout_error(self, to: int, followed: FollowedRequest) -> RequestTimeout:
         """Build the ``RequestTimeout`` for a request to agent ``to``, at its idle timeout or overall deadline."""
         if self.clock() < followed.until:
-            ended_at, stall_s = self._stall
+            ended_at, stall_s = self._last_stall
             # A long, recent stall of this process is a likelier cause than a silent agent.
             if stall_s > followed.idle_s / 2 and self.clock() - ended_at < followed.idle_s:
                 return RequestTimeout(
@@ -450,7 +449,7 @@ def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
     return error
 
 
-def _failure(reply: ReceivedMessage) -> NetworkError:
+def _error_from_reply(reply: ReceivedMessage) -> NetworkError:
     """Convert a FAILURE record into the exception that the requester gets."""
     try:
         error_type, error_text = decode_failure(reply.payload)

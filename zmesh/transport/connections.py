@@ -95,8 +95,8 @@ class PeerTransport:
         self._loop = loop
         self._keys = keys
         self._dealer: DealerTransport = dealer(self._dealer_connected, self._dealer_disconnected)
-        self._connected = connected
-        self._disconnected = disconnected
+        self._on_connected = connected
+        self._on_disconnected = disconnected
         self._address = PeerAddress("", b"")
         self._peer_fingerprint = ""
         # ``_direct`` is set from the start of an attempt. It carries frames only once ``_uses_direct`` is true.
@@ -143,7 +143,7 @@ class PeerTransport:
         self.is_open = True
         self._opened[self._peer_fingerprint] = self
         if not is_trying_direct:
-            self._try_again_later()
+            self._schedule_retry()
         elif self._last_direct_attempt_failed:
             # The direct connection failed last time, perhaps because of a firewall. Open ZeroMQ now instead of waiting
             # for another failure.
@@ -207,20 +207,20 @@ class PeerTransport:
             # The TCP connection is not established, so a firewall may be dropping its packets.
             self._open_dealer()
 
-    def _try_again(self) -> None:
+    def _retry_direct(self) -> None:
         if not self.is_connected:
             # Report the disconnection again, to make the node recheck whether the peer is alive. A peer that was just
             # exiting may have looked alive the first time.
-            self._disconnected()
+            self._on_disconnected()
             if not self.is_open or self._direct is not None:
                 return  # The callback has closed or reopened this transport.
         if not self._try_direct():
-            self._try_again_later()
+            self._schedule_retry()
 
-    def _try_again_later(self) -> None:
+    def _schedule_retry(self) -> None:
         self._stop_timer()
         if self._may_use_unix or (self._may_use_tls and self._address.tls is not None):
-            self._timer = self._loop.call_later(self._retry_s, self._try_again)
+            self._timer = self._loop.call_later(self._retry_s, self._retry_direct)
             self._retry_s = RETRY.longer(self._retry_s)
 
     def _handle_welcome(self) -> None:
@@ -241,7 +241,7 @@ class PeerTransport:
         else:
             self._dealer.close()
             self._use_direct(direct)
-            self._connected()
+            self._on_connected()
 
     def _use_direct(self, direct: UnixConnection | TlsConnection) -> None:
         self.send = direct.send
@@ -262,14 +262,14 @@ class PeerTransport:
             self._last_direct_attempt_failed = True
             self._open_dealer()
             if self.is_open:
-                self._try_again_later()
+                self._schedule_retry()
 
     def _reconnect(self) -> None:
         """Reconnect after a direct connection has broken."""
         self._timer = None
-        self._disconnected()
+        self._on_disconnected()
         if not self.is_open or self._direct is not None or self._dealer.is_open:
-            # The ``_disconnected`` callback has closed or reopened this transport, so there is nothing left to do.
+            # The ``_on_disconnected`` callback has closed or reopened this transport, so there is nothing left to do.
             return
         if self._loop.time() - self._direct_since >= STEADY_S:
             self._retry_s = RETRY.first_s
@@ -277,7 +277,7 @@ class PeerTransport:
                 return
         self._open_dealer()
         if self.is_open:
-            self._try_again_later()
+            self._schedule_retry()
 
     def _close_direct(self) -> None:
         if self._direct is not None:
@@ -298,7 +298,7 @@ class PeerTransport:
 
     def _dealer_connected(self) -> None:
         if not self._uses_direct:
-            self._connected()
+            self._on_connected()
 
     def _dealer_disconnected(self) -> None:
         if self._uses_direct:
@@ -306,7 +306,7 @@ class PeerTransport:
             # peer to switch may be lost. The peer would then never read the direct connection, so close it too.
             self._direct_ended()
         else:
-            self._disconnected()
+            self._on_disconnected()
 
     def _stop_timer(self) -> None:
         if self._timer is not None:
@@ -413,7 +413,7 @@ class NodeTransports:
         new_socket = partial(SubSocket, self._context, self._loop, self._keys, address, received, self._plane_state)
         if not self._uses_unix:
             return new_socket()
-        return ChosenSubscription(
+        return PeerSubscribeSocket(
             self._loop, self._keys, address, received, self._plane_state, new_socket, self._least_wait_s
         )
 
@@ -447,7 +447,7 @@ class NodePublishSocket:
         self._xpub.close()
 
 
-class ChosenSubscription:
+class PeerSubscribeSocket:
     """A ``SubscribeSocket`` that uses a Unix socket for a local publisher, and a ZeroMQ SUB socket otherwise.
 
     While it switches between the two sockets, messages may be duplicated or lost. Messages are numbered, so the
@@ -476,7 +476,7 @@ class ChosenSubscription:
         self._topics: dict[bytes, None] = {}
         self._unix: UnixConnection | None = None
         self._is_unix_accepted = False
-        self._socket: SubSocket | None = None
+        self._sub_socket: SubSocket | None = None
         self._retry_s = RETRY.first_s
         # The timer triggers either the fallback to ZeroMQ or the next attempt to connect over the Unix socket.
         self._timer: asyncio.TimerHandle | None = None
@@ -492,8 +492,8 @@ class ChosenSubscription:
         self._topics[topic] = None
         if self._unix is not None and self._is_unix_accepted:
             self._unix.subscribe(topic)
-        elif self._socket is not None:
-            self._socket.subscribe(topic)
+        elif self._sub_socket is not None:
+            self._sub_socket.subscribe(topic)
 
     def unsubscribe(self, topic: bytes) -> None:
         """End all subscriptions to the topic. Does nothing if the node has not subscribed to it yet."""
@@ -502,16 +502,16 @@ class ChosenSubscription:
         del self._topics[topic]
         if self._unix is not None and self._is_unix_accepted:
             self._unix.unsubscribe(topic)
-        elif self._socket is not None:
-            self._socket.unsubscribe(topic)
+        elif self._sub_socket is not None:
+            self._sub_socket.unsubscribe(topic)
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         if self._unix is not None:
             self._unix.close()
-        if self._socket is not None:
-            self._socket.close()
+        if self._sub_socket is not None:
+            self._sub_socket.close()
 
     def _try_unix(self) -> None:
         try:
@@ -519,15 +519,15 @@ class ChosenSubscription:
             callbacks = (self._handle_welcome, _ignore, self._unix_ended)
             self._unix = UnixConnection(self._loop, self._keys, key, *callbacks, sends_frames=False)
         except OSError:
-            self._try_again_later()
+            self._schedule_retry()
         else:
             self._timer = self._loop.call_later(self._fallback_s, self._use_zeromq_if_possible)
 
-    def _try_again_later(self) -> None:
-        self._timer = self._loop.call_later(self._retry_s, self._try_again)
+    def _schedule_retry(self) -> None:
+        self._timer = self._loop.call_later(self._retry_s, self._retry_direct)
         self._retry_s = RETRY.longer(self._retry_s)
 
-    def _try_again(self) -> None:
+    def _retry_direct(self) -> None:
         self._try_unix()
         if self._unix is None:
             self._use_zeromq_if_possible()
@@ -541,9 +541,9 @@ class ChosenSubscription:
             self._unix.receive_published(self._receive_published)
             for topic in self._topics:
                 self._unix.subscribe(topic)
-        if self._socket is not None:
-            self._socket.close()
-            self._socket = None
+        if self._sub_socket is not None:
+            self._sub_socket.close()
+            self._sub_socket = None
 
     def _receive_published(self, data: bytes) -> None:
         self._heard[self._address.curve_public] = None
@@ -555,17 +555,17 @@ class ChosenSubscription:
         if self._timer is not None:
             self._timer.cancel()
         self._use_zeromq_if_possible()
-        self._try_again_later()
+        self._schedule_retry()
 
     def _use_zeromq(self) -> None:
         """Subscribe over ZeroMQ. Raises ``NoMoreFiles``."""
-        if self._socket is None:
-            self._socket = self._new_socket()
+        if self._sub_socket is None:
+            self._sub_socket = self._new_socket()
             for topic in self._topics:
-                self._socket.subscribe(topic)
+                self._sub_socket.subscribe(topic)
 
     def _use_zeromq_if_possible(self) -> None:
-        # This fails if there are too many open files. ``_try_again`` then retries later.
+        # This fails if there are too many open files. ``_retry_direct`` then retries later.
         with suppress(OSError):
             self._use_zeromq()
 

@@ -280,7 +280,7 @@ class IncomingConnection(ABC):
             )
             self.end()
 
-    def _take_frame(self, data: bytes, attachment: bytes | memoryview | None) -> bool:
+    def _on_frame(self, data: bytes, attachment: bytes | memoryview | None) -> bool:
         """Pass a frame to the data plane. Returns and raises as ``FrameReceiver.receive_frame`` does."""
         connections = self._connections
         if connections.expelled and self._is_expelled():
@@ -302,7 +302,7 @@ class IncomingConnection(ABC):
         receiver.statistics.connections_cut += 1
         self.end()
 
-    def _wait_for(self, marker: int) -> None:
+    def _pause_until_marker(self, marker: int) -> None:
         """Pause until all frames that the peer has sent over ZeroMQ before this marker have been read."""
         if self._last_zeromq_marker == marker:
             self.send_caught_up()

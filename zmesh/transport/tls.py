@@ -167,10 +167,9 @@ class TlsStream:
         # Both functions decrypt received data, and raise ``ssl.SSLWantReadError`` if they need more of it.
         self.read: Callable[[int], bytes] = inner.read
         self.read_into: Callable[[int, memoryview], int] = inner.read
-        # This data has not been encrypted yet.
-        self._waiting: deque[bytes | memoryview] = deque()
+        self._unencrypted: deque[bytes | memoryview] = deque()
         # This data is encrypted, and waits for room in the socket.
-        self._unsent = _NOTHING
+        self._encrypted_unsent = _NOTHING
         # The peer may send this many more bytes during the handshake.
         self._handshake_bytes_left = HANDSHAKE_BYTES
         self._awaits_room = False
@@ -242,22 +241,22 @@ class TlsStream:
 
         Raises ``OSError`` if the connection has ended.
         """
-        if more or self._unsent:
+        if more or self._encrypted_unsent:
             for piece in (data, *more):
                 if len(piece) <= WRITE_BYTES:
-                    self._waiting.append(piece)
+                    self._unencrypted.append(piece)
                 else:
                     view = memoryview(piece)
-                    self._waiting.extend(view[at : at + WRITE_BYTES] for at in range(0, len(view), WRITE_BYTES))
+                    self._unencrypted.extend(view[at : at + WRITE_BYTES] for at in range(0, len(view), WRITE_BYTES))
             # Write now. While a program sends in a loop, no callback runs, so the receiver would have to wait.
-            self._write_waiting()
+            self._send_pending()
         else:
             self._encrypt(data)
             self._send(self._outgoing.read())
 
     def send_tls_replies(self) -> None:
         """Send TLS's own answers to received data, such as new keys."""
-        if self._outgoing.pending and not self._unsent:
+        if self._outgoing.pending and not self._encrypted_unsent:
             self._send(self._outgoing.read())
 
     def _send(self, encrypted: bytes | memoryview) -> None:
@@ -266,20 +265,20 @@ class TlsStream:
         except BlockingIOError:
             sent = 0
         if sent == len(encrypted):
-            self._unsent = _NOTHING
+            self._encrypted_unsent = _NOTHING
             return
-        self._unsent = memoryview(encrypted)[sent:]
+        self._encrypted_unsent = memoryview(encrypted)[sent:]
         if not self._awaits_room:
             self._awaits_room = True
             self._loop.add_writer(self.descriptor, self._on_writable)
 
-    def _write_waiting(self) -> None:
+    def _send_pending(self) -> None:
         """Send waiting data while the socket has room."""
-        if self._unsent:
-            self._send(self._unsent)
-        waiting = self._waiting
+        if self._encrypted_unsent:
+            self._send(self._encrypted_unsent)
+        waiting = self._unencrypted
         outgoing = self._outgoing
-        while waiting and not self._unsent:
+        while waiting and not self._encrypted_unsent:
             self._encrypt(waiting.popleft())
             # Small pieces are collected, so that they share one system call.
             if not waiting or outgoing.pending >= WRITE_BYTES:
@@ -287,13 +286,13 @@ class TlsStream:
 
     def _on_writable(self) -> None:
         try:
-            self._write_waiting()
+            self._send_pending()
         except OSError:
-            self._unsent = _NOTHING
+            self._encrypted_unsent = _NOTHING
             with suppress(OSError):
                 # Some data is lost, so make the reader see the end of the connection.
                 self._socket.shutdown(socket.SHUT_RDWR)
-        if not self._unsent:
+        if not self._encrypted_unsent:
             self._awaits_room = False
             self._loop.remove_writer(self.descriptor)
 
@@ -304,7 +303,7 @@ class TlsStream:
             self._loop.remove_writer(self.descriptor)
             direct_descriptors.discard(self.descriptor)
             self._socket.close()
-            self._waiting.clear()
+            self._unencrypted.clear()
 
 
 # A frame is (data, attachment, has_more). ``has_more`` is false if no other frame can follow before the next ``fill``.
@@ -409,12 +408,14 @@ class _IncomingTls(IncomingConnection):
         except OSError:
             self.end()
             return
-        if self._take_frames():
+        may_have_more = self._handle_frames()
+        if may_have_more:
             self._continue_reading_soon()
 
     def _continue_reading(self) -> None:
         self._is_read_scheduled = False
-        if self._take_frames():
+        may_have_more = self._handle_frames()
+        if may_have_more:
             self._continue_reading_soon()
 
     def _continue_reading_soon(self) -> None:
@@ -422,7 +423,7 @@ class _IncomingTls(IncomingConnection):
             self._is_read_scheduled = True
             self._loop.call_soon(self._continue_reading)
 
-    def _take_frames(self) -> bool:
+    def _handle_frames(self) -> bool:
         """Handle some of the frames that were read from the socket. Returns whether there may be more."""
         for count in _FRAMES_OF_TICK:
             if self._awaited_marker or not self.is_open:
@@ -441,10 +442,10 @@ class _IncomingTls(IncomingConnection):
             data, attachment, has_more = frame
             try:
                 if data:
-                    self._take_frame(data, attachment)
+                    self._on_frame(data, attachment)
                 else:
                     # A frame without data is a marker.
-                    self._wait_for(int.from_bytes(attachment or b""))
+                    self._pause_until_marker(int.from_bytes(attachment or b""))
             except ProtocolViolation as violation:
                 self._refuse(violation)
             except BaseException:
@@ -461,7 +462,8 @@ class _IncomingTls(IncomingConnection):
         # The amount is limited, so that a node that never stops sending cannot block the others.
         allowed = READ_ALL_BYTES
         while self.is_open and not self._awaited_marker:
-            if self._take_frames():
+            may_have_more = self._handle_frames()
+            if may_have_more:
                 continue
             if allowed <= 0:
                 # The event loop reads the rest later.
@@ -545,12 +547,10 @@ class TlsListener:
         self._tasks = Tasks(connections.incidents)
         self._context_task: asyncio.Task[None] | None = None
         self._handshakes: dict[asyncio.Task[None], None] = {}
-        # This counts the running handshakes by source address.
-        self._handshakes_from: Counter[str] = Counter()
-        # This counts the connections accepted in the second that began at ``_second_began_at``.
-        self._accepted = 0
+        self._handshakes_by_machine: Counter[str] = Counter()
+        self._accepted_this_second = 0
         self._second_began_at = 0.0
-        self._pause: asyncio.TimerHandle | None = None
+        self._resume_timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
         """Wait for the first connection. Until then, the node needs no certificate, and no memory for its library."""
@@ -561,8 +561,8 @@ class TlsListener:
         for task in (self._context_task, *self._handshakes):
             if task is not None:
                 task.cancel()
-        if self._pause is not None:
-            self._pause.cancel()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         if self._listener.fileno() >= 0:
             self._loop.remove_reader(self._listener.fileno())
             direct_descriptors.discard(self._listener.fileno())
@@ -603,14 +603,14 @@ class TlsListener:
     # -- accepting connections, and their handshakes -------------------------------------------------------------------
 
     def _resume_accepting(self) -> None:
-        self._pause = None
+        self._resume_timer = None
         self._loop.add_reader(self._listener.fileno(), self._accept)
 
     def _accept(self) -> None:
         now = self._loop.time()
         if now >= self._second_began_at + 1:
             self._second_began_at = now
-            self._accepted = 0
+            self._accepted_this_second = 0
         try:
             connection, address = self._listener.accept()
         except BlockingIOError:
@@ -618,21 +618,21 @@ class TlsListener:
         except OSError:
             # Pause accepting. With too many open files, the connection stays pending, and the event loop would call
             # this method endlessly.
-            self._accepted = HANDSHAKES_PER_S
+            self._accepted_this_second = HANDSHAKES_PER_S
         else:
-            self._accepted += 1
+            self._accepted_this_second += 1
             self._start_handshake(connection, str(address[0]).removeprefix("::ffff:"))
-        if self._accepted >= HANDSHAKES_PER_S:
+        if self._accepted_this_second >= HANDSHAKES_PER_S:
             self._loop.remove_reader(self._listener.fileno())
-            self._pause = self._loop.call_at(self._second_began_at + 1, self._resume_accepting)
+            self._resume_timer = self._loop.call_at(self._second_began_at + 1, self._resume_accepting)
 
     def _start_handshake(self, connection: socket.socket, address: str, *, is_relayed: bool = False) -> None:
         machine = machine_at(address)
-        is_over_machine_limit = self._handshakes_from[machine] >= MAX_HANDSHAKES_FROM and not is_relayed
+        is_over_machine_limit = self._handshakes_by_machine[machine] >= MAX_HANDSHAKES_FROM and not is_relayed
         if len(self._handshakes) >= MAX_HANDSHAKES or is_over_machine_limit:
             close_direct(connection)
             return
-        self._handshakes_from[machine] += 1
+        self._handshakes_by_machine[machine] += 1
         task = self._tasks.spawn(self._handshake(connection, address, is_relayed), "tls handshake")
         self._handshakes[task] = None
         task.add_done_callback(partial(self._handshake_ended, machine, connection))
@@ -642,9 +642,9 @@ class TlsListener:
             # A task that is cancelled before its first step cannot close the connection itself.
             close_direct(connection)
         del self._handshakes[task]
-        self._handshakes_from[machine] -= 1
-        if not self._handshakes_from[machine]:
-            del self._handshakes_from[machine]
+        self._handshakes_by_machine[machine] -= 1
+        if not self._handshakes_by_machine[machine]:
+            del self._handshakes_by_machine[machine]
 
     async def _handshake(self, connection: socket.socket, address: str, is_relayed: bool) -> None:
         """Do the handshake, and identify the node. No data of frames is read before the node is admitted."""
@@ -720,9 +720,9 @@ class TlsConnection:
         calls none of them after ``close``.
         """
         self._loop = loop
-        self._welcomed = welcomed
-        self._caught_up = caught_up
-        self._ended = ended
+        self._on_welcome = welcomed
+        self._on_caught_up = caught_up
+        self._on_end = ended
         self._timeout_scale = timeout_scale
         self._proxy = path.proxy
         self._is_behind_nat = path.is_hidden or path.proxy is not None
@@ -772,20 +772,13 @@ class TlsConnection:
                 self._stream = stream = TlsStream(
                     self._loop, self._socket, dialler_context(), buffer, is_behind_nat=self._is_behind_nat
                 )
-                await stream.shake_hands()
-                await stream.send_packet(proof.hello)
-                answer = await stream.receive_packet(PROOF_BYTES)
-                await stream.send_packet(
-                    proof.answer(answer, fingerprint_of_certificate(stream.listener_certificate()))
-                )
-                if await stream.receive_packet(len(WELCOME)) != WELCOME:
-                    raise ValueError("unknown control message")
+                await _authenticate_as_dialler(stream, proof)
         except (OSError, ValueError):
             # No report is needed. The transport falls back to ZeroMQ, which reports any fault of the node.
             self._mark_broken()
             return
         self._loop.add_reader(stream.descriptor, self._read_control)
-        self._welcomed()
+        self._on_welcome()
 
     def _read_control(self) -> None:
         """Read the listener's control messages, and detect the end of the connection."""
@@ -797,7 +790,7 @@ class TlsConnection:
                 while True:
                     if stream.read(len(CAUGHT_UP)) != CAUGHT_UP:
                         raise ConnectionAbortedError("unknown control message, or end of stream")
-                    self._caught_up()
+                    self._on_caught_up()
         except (BlockingIOError, ssl.SSLWantReadError):
             pass
         except OSError:
@@ -812,7 +805,7 @@ class TlsConnection:
     def _notify_ended(self) -> None:
         if not self._is_closed:
             self.close()
-            self._ended()
+            self._on_end()
 
     def close(self) -> None:
         """Close the connection.
@@ -847,6 +840,16 @@ class TlsConnection:
     def wait_for(self, marker: int) -> bool:
         """Make the peer read later frames only after this marker, which is sent over ZeroMQ."""
         return self.send((b"", marker.to_bytes(MARKER_BYTES)))
+
+
+async def _authenticate_as_dialler(stream: TlsStream, proof: DiallerProof) -> None:
+    """Start TLS, exchange proofs of identity, and await the welcome. Raises ``OSError`` or ``ValueError``."""
+    await stream.shake_hands()
+    await stream.send_packet(proof.hello)
+    answer = await stream.receive_packet(PROOF_BYTES)
+    await stream.send_packet(proof.answer(answer, fingerprint_of_certificate(stream.listener_certificate())))
+    if await stream.receive_packet(len(WELCOME)) != WELCOME:
+        raise ValueError("unknown control message")
 
 
 async def _resolve(family: int, host: str, port: int) -> Any:

@@ -117,6 +117,11 @@ def _binding(dialler_pid: int, listener_pid: int) -> bytes:
 # -- frames in packets -------------------------------------------------------------------------------------------------
 
 
+def _control_header(kind: int, marker: int = 0) -> bytes:
+    data_bytes = attachment_bytes = 0
+    return _HEADER.pack(0, kind, data_bytes, attachment_bytes, marker)
+
+
 class PacketReader:
     """Reads packets from a connection, and reassembles the frames.
 
@@ -127,36 +132,36 @@ class PacketReader:
     __slots__ = (
         "_attachment_bytes",
         "_chunks",
-        "_ended",
         "_is_paused",
         "_memory",
         "_missing_bytes",
+        "_on_control",
+        "_on_end",
+        "_on_frame",
         "_recv",
         "_refuse",
-        "_take_control",
-        "_take_frame",
     )
 
     def __init__(
         self,
         connection: socket.socket,
         memory: SharedMemoryReader | None,
-        take_frame: Callable[[bytes, bytes | memoryview | None], bool | None],
-        take_control: Callable[[int, int, bytes], None],
+        on_frame: Callable[[bytes, bytes | memoryview | None], bool | None],
+        on_control: Callable[[int, int, bytes], None],
         refuse: Callable[[ProtocolViolation], None],
         ended: Callable[[], None],
     ) -> None:
-        """``take_control`` gets the kind, the number and the rest of packets that are not frames.
+        """``on_control`` gets the kind, the number and the rest of packets that are not frames.
 
-        ``take_frame`` returns True if it expects another frame. Both callbacks may raise ``ProtocolViolation``. These,
+        ``on_frame`` returns True if it expects another frame. Both callbacks may raise ``ProtocolViolation``. These,
         and violations found here, are passed to ``refuse``.
         """
         self._recv = connection.recv
         self._memory = memory
-        self._take_frame = take_frame
-        self._take_control = take_control
+        self._on_frame = on_frame
+        self._on_control = on_control
         self._refuse = refuse
-        self._ended = ended
+        self._on_end = ended
         # The next three fields describe the frame that is arriving in chunks.
         self._chunks: list[bytes] = []
         self._missing_bytes = 0
@@ -202,29 +207,29 @@ class PacketReader:
         except OSError:
             data = b""
         if not data:
-            self._ended()
+            self._on_end()
             return False
         try:
             # A packet that is no chunk, and does not begin with a zero byte, is a whole frame.
             if data[0] and not self._missing_bytes:
-                expects_more = self._take_frame(data, None)
+                expects_more = self._on_frame(data, None)
                 # A small packet is usually alone, and looking for the next one would delay the answer.
                 return (expects_more or to_the_end or len(data) > STREAMING_PACKET_BYTES) and not self._is_paused
-            self._take_chunk_or_header(data)
+            self._handle_chunk_or_header(data)
         except ProtocolViolation as violation:
             self._refuse(violation)
         return not self._is_paused
 
-    def _take_chunk_or_header(self, packet: bytes) -> None:
+    def _handle_chunk_or_header(self, packet: bytes) -> None:
         """Handle a packet that is not a whole frame: a chunk, the header of a large frame, or a control packet."""
         if self._missing_bytes:
-            self._take_chunk(packet)
+            self._handle_chunk(packet)
             return
         if len(packet) < _HEADER.size:
             raise ProtocolViolation("malformed_frame", "a packet is not a valid frame")
         _, kind, data_bytes, attachment_bytes, number = _HEADER.unpack_from(packet)
         if kind not in (IN_CHUNKS, IN_MEMORY):
-            self._take_control(kind, number, packet[_HEADER.size :])
+            self._on_control(kind, number, packet[_HEADER.size :])
             return
         if not 0 < data_bytes <= MAX_PART_BYTES or attachment_bytes > MAX_PART_BYTES:
             raise ProtocolViolation(
@@ -235,21 +240,21 @@ class PacketReader:
             self._missing_bytes = data_bytes + attachment_bytes
             self._attachment_bytes = attachment_bytes
         elif self._memory is not None:
-            self._take_from_memory(self._memory, number, data_bytes, attachment_bytes)
+            self._read_from_memory(self._memory, number, data_bytes, attachment_bytes)
         else:
             raise ProtocolViolation("malformed_frame", "a frame refers to shared memory that the peer never sent")
 
-    def _take_from_memory(self, memory: SharedMemoryReader, slot: int, data_bytes: int, attachment_bytes: int) -> None:
+    def _read_from_memory(self, memory: SharedMemoryReader, slot: int, data_bytes: int, attachment_bytes: int) -> None:
         # Copy the frame before decoding it, because the sender could change it meanwhile.
         data = memory.copy(slot, data_bytes, attachment_bytes)
         if attachment_bytes:
             # A receiver that needs the attachment for longer keeps a view of it, or copies it.
-            self._take_frame(data, memory.lend(slot, attachment_bytes))
+            self._on_frame(data, memory.lend(slot, attachment_bytes))
         else:
             memory.free(slot)
-            self._take_frame(data, None)
+            self._on_frame(data, None)
 
-    def _take_chunk(self, packet: bytes) -> None:
+    def _handle_chunk(self, packet: bytes) -> None:
         self._missing_bytes -= len(packet)
         self._chunks.append(packet)
         if self._missing_bytes > 0:
@@ -259,7 +264,7 @@ class PacketReader:
         if self._missing_bytes:
             raise ProtocolViolation("malformed_frame", "invalid packet: a chunk is longer than the rest of its frame")
         attachment_start = len(whole) - self._attachment_bytes
-        self._take_frame(whole[:attachment_start], whole[attachment_start:] if self._attachment_bytes else None)
+        self._on_frame(whole[:attachment_start], whole[attachment_start:] if self._attachment_bytes else None)
 
 
 class PacketWriter:
@@ -274,7 +279,7 @@ class PacketWriter:
         self._loop = loop
         self._connection = connection
         self._socket_send = connection.send
-        self._broken = broken
+        self._on_broken = broken
         self._is_broken = False
         self._memory: SharedMemoryWriter | None = None
         # The packets for which the socket had no room.
@@ -297,7 +302,7 @@ class PacketWriter:
             memory = SharedMemoryWriter()
         try:
             descriptors = [memory.descriptor] if memory is not None else []
-            socket.send_fds(self._connection, [packet or _HEADER.pack(0, MEMORY, 0, 0, 0)], descriptors)
+            socket.send_fds(self._connection, [packet or _control_header(MEMORY)], descriptors)
         except OSError:
             self.give_up()
         finally:
@@ -358,7 +363,7 @@ class PacketWriter:
         """Stop using the connection. The owner may be sending now, so it is notified in the loop's next iteration."""
         if not self._is_broken:
             self._is_broken = True
-            self._loop.call_soon(self._broken)
+            self._loop.call_soon(self._on_broken)
 
     def close(self) -> None:
         """Drop the waiting packets. The owner closes the connection."""
@@ -450,7 +455,7 @@ class _IncomingUnix(IncomingConnection):
     """A connection from another process, from its first packet on.
 
     This class has the handshake and the packets. The base class has what TLS needs too: it admits the peer
-    (``_admit``), passes frames on (``_take_frame``), waits for markers (``_wait_for``), and ends the connection
+    (``_admit``), passes frames on (``_on_frame``), waits for markers (``_pause_until_marker``), and ends the connection
     (``end``).
     """
 
@@ -482,7 +487,7 @@ class _IncomingUnix(IncomingConnection):
         self._pid = pid
         self._connection = connection
         self._subscribers = subscribers
-        self._reader = PacketReader(connection, None, self._take_frame, self._take_control, self._refuse, self.end)
+        self._reader = PacketReader(connection, None, self._on_frame, self._on_control, self._refuse, self.end)
         # The writer is created when the first published message is sent to this peer.
         self._writer: PacketWriter | None = None
         self._has_subscribed = False
@@ -582,9 +587,9 @@ class _IncomingUnix(IncomingConnection):
         """Read all packets that have arrived."""
         self._reader.read_all()
 
-    def _take_control(self, kind: int, number: int, topic: bytes) -> None:
+    def _on_control(self, kind: int, number: int, topic: bytes) -> None:
         if kind == WAIT:
-            self._wait_for(number)
+            self._pause_until_marker(number)
         elif kind in (SUBSCRIBE, UNSUBSCRIBE):
             self._has_subscribed = True
             self._subscribers.take(self, topic, wants=kind == SUBSCRIBE)
@@ -642,10 +647,10 @@ class UnixConnection:
         calls none of them after ``close``.
         """
         self._loop = loop
-        self._welcomed = welcomed
-        self._caught_up = caught_up
-        self._ended = ended
-        self._take_published: Callable[[bytes], None] | None = None
+        self._on_welcome = welcomed
+        self._on_caught_up = caught_up
+        self._on_end = ended
+        self._on_published: Callable[[bytes], None] | None = None
         self._sends_frames = sends_frames
         connection = packet_socket()
         try:
@@ -683,9 +688,9 @@ class UnixConnection:
         """Read the listener's control messages, and detect the end of the connection."""
         packet = self._receive_packet()
         if packet == WELCOME:
-            self._welcomed()
+            self._on_welcome()
         elif packet == CAUGHT_UP:
-            self._caught_up()
+            self._on_caught_up()
         else:
             self._writer.give_up()
 
@@ -698,7 +703,7 @@ class UnixConnection:
     def _notify_ended(self) -> None:
         if self._connection.fileno() >= 0:
             self.close()
-            self._ended()
+            self._on_end()
 
     def close(self) -> None:
         """Close the connection.
@@ -712,22 +717,22 @@ class UnixConnection:
 
     def wait_for(self, marker: int) -> bool:
         """Make the peer read later frames only after this marker, which is sent over ZeroMQ."""
-        return self._writer.send_packet(_HEADER.pack(0, WAIT, 0, 0, marker))
+        return self._writer.send_packet(_control_header(WAIT, marker))
 
     # -- subscriptions -------------------------------------------------------------------------------------------------
 
     def receive_published(self, take: Callable[[bytes], None]) -> None:
         """Use the accepted connection only for subscriptions. ``take`` gets the published messages."""
-        self._take_published = take
+        self._on_published = take
         self._loop.add_reader(self._connection.fileno(), self._read_first_published)
 
     def subscribe(self, topic: bytes) -> None:
         """Subscribe to a topic."""
-        self._writer.send_packet(_HEADER.pack(0, SUBSCRIBE, 0, 0, 0) + topic)
+        self._writer.send_packet(_control_header(SUBSCRIBE) + topic)
 
     def unsubscribe(self, topic: bytes) -> None:
         """End the subscription to a topic."""
-        self._writer.send_packet(_HEADER.pack(0, UNSUBSCRIBE, 0, 0, 0) + topic)
+        self._writer.send_packet(_control_header(UNSUBSCRIBE) + topic)
 
     def _read_first_published(self) -> None:
         """Read the first packet, which has the descriptor of the publisher's shared memory."""
@@ -745,18 +750,18 @@ class UnixConnection:
         reader = PacketReader(
             self._connection,
             memory,
-            self._take_frame,
-            self._take_control,
+            self._on_frame,
+            self._on_control,
             lambda _: self._notify_ended(),
             self._notify_ended,
         )
         self._loop.add_reader(self._connection.fileno(), reader.read)
 
-    def _take_frame(self, data: bytes, _attachment: object) -> None:
-        if self._take_published is not None:
-            self._take_published(data)
+    def _on_frame(self, data: bytes, _attachment: object) -> None:
+        if self._on_published is not None:
+            self._on_published(data)
 
-    def _take_control(self, kind: int, _number: int, _rest: bytes) -> None:
+    def _on_control(self, kind: int, _number: int, _rest: bytes) -> None:
         raise ProtocolViolation("malformed_frame", f"received a packet of the unknown kind {kind} on a Unix socket")
 
 

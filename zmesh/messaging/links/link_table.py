@@ -82,7 +82,7 @@ class LinkTable:
         self._awake: dict[Link, None] = {}
         # These are the awake links that ``tick`` visits. The other awake links are connected and idle. They *rest*,
         # which means that ``tick`` skips them until their next deadline.
-        self._busy: dict[Link, None] = {}
+        self._ticking: dict[Link, None] = {}
         # This heap has (deadline, node id). ``_rests_until`` has the earliest entry of each node.
         self._rest_deadlines: list[tuple[float, str]] = []
         self._rests_until: dict[str, float] = {}
@@ -94,7 +94,7 @@ class LinkTable:
 
         # The inbound session of a closed link is kept, to detect duplicates if its peer returns.
         self._closed_sessions: dict[str, InboundSession] = {}
-        self._last_session = runtime.incarnation - 1
+        self._last_session_number = runtime.incarnation - 1
         self._clocks = PeerClocks(runtime, self.get)
         # A preamble is a callback that sends records ahead of a link's next one (see ``Outbox.set_preamble``). This
         # flag stays false until any link has had one, so that publishing can skip the search for preambles.
@@ -138,7 +138,7 @@ class LinkTable:
 
     def is_connecting(self, opened_since: float, used_since: float) -> bool:
         """Whether messages are waiting for a new connection. ``Link.awaits_connection`` explains the arguments."""
-        for link in self._busy:
+        for link in self._ticking:
             if link.connection.connecting_since is not None and link.awaits_connection(opened_since, used_since):
                 return True
         return False
@@ -159,12 +159,12 @@ class LinkTable:
         # Session numbers must increase, even across restarts. So this counter starts at the node's incarnation, which
         # is based on the process's start time. If each session took the current time instead, and the clock were then
         # set back, the next process could start with a lower number.
-        self._last_session += 1
+        self._last_session_number += 1
         inbound = self._closed_sessions.get(node_id)
         if inbound is not None and inbound.number < incarnation:
             inbound.is_over = True
         address = self._addresses.get(node_id)
-        link = Link(self, node_id, incarnation, self._last_session, address, inbound)
+        link = Link(self, node_id, incarnation, self._last_session_number, address, inbound)
         self.by_node[node_id] = link
         if inbound is not None and inbound.number and not inbound.is_over:
             # This node has closed its previous link, but the peer may not know that. Send a no-op record to announce
@@ -250,7 +250,7 @@ class LinkTable:
         link = self.by_node.get(node_id)
         # Nearly all frames belong to the current session of an existing link. The others may begin or end a session.
         if link is None or frame.sender_session != link.inbound.number or frame.flags & FLAG_RESET:
-            link = self._link_of(str(node_id), frame)
+            link = self._match_frame_to_link(str(node_id), frame)
             if link is None:
                 return False
         # If the peer's clock was reported as differing from this machine's, check whether it still does.
@@ -272,7 +272,7 @@ class LinkTable:
         """Count a frame that violates the protocol, and report the violation as an incident."""
         self.runtime.refuse(node_id, violation)
 
-    def _link_of(self, node_id: str, frame: Frame) -> Link | None:
+    def _match_frame_to_link(self, node_id: str, frame: Frame) -> Link | None:
         """Return the link that a frame belongs to, or None if its session has ended (docs/spec/03, section 3)."""
         link = self.link_to_node(node_id)
         sender_session = frame.sender_session
@@ -323,7 +323,10 @@ class LinkTable:
         self._links_owing_ack = {}
         now = self.runtime.clock()
         for link in unsettled:
-            if link.closed is None and not link.settle(now):
+            if link.closed is not None:
+                continue
+            is_settled = link.settle(now)
+            if not is_settled:
                 self.settle_later(link)
 
     # -- time ----------------------------------------------------------------------------------------------------------
@@ -333,7 +336,7 @@ class LinkTable:
         link = self.by_node.get(node_id)
         if link is not None:
             link.is_resting = False
-            self._awake[link] = self._busy[link] = None
+            self._awake[link] = self._ticking[link] = None
         self._timers.wake(TimerGroup.MESSAGES)
         if node_id not in self._addresses:
             self._finder.want(node_id)
@@ -346,11 +349,11 @@ class LinkTable:
         """Run the timers of the links that have pending work, or whose deadline has come. Returns the next deadline."""
         self._resume_due_links(now)
         next_deadline = inf
-        for link in list(self._busy):
+        for link in list(self._ticking):
             due = link.handle_timeout(now) if link.closed is None else inf
             if due == inf:
                 self._awake.pop(link, None)
-                self._busy.pop(link, None)
+                self._ticking.pop(link, None)
             elif link.node_id not in self._addresses:
                 due = min(due, self._finder.want(link.node_id))
             elif link.is_reachable and link.is_idle() and link.sending.next_deadline() is None:
@@ -364,7 +367,7 @@ class LinkTable:
     def _let_rest(self, link: Link, until: float) -> None:
         """Make ``tick`` skip an idle link until the given time."""
         link.is_resting = True
-        del self._busy[link]
+        del self._ticking[link]
         if until < self._rests_until.get(link.node_id, inf):
             self._rests_until[link.node_id] = until
             heappush(self._rest_deadlines, (until, link.node_id))
@@ -380,7 +383,7 @@ class LinkTable:
             link = self.by_node.get(node_id)
             if link is not None and link.is_resting:
                 link.is_resting = False
-                self._busy[link] = None
+                self._ticking[link] = None
 
     # -- closing -------------------------------------------------------------------------------------------------------
 
@@ -390,7 +393,7 @@ class LinkTable:
         if link is not None:
             self._timers.wake()
             self._awake.pop(link, None)
-            self._busy.pop(link, None)
+            self._ticking.pop(link, None)
             self._rests_until.pop(node_id, None)
             # Rebuild the heap once most of its entries belong to closed links.
             if len(self._rest_deadlines) > 2 * len(self._rests_until):
@@ -451,14 +454,14 @@ class LinkTable:
             f"node {link.node_id} rejected this node's session: that node has restarted, or a message exceeded its "
             "size limit",
         )
-        return self._new_link(link.node_id, 0)  # The peer's incarnation is unknown until it responds.
+        return self._new_link(link.node_id, incarnation=0)  # The peer's incarnation is unknown until it responds.
 
     def set_incarnation(self, reason: str) -> None:
         """Restart all sessions, after this node's incarnation in ``runtime`` has increased.
 
         Unacknowledged messages fail with ``PeerLost(reason)``.
         """
-        self._last_session = max(self._last_session, self.runtime.incarnation - 1)
+        self._last_session_number = max(self._last_session_number, self.runtime.incarnation - 1)
         for node_id in list(self.by_node):
             self.close(node_id, reason)
             self.renew(node_id)
@@ -471,7 +474,7 @@ class LinkTable:
             link.leave(PeerLost("this node has left the mesh"))
         self.by_node.clear()
         self._awake.clear()
-        self._busy.clear()
+        self._ticking.clear()
         # Forget the addresses, so that a link that is created later cannot connect.
         self._addresses.clear()
 
@@ -492,7 +495,7 @@ class AddressFinder:
     def want(self, node_id: str) -> float:
         """Request a node's address, unless that was done recently. Returns the earliest time of the next request."""
         now = self._clock()
-        search = self._searches.setdefault(node_id, _AddressSearch(now, 0.0))
+        search = self._searches.setdefault(node_id, _AddressSearch(again_at=now, wait_s=0.0))
         if now >= search.again_at:
             search.wait_s = SEARCH_BACKOFF.longer(search.wait_s)
             search.again_at = now + search.wait_s

@@ -38,7 +38,7 @@ T = TypeVar("T")
 # This outcome means that the receiver's log of lost messages no longer reaches back to the message.
 FORGOTTEN: Final = "forgotten"
 # No record has this number. Asking for its outcome tests whether a peer supports ranges, and is answered at once.
-_PROBE_NUMBER: Final = 0
+_RANGE_SUPPORT_PROBE: Final = 0
 # A session remembers this many refused messages, and forgets the oldest.
 MAX_REFUSED: Final = 10_000
 # The last record numbers of this many ended sessions are remembered.
@@ -221,7 +221,7 @@ class DeliveryStatus:
         """Request the outcomes of these messages, with one request per range. The ``listeners`` get the answers."""
         if outbox not in self._supports_ranges:
             self._supports_ranges[outbox] = False
-            outbox.send_control(AskOutcome(_PROBE_NUMBER, count=1))
+            outbox.send_control(AskOutcome(_RANGE_SUPPORT_PROBE, count=1))
         if not self._supports_ranges[outbox]:
             for number in numbers:
                 outbox.request_outcome(number)
@@ -303,9 +303,8 @@ class DeliveryStatus:
         """Report at once which of these messages were handled, and the outcomes of the others when they are known."""
         origin = outbox.origin
         losses = self._runtime.losses
-        if not numbers.start:
-            # The number 0 is the peer's probe for the support of ranges (see ``ask``).
-            _report_handled(outbox, [_PROBE_NUMBER])
+        if numbers.start == _RANGE_SUPPORT_PROBE:
+            _report_handled(outbox, [_RANGE_SUPPORT_PROBE])
         elif self._access_check.is_empty and losses.log.is_clear_from(origin.id_prefix, numbers.start):
             # None of the messages is lost or awaits authorization. So each one has been handled, unless it is still
             # queued or in a running handler.

@@ -63,7 +63,7 @@ class Backlog:
         self._pressure: MailboxBackpressure[Outbox] = MailboxBackpressure(limits.limit, limits.limit_bytes)
         self._limit = limits.limit
         self._limit_bytes = limits.limit_bytes
-        self.held = self._pressure.held  # These senders are paused.
+        self.held_senders = self._pressure.held
         self.on_ready: Callable[[], None] | None = None
 
     def __bool__(self) -> bool:
@@ -131,12 +131,12 @@ class Backlog:
             # Only count the messages. No sender is named, so none is paused until ``apply_limit``.
             self._pressure.arrived(None, batch.left, batch.left * batch.credit_bytes, batch.priority)
         if batch.uses_link_credit and not batch.is_buffered:
-            self._buffered_bytes.move(remainder)
+            self._buffered_bytes.buffer_batch(remainder)
 
     def apply_limit(self, batch: Batch) -> None:
         """Drop messages, or make their sender wait, if ``put_back`` has just filled the mailbox."""
         if self._overflow is not BLOCK:
-            self._drop_excess(None)
+            self._drop_excess(newest=None)
         elif batch.origin is not None and not batch.is_durable:
             # ``put_back`` has counted the messages already, so this only checks whether the mailbox is full.
             self._notify_senders(self._pressure.arrived(batch.origin.outbox, count=0, size=0))
@@ -159,7 +159,7 @@ class Backlog:
         self._queue.discard(batch.priority, batch)
         self._node_index.remove(batch)
 
-    def take_out(self, batch: Batch, count: int) -> list[ReceivedMessage]:
+    def take_last(self, batch: Batch, count: int) -> list[ReceivedMessage]:
         """Remove the last ``count`` messages of a batch, which another agent will handle, and return their credit."""
         if count == batch.left:
             self.discard(batch)
@@ -214,7 +214,7 @@ class Backlog:
     def drop_unwanted(self, now: float) -> None:
         """Drop the batches that have expired, or whose requests nobody waits for. Durable messages stay."""
         candidates = (batch for batch in self._queue if batch.deadline is not None or batch.reply_to is not None)
-        unwanted = [batch for batch in candidates if not batch.is_durable and batch.is_useless(now)]
+        unwanted = [batch for batch in candidates if not batch.is_durable and batch.is_unwanted(now)]
         for batch in unwanted:
             count = batch.left
             self.discard(batch)
@@ -246,17 +246,22 @@ class Backlog:
             messages = list(batch.messages)
             batch.messages = iter(messages)
             if messages and messages[0].retained:
-                refused = [message for message in messages if not is_allowed(message)]
-                if refused:
-                    # Move the refused messages to the end, from where ``take_out`` removes them.
-                    batch.messages = iter([*filter(is_allowed, messages), *refused])
-                    for message in self.take_out(batch, len(refused)):
-                        self._reporter.drop_refused(replace(batch, messages=iter([message])))
+                self._refuse_retained(batch, messages, is_allowed)
             elif messages and not is_allowed(messages[0]):
                 self.discard(batch)
                 self.stop_counting(batch, len(messages))
-                # ``refused`` reports the messages, and returns their number.
-                self.return_credit(batch, self._reporter.drop_refused(batch))
+                refused_count = self._reporter.drop_refused(batch)
+                self.return_credit(batch, refused_count)
+
+    def _refuse_retained(
+        self, batch: Batch, messages: list[ReceivedMessage], is_allowed: Callable[[ReceivedMessage], bool]
+    ) -> None:
+        refused = [message for message in messages if not is_allowed(message)]
+        if refused:
+            # Move the refused messages to the end, from where ``take_last`` removes them.
+            batch.messages = iter([*filter(is_allowed, messages), *refused])
+            for message in self.take_last(batch, len(refused)):
+                self._reporter.drop_refused(replace(batch, messages=iter([message])))
 
     def close(self) -> list[Batch]:
         """Take all batches, and release all held senders."""
@@ -282,7 +287,7 @@ class Backlog:
         for batch in self._queue:
             is_from_sender = batch.origin is not None and batch.origin.outbox is outbox
             if is_from_sender and not batch.is_durable and not batch.is_buffered:
-                self._buffered_bytes.move(batch)
+                self._buffered_bytes.buffer_batch(batch)
 
     def _drop_excess(self, newest: Batch | None) -> None:
         """Drop messages above the limit, lowest priority first. The batch ``newest`` holds no credit yet."""
@@ -349,13 +354,13 @@ class BufferedBytes:
             self.by_window[credit_window] = buffered + size
         return self._limit - buffered
 
-    def hold(self, credit_window: CreditWindow, size: int) -> None:
+    def adjust_kept_credit(self, credit_window: CreditWindow, size: int) -> None:
         """Add ``size`` bytes, which may be negative, to the credit that messages hold because the buffer is full."""
         kept = self._kept_credit.pop(credit_window, 0) + size
         if kept:
             self._kept_credit[credit_window] = kept
 
-    def is_scarce(self, credit_window: CreditWindow, size: int) -> bool:
+    def exceeds_credit_share(self, credit_window: CreditWindow, size: int) -> bool:
         """Whether an agent would take too much of a link's credit by holding ``size`` bytes.
 
         Once the buffer is full, messages must keep their credit. Each agent may then hold a quarter of the credit that
@@ -369,7 +374,7 @@ class BufferedBytes:
         """Whether half of the room is used. Senders must then wait for every agent that has messages waiting."""
         return self.by_window.get(credit_window, 0) >= self._limit // 2
 
-    def move(self, batch: Batch) -> None:
+    def buffer_batch(self, batch: Batch) -> None:
         """Buffer a batch that holds credit, and give its credit back."""
         size = batch.left * batch.credit_bytes
         if self.reserve(batch.credit_window, size):

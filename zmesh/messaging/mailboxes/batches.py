@@ -79,7 +79,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
     def is_wanted(self, message: ReceivedMessage) -> bool:
         return self.lost is None and (self.cancelled is None or message._number not in self.cancelled)
 
-    def is_useless(self, now: float) -> bool:
+    def is_unwanted(self, now: float) -> bool:
         """Whether all messages that are left have expired, or are requests that nobody waits for."""
         if self.lost is not None or (self.deadline is not None and now > self.deadline):
             return True

@@ -253,7 +253,7 @@ class Mailbox:
             holding_credit = self._start(batch)
             if self._batches.length:
                 self.backlog.apply_limit(batch)
-            elif self.backlog.held:  # Some senders are under backpressure: tell them that they may send more.
+            elif self.backlog.held_senders:  # Some senders are under backpressure: tell them that they may send more.
                 self.backlog.passed(batch, count)
         return 0 if batch.credit_window is UNMETERED else holding_credit
 
@@ -383,7 +383,7 @@ class Mailbox:
                 return 0
         elif batch.uses_link_credit:
             self._held_credit_bytes += batch.credit_bytes
-            self._running_buffer.hold(batch.credit_window, batch.credit_bytes)
+            self._running_buffer.adjust_kept_credit(batch.credit_window, batch.credit_bytes)
         elif batch.credit_window is UNMETERED:
             self._unmetered_bytes += batch.credit_bytes
         else:
@@ -408,7 +408,7 @@ class Mailbox:
         else:
             if batch.uses_link_credit:
                 self._held_credit_bytes -= batch.credit_bytes
-                self._running_buffer.hold(batch.credit_window, -batch.credit_bytes)
+                self._running_buffer.adjust_kept_credit(batch.credit_window, -batch.credit_bytes)
             elif batch.credit_window is UNMETERED:
                 self._unmetered_bytes -= batch.credit_bytes
             else:
@@ -427,7 +427,9 @@ class Mailbox:
             return True
         if not self._suspended or not batch.uses_link_credit:
             return False
-        return self._running_buffer.is_scarce(batch.credit_window, self._held_credit_bytes + batch.credit_bytes)
+        return self._running_buffer.exceeds_credit_share(
+            batch.credit_window, self._held_credit_bytes + batch.credit_bytes
+        )
 
     def _report_handled(self, batch: Batch, before: int) -> None:
         """Report which messages of a batch have just been handled. Their senders may be waiting in ``handled()``.
@@ -533,7 +535,7 @@ class Mailbox:
                 call.mailbox = None
                 return
             handler = mailbox._handler
-            is_busy = mailbox._batches.length or mailbox._is_saturated or mailbox.backlog.held
+            is_busy = mailbox._batches.length or mailbox._is_saturated or mailbox.backlog.held_senders
             if is_busy or (node_id, message.from_agent, message.to_agent) not in admitted:
                 call.mailbox = None
                 return
@@ -883,7 +885,7 @@ class Mailbox:
             remaining = list(batch.messages)
             batch.messages = iter(remaining)
             if remaining and remaining[0]._group is not None:
-                messages = self.backlog.take_out(batch, min(batch.left, batch.end - first))
+                messages = self.backlog.take_last(batch, min(batch.left, batch.end - first))
                 self._watched.lost(messages, LossCause.OVERFLOW, "its member was stalled")
 
     def make_multiplexed(self) -> None:
@@ -916,7 +918,7 @@ class Mailbox:
         """Remove the waiting messages that need no answer, for another process. Their senders see them as handled."""
         self.end_prefetch()
         batches = [batch for batch in self.backlog if batch.reply_to is None and not batch.is_durable]
-        taken = [message for batch in batches for message in self.backlog.take_out(batch, batch.left)]
+        taken = [message for batch in batches for message in self.backlog.take_last(batch, batch.left)]
         for message in taken:
             self._watched.ended(message)
         return taken

@@ -292,10 +292,10 @@ class MailboxBackpressure(Generic[S]):
         self.queued = 0
         self.queued_bytes = 0
         # These count only the waiting messages with a priority above NORMAL.
-        self._urgent = self._urgent_bytes = 0
+        self._urgent_count = self._urgent_bytes = 0
         # The waiting messages had this average size when the last one arrived.
         self._average_bytes = 1
-        self._allot_at = limit // 2  # While more messages wait than this, ``allot_room`` has nothing to do.
+        self._allot_threshold = limit // 2  # While more messages wait than this, ``allot_room`` has nothing to do.
         # These senders have been told to wait. Other classes may read the dictionary, but must not change it.
         self.held: dict[S, _HeldSource] = {}
 
@@ -320,11 +320,11 @@ class MailboxBackpressure(Generic[S]):
         if size:
             self._average_bytes = max(1, self.queued_bytes // self.queued)
         if priority > NORMAL:
-            self._urgent += count
+            self._urgent_count += count
             self._urgent_bytes += size
         if source is None:
             return []
-        self._allot_at = self._limit // 2
+        self._allot_threshold = self._limit // 2
         held = self.held.get(source)
         if held is not None:
             held.granted = max(0, held.granted - count)
@@ -332,20 +332,20 @@ class MailboxBackpressure(Generic[S]):
             return []
         level = CRITICAL if self._is_full_of_urgent else NORMAL
         if held is None:
-            held = self.held[source] = _HeldSource(level, 0)
+            held = self.held[source] = _HeldSource(level, granted=0)
         elif held.level >= level:
             return []
         held.level = level
-        return [SenderAllowance(source, level, 0)]
+        return [SenderAllowance(source, level, allowance=0)]
 
     def departed(self, count: int, size: int, priority: int = NORMAL) -> list[SenderAllowance[S]]:
         """Remove messages that no longer wait here."""
         self.queued -= count
         self.queued_bytes -= size
         if priority > NORMAL:
-            self._urgent -= count
+            self._urgent_count -= count
             self._urgent_bytes -= size
-        if self.queued > self._allot_at:
+        if self.queued > self._allot_threshold:
             return []
         if self.queued < 0 or self.queued_bytes < 0:
             check(False, "flow control released more messages than were received")
@@ -364,17 +364,17 @@ class MailboxBackpressure(Generic[S]):
 
     def free(self) -> list[SenderAllowance[S]]:
         """Release all senders: the mailbox is closed."""
-        updates = [SenderAllowance(source, CRITICAL, None) for source in self.held]
+        updates = [SenderAllowance(source, CRITICAL, allowance=None) for source in self.held]
         self.held.clear()
         return updates
 
     def forget(self, source: S) -> None:
         self.held.pop(source, None)
-        self._allot_at = self._limit // 2
+        self._allot_threshold = self._limit // 2
 
     @property
     def _is_full_of_urgent(self) -> bool:
-        return self._urgent * 4 >= self._limit or self._urgent_bytes * 4 >= self._limit_bytes
+        return self._urgent_count * 4 >= self._limit or self._urgent_bytes * 4 >= self._limit_bytes
 
     def allot_room(self) -> list[SenderAllowance[S]]:
         """Divide the free room among the held senders. One that still has more than half of its share gets nothing."""
@@ -385,7 +385,7 @@ class MailboxBackpressure(Generic[S]):
             has_over_half_left = held.granted * 2 > allotment
             if not self.queued and has_over_half_left:
                 del self.held[source]
-                updates.append(SenderAllowance(source, CRITICAL, None))
+                updates.append(SenderAllowance(source, CRITICAL, allowance=None))
             elif not has_over_half_left or held.level > NORMAL:
                 more = max(0, allotment - held.granted)
                 held.granted = held.granted + more
@@ -394,5 +394,5 @@ class MailboxBackpressure(Generic[S]):
         # No sender needs an update until its share has grown to twice its unused allowance. Compute the queue length at
         # which that first happens, so that ``departed`` can skip this method until then.
         least = min((held.granted for held in self.held.values()), default=0)
-        self._allot_at = max(0, min(self._limit // 2, self._limit - 2 * least * len(self.held)))
+        self._allot_threshold = max(0, min(self._limit // 2, self._limit - 2 * least * len(self.held)))
         return updates

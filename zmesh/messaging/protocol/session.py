@@ -89,6 +89,8 @@ class Reassembly:
         return buffer.getvalue()
 
 
+# -- receiving ---------------------------------------------------------------------------------------------------------
+
 # An acknowledgement is delayed for this long, so that a reply can carry it. All these delays stay well below 0.2 s.
 # After that long without an ack, a sender probes its peer, and its load balancing may count the peer as *late*.
 ACK_DELAY_S: Final = 0.001
@@ -126,9 +128,9 @@ class ReceiveSession:
 
     __slots__ = (
         "_ack_at_once_bytes",
-        "_rewind",
-        "_rewound_at",
+        "_last_rewind_from",
         "_unreported_bytes",
+        "_wants_rewind",
         "ack_at",
         "consumed_bytes",
         "expected",
@@ -145,9 +147,9 @@ class ReceiveSession:
         self.consumed_bytes = 0
         self._unreported_bytes = 0  # Handlers have taken this much since the last acknowledgement.
         # If true, the next acknowledgement asks the peer to *rewind*: to resend everything from ``expected`` on.
-        self._rewind = False
+        self._wants_rewind = False
         # ``expected`` had this value when a rewind was last requested.
-        self._rewound_at = 0
+        self._last_rewind_from = 0
         # An acknowledgement must be sent by this time. None means that there is nothing to acknowledge.
         self.ack_at: float | None = None
 
@@ -182,7 +184,7 @@ class ReceiveSession:
         A connection keeps the order of frames, so a record that is missing now is lost.
         """
         self.ack_at = now
-        self._rewind = sent_below > self.expected
+        self._wants_rewind = sent_below > self.expected
 
     def ack_wanted(self, now: float) -> None:
         """Acknowledge the last frame at once, because its sender waits for that."""
@@ -209,8 +211,8 @@ class ReceiveSession:
 
     def take_ack(self) -> tuple[int, int, bool]:
         """Return ``(ack, limit, rewind)`` for a frame that is about to be sent, and stop the acknowledgement timer."""
-        rewind = self._rewind
-        self._rewind = False
+        rewind = self._wants_rewind
+        self._wants_rewind = False
         self._unreported_bytes = 0
         self.ack_at = None
         return self.expected, self.consumed_bytes + self.window, rewind
@@ -221,12 +223,14 @@ class ReceiveSession:
 
     def _ask_rewind(self, now: float) -> None:
         # Ask only once for each gap. Otherwise, every frame after the gap would request everything again.
-        if self._rewound_at == self.expected:
+        if self._last_rewind_from == self.expected:
             return
-        self._rewound_at = self.expected
-        self._rewind = True
+        self._last_rewind_from = self.expected
+        self._wants_rewind = True
         self.ack_at = now
 
+
+# -- sending -----------------------------------------------------------------------------------------------------------
 
 # The peer is probed after this long without an acknowledgement. That is many round trips on a LAN, and on a WAN it
 # costs at most an unnecessary probe.
@@ -411,7 +415,9 @@ class SendSession:
         return self._probe_at
 
 
-# Matching frames to sessions. Either side may have begun a new session without the other side knowing it yet.
+# -- matching frames to sessions ---------------------------------------------------------------------------------------
+#
+# Either side may have begun a new session without the other side knowing it yet.
 #
 # The two directions of a link are separate sessions. Each side numbers its sending sessions upwards, starting at its
 # incarnation, so that a new process has higher numbers than its predecessors. A frame names the sender's session, to

@@ -207,7 +207,7 @@ class CapabilityRoute:
     def _choose(self, options: SendOptions, trace: TraceHeaders | None) -> Route:
         """End the current streak, and choose the agent and the length of the next one. Returns its route."""
         self._end_streak()
-        destination, outbox = self._router.choose_open(self._capability, self._from_agent)
+        destination, outbox = self._router.choose_with_room(self._capability, self._from_agent)
         route = self._routes.get(destination)
         if route is None or route.outbox is not outbox or route.options != options or route.trace is not trace:
             route = message_route(outbox, self._from_agent, destination.agent_id, options, trace)

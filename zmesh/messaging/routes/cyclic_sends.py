@@ -85,7 +85,7 @@ class CyclicSender:
         began_at = clock()
 
         def has_blocked_senders() -> bool:
-            return bool(sender.backlog.held)
+            return bool(sender.backlog.held_senders)
 
         def is_deadlocked() -> bool:
             return self._limiter.graph.is_deadlocked(sender.agent_id, clock() - began_at)

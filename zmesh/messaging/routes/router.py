@@ -134,7 +134,7 @@ class Router:
         # The key is (capability, name of a node or machine).
         self._named_pools: dict[tuple[str, str], _Pool] = {}
         self._destinations: dict[tuple[int, str], Destination] = {}
-        self._sending: dict[Destination, None] = {}  # These destinations have unacknowledged messages.
+        self._awaiting_acks: dict[Destination, None] = {}
         self._open_breakers: dict[Destination, None] = {}  # The circuit breakers of these are open or half-open.
         self.slow_peers = SlowPeerDetector(runtime, links)
         # The timers sleep while the node is idle. Each choice wakes them, so that a late node is noticed.
@@ -157,7 +157,7 @@ class Router:
         else:
             candidates = pool.candidates
         if self._open_breakers:
-            candidates = self._admitted(pool, candidates)
+            candidates = self._without_open_breakers(pool, candidates)
         if excluding:
             candidates = [candidate for candidate in candidates if candidate not in excluding]
             if not candidates:
@@ -167,7 +167,7 @@ class Router:
         # Strategies that choose by key still use a late node on the first attempt, so that a short delay does not move
         # the key to another agent.
         if self.slow_peers.nodes and (excluding or choice not in KEYED):
-            candidates = self._punctual(pool, candidates)
+            candidates = self._without_late_nodes(pool, candidates)
             # A retry after a late node must not change which agent the key sticks to.
             if choice == Choice.STICKY and any(tried.node_id in self.slow_peers.nodes for tried in excluding):
                 choice = Choice.LEAST_OUTSTANDING
@@ -187,7 +187,7 @@ class Router:
             pool, found = self._look_up(capability, node)
         else:
             found = pool.candidates
-        return self._admitted(pool, found) if self._open_breakers else found
+        return self._without_open_breakers(pool, found) if self._open_breakers else found
 
     def _look_up(self, capability: str, node: str | None) -> tuple[_Pool, Sequence[Destination]]:
         """Return the pool and the candidates of a capability, on the node or machine ``node`` if that is given.
@@ -197,7 +197,7 @@ class Router:
         if node is not None:
             return self._named_pool(capability, node)
         capable = self._registry.capable(checked_capability(capability))
-        found = self._destinations_of(self._allowed(capability, capable))
+        found = self._destinations_of(self._allowed_by_policy(capability, capable))
         # Create the pool only now, so that an unknown capability, which has raised above, leaves none behind.
         pool = self._pool(capability)
         pool.candidates = found
@@ -212,7 +212,7 @@ class Router:
             agents = (self._registry.agents_of(node_id)[agent_id] for agent_id, node_id, _ in capable)
             if any(ACTOR_KEY in agent.metadata for agent in agents):
                 raise UsageError(f"{capability} belongs to an actor, whose key decides where it runs: name no node")
-            pool.candidates = self._destinations_of(self._allowed(capability, capable))
+            pool.candidates = self._destinations_of(self._allowed_by_policy(capability, capable))
             self._named_pools[capability, node] = pool
         return pool, pool.candidates
 
@@ -234,7 +234,7 @@ class Router:
         """The least busy member of a queue (group, name), except the publisher. Raises ``UnknownAgent``."""
         if not self._timers.woken & TimerGroup.MESSAGES:
             self._timers.wake(TimerGroup.MESSAGES)
-        if self._sending:
+        if self._awaiting_acks:
             self.settle()
         group, queue_name = queue
         pool = self._pools.get(queue) or self._pool(queue)
@@ -251,7 +251,7 @@ class Router:
         if not members:
             raise UnknownAgent(f"the queue group {queue_name!r} of group {group!r} has no subscribers left")
         if self.slow_peers.nodes:
-            members = self._punctual(pool, members)
+            members = self._without_late_nodes(pool, members)
         return pool.chooser.choose(members, Choice.LEAST_OUTSTANDING)
 
     def outstanding_in(self, queue: tuple[str, str]) -> int:
@@ -263,7 +263,7 @@ class Router:
         """Whether the last ``choose_member`` had several candidates."""
         return len(self._pools[queue].candidates or ()) > 1
 
-    def _allowed(self, capability: str, found: list[tuple[int, str, int]]) -> list[tuple[int, str, int]]:
+    def _allowed_by_policy(self, capability: str, found: list[tuple[int, str, int]]) -> list[tuple[int, str, int]]:
         """Keep each (agent id, node, weight) whose node may offer the capability. Raises ``UnknownAgent``."""
         offered = [
             (agent_id, node_id, weight)
@@ -278,7 +278,7 @@ class Router:
             )
         return offered
 
-    def choose_open(self, capability: Capability, from_agent: int) -> tuple[Destination, Outbox]:
+    def choose_with_room(self, capability: Capability, from_agent: int) -> tuple[Destination, Outbox]:
         """Choose an agent for a message. Unless a key decides, prefer an agent whose link and mailbox have room."""
         chosen = self.choose(capability, from_agent)
         outbox = self.outbox_to(chosen)
@@ -350,7 +350,7 @@ class Router:
             found.append(destination)
         return found
 
-    def _admitted(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
+    def _without_open_breakers(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
         """The candidates whose breaker is not open. If all are open, the one that may be tried soonest."""
         now = self.clock()
         admitted = [candidate for candidate in candidates if candidate.breaker.admits(now)]
@@ -362,7 +362,7 @@ class Router:
             pool.admitted = admitted
         return pool.admitted
 
-    def _punctual(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
+    def _without_late_nodes(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
         """Return the candidates whose node is not late, or all candidates if every node is late."""
         punctual = [candidate for candidate in candidates if candidate.node_id not in self.slow_peers.nodes]
         if not punctual:
@@ -406,7 +406,7 @@ class Router:
 
     def _refresh_loads(self, choice: Choice) -> None:
         """Bring the numbers up to date by which a load-aware strategy chooses."""
-        if self._sending:
+        if self._awaiting_acks:
             self.settle()
         if choice == Choice.POWER_OF_TWO:
             now = self.clock()
@@ -434,14 +434,14 @@ class Router:
         """Count messages that were sent to this agent. The last of them has the number ``last``."""
         destination.outstanding += count
         destination.sent.append((outbox, last, count))
-        self._sending[destination] = None
+        self._awaiting_acks[destination] = None
 
     def settle(self) -> None:
         """Subtract the messages that are acknowledged by now from the outstanding ones."""
-        for destination in list(self._sending):
+        for destination in list(self._awaiting_acks):
             destination.settle()
             if not destination.sent:
-                del self._sending[destination]
+                del self._awaiting_acks[destination]
 
     def mesh_changed(self) -> None:
         """Invalidate all candidates, and forget agents that are gone."""
@@ -456,7 +456,7 @@ class Router:
             if not self._registry.is_there(agent_id, node_id, destination.incarnation):
                 del self._destinations[agent_id, node_id]
                 self._open_breakers.pop(destination, None)
-                self._sending.pop(destination, None)
+                self._awaiting_acks.pop(destination, None)
 
     # -- views ---------------------------------------------------------------------------------------------------------
 
@@ -469,7 +469,7 @@ class Router:
         for agent in self._registry.agents(capability):
             agent_id = agent.agent_id
             node_id = agent.node_id
-            known = self._destinations.get((agent_id, node_id)) or Destination(agent_id, node_id, 0)
+            known = self._destinations.get((agent_id, node_id)) or Destination(agent_id, node_id, incarnation=0)
             if known.incarnation == 0:  # This agent was never a candidate, so its load is not tracked.
                 known.load = self._loads.load_of(agent_id, node_id)
             breaker = known.breaker.state(now).value

@@ -121,13 +121,13 @@ async def test_a_few_messages_go_one_by_one_and_many_in_stretches(
         network, asker = await three_on_two(mesh, workers)
         always_batch(network)
         chosen: list[Capability] = []
-        choose = Router.choose_open
+        choose = Router.choose_with_room
 
-        def choose_open(router: Router, capability: Capability, from_agent: int) -> Any:
+        def choose_with_room(router: Router, capability: Capability, from_agent: int) -> Any:
             chosen.append(capability)
             return choose(router, capability, from_agent)
 
-        monkeypatch.setattr(Router, "choose_open", choose_open)
+        monkeypatch.setattr(Router, "choose_with_room", choose_with_room)
         for _ in range(12):
             await asker.send(Capability(WORK, choice), b"x")
         await until(lambda: workers.got.total() == 12, "all have come")
