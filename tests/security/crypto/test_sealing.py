@@ -123,7 +123,7 @@ def test_a_seal_from_outside_the_life_of_its_certificate_is_refused(members, sea
     desk, lamp = members.locks["desk"].identity, members.locks["lamp"].identity
     times = iter([NOW, sealed_ms])  # to check the reader's certificate, and to date the seal
     sealer = Sealer(lambda: desk, verifier_of(desk), lambda name: lamp.certificate, lambda: next(times))
-    with pytest.raises(Refused, match="but the sender's certificate has another name"):
+    with pytest.raises(Refused, match="when the certificate of desk was not valid"):
         members.sealer("lamp").open(sealer.seal(DATA, ["lamp"], "notes"), "notes")
 
 

@@ -226,10 +226,13 @@ class Sealer:
             _, verified, _ = prove(envelope.certificate, identity.mesh_id, identity.authority_public)
         except CertificateRefused as refusal:
             raise Refused(f"the sender's certificate is invalid: {refusal}") from None
-        # Stored data can outlive its sender's certificate, which need only have been valid at the time of sealing. A
-        # time outside that period gets the same error as a wrong name.
-        is_in_time = verified.not_before_ms - CLOCK_GRACE_MS <= envelope.at_ms <= verified.not_after_ms
-        if verified.name != envelope.sender or not is_in_time:
+        # Stored data can outlive its sender's certificate, which need only have been valid at the time of sealing.
+        if not verified.not_before_ms - CLOCK_GRACE_MS <= envelope.at_ms <= verified.not_after_ms:
+            raise Refused(
+                f"the data was sealed (encrypted) at a time when the certificate of {verified.name} was not valid: "
+                "check that machine's clock"
+            )
+        if verified.name != envelope.sender:
             raise Refused(
                 f"the data claims to be signed and encrypted by {envelope.sender}, but the sender's certificate has "
                 "another name"
