@@ -220,7 +220,9 @@ async def test_a_running_machine_comes_back_from_nothing_under_another_host_name
         await (await desk.register_agent(7)).send(9, b"job", durable=True)
         join, _ = desk.invite(), Tokens(tmp_path / "old/default").make("robot", now_ms(), 3600)
         await asyncio.to_thread(back_up, tmp_path / "old", tmp_path / "b")
-        later = await desk.state.strong("count").put(b"2")
+        # A starting node writes a few keys itself, which would be enough to pass a single later revision.
+        for _ in range(30):
+            later = await desk.state.strong("count").put(b"2")
     shutil.rmtree(tmp_path / "old")
     monkeypatch.setattr("socket.gethostname", lambda: "spare")
     said = await asyncio.to_thread(run_here, "zmesh", "restore", str(tmp_path / "b"), "--json", home=tmp_path)
