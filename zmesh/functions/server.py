@@ -34,7 +34,7 @@ from zmesh.functions.middleware import CallInfo, MiddlewareChain
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import PinnedThread, ThreadPool, outcome_of, raise_as_failure
 from zmesh.messaging.mailboxes.handlers import (
-    EARLY_S,
+    DEADLINE_TOLERANCE_S,
     DeferredReply,
     OnDone,
     RunningHandler,
@@ -251,8 +251,8 @@ class FunctionServer:
         """
         if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
             # A cancellation counts as an error only if the call has timed out. The caller's timer may fire up to
-            # ``EARLY_S`` before the deadline on this node.
-            timeout_at = None if message._deadline is None else message._deadline - EARLY_S
+            # ``DEADLINE_TOLERANCE_S`` before the deadline on this node.
+            timeout_at = None if message._deadline is None else message._deadline - DEADLINE_TOLERANCE_S
             self.history.record(began, timeout_at)
         elif isinstance(error, self.raises):
             # A declared exception is a normal outcome.

@@ -239,7 +239,8 @@ class _Resolver:
             return FixedTuple(annotation, [self._resolve(arg, names) for arg in args])
 
         # Missing type arguments, as in a bare ``dict``, mean ``Any``.
-        first, second, *_ = (*args, Any, Any)
+        first = args[0] if args else Any
+        second = args[1] if len(args) > 1 else Any
         if cls is tuple or cls in _COLLECTIONS:
             items = Container(annotation, cls, _COLLECTIONS.get(cls, cls), self._resolve(first, names))
             if cls is abc.Iterable:

@@ -319,7 +319,7 @@ def test_the_log_has_no_warnings_of_libraries_unless_somebody_wants_them(tmp_pat
     code = """
 import logging, sys
 from zmesh.tools.commands import mcp as assistant
-async def serve(*_):
+async def serve(*_, **__):
     logger = logging.getLogger("zeroconf")
     logger.setLevel("WARNING")  # as zeroconf does
     logger.warning("no route")

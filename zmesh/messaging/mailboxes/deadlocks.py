@@ -67,7 +67,7 @@ class WaitGraph:
     def is_caller_awaited(self) -> bool:
         """Whether a suspended handler is known to wait for the current task."""
         # Only the caller matters here, so the call has no receivers.
-        call = _WaitingCall(_current_caller(), receivers=lambda: [])  # noqa: PIE807
+        call = _WaitingCall(_current_caller(), receivers=lambda: [])  # noqa: PIE807  # ``list`` would be obscure.
         return bool(self._blocking([call]))
 
     def is_blocked(self, agent_id: int) -> bool:

@@ -571,7 +571,7 @@ class Mailbox:
         self._starting_batch = None
         return self._track_suspended(call.batch, call)
 
-    async def _handle_backlog(self, handler: Handler, batch: Batch, call: RunningHandler) -> Batch:  # noqa: C901
+    async def _handle_backlog(self, handler: Handler, batch: Batch, call: RunningHandler) -> Batch:  # noqa: C901  # This is a hot path.
         """Reuse the task of a handler that has returned for waiting messages. Returns the batch of the last one.
 
         This saves creating a task per message. ``_start_backlog`` later handles whatever this loop leaves.

@@ -263,14 +263,14 @@ class StrongClient(StrongStore):
                     return result
 
                 # The store has refused the command because of its session.
-                if result.reason is CommandRefusalReason.TOO_MANY_UNANSWERED and request.sent == 1:
+                if result.reason is CommandRefusalReason.TOO_MANY_UNANSWERED and request.times_sent == 1:
                     # Wait until an earlier command is answered.
                     await asyncio.sleep(SESSION_RETRY_S)
                     continue
                 session.end()
                 # A command that was sent only once has had no effect, and is retried in a new session. If it was sent
                 # more often, an earlier copy may have been applied.
-                if request.sent > 1:
+                if request.times_sent > 1:
                     raise MinorityPartition(
                         "this node was disconnected for too long: the write may or may not have taken effect"
                     )
@@ -323,7 +323,7 @@ class StrongClient(StrongStore):
         async with self._reserve(self._downloads, int(size_digits), deadline):
             fetch = self._requests.submit(kind, request.data, deadline, has_large_result=True)
             data = await fetch.future
-        request.sent += fetch.sent
+        request.times_sent += fetch.times_sent
         return data
 
     @asynccontextmanager
