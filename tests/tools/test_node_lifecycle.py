@@ -375,8 +375,9 @@ def test_a_higher_level_hides_the_nodes_own_events(home: Path) -> None:
 
 @pytest.mark.slow
 def test_agents_that_join_are_shown_at_the_prompt(home: Path) -> None:
-    with node_here(home, "--name", "alpha"), node_on_a_terminal(home, "--name", "beta") as terminal:
-        terminal.expect(r"INFO zmesh.node: agent \d+ \(echo\) on alpha")
+    write_app(home)
+    with node_here(home, "--name", "alpha", "--agent", "app"), node_on_a_terminal(home, "--name", "beta") as terminal:
+        terminal.expect(r"INFO zmesh.node: agent \d+ \(.*whoami.*\) on alpha")
 
 
 def test_a_log_has_no_join_string(home: Path) -> None:

@@ -441,6 +441,25 @@ async def test_byte_level_value_arrives_after_a_short_outage_and_starts_no_store
 
 
 @simulated
+async def test_byte_level_value_arrives_after_an_outage_that_overflows_the_history(mesh):
+    a, b = await mesh.pair()
+    a.retain("level")
+    publisher = await a.register_agent()
+    came = []
+    await (await b.register_agent(handler=lambda each: came.append(each.payload))).join_group("level", last_values=True)
+    await publisher.publish("level", b"1")
+    await until(lambda: came == [b"1"], "the first value arrives")
+    with mesh.simulation.partition("b"):
+        await asyncio.sleep(8)
+        await publisher.publish("level", b"2")
+        for _ in range(100):
+            await publisher.publish("camera", bytes(500_000))
+        await asyncio.sleep(2)
+    await asyncio.sleep(25)
+    assert came == [b"1", b"2"]
+
+
+@simulated
 async def test_raw_values_stay_per_publisher_and_histories_stay_whole(mesh):
     a, b = await mesh.pair()
     a.retain("log", zmesh.Retention(last=3))
