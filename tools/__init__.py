@@ -16,7 +16,6 @@ it execute the command itself.
 - ``hang_watchdog.py``: interrupts user code that blocks the event loop for too long.
 - ``shutdown_watchdog.py``: ends a process whose shutdown hangs in user code.
 - ``subprocesses.py``: ends the subprocesses of user code when their node exits.
-- ``debugging.py``: lets pdb read the terminal, beside the prompt and in workers.
 - ``node_log.py``: the log of ``zmesh-node``.
 - ``node_events.py``: writes messages and changes of the mesh to that log.
 - ``store_process.py``: the process that runs the Raft replica beside ``--agent``.

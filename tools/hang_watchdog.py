@@ -32,7 +32,7 @@ from zmesh.base.process.tracebacks import calling_frame, is_user_file
 from zmesh.node.control.health import BLOCKED_CHECKS, blocked_loop_callbacks
 from zmesh.node.network import node_of
 from zmesh.node.own_record import REPLACEMENT_S
-from zmesh.tools.debugging import DEBUGGER_FILES
+from zmesh.tools.framework.debugging import DEBUGGER_FILES
 
 _log = logging.getLogger("zmesh.node")
 

@@ -36,7 +36,7 @@ def credit() -> tuple[Wait, Callable[[], None]]:
     return lambda: window.wait_for_room(100), lambda: window.update_credit(100)
 
 
-def room_in_a_mailbox(take_waiting: Any = lambda *_: []) -> tuple[Wait, Callable[[], None]]:
+def room_in_a_mailbox(take_waiting: Any = lambda mailbox, above: []) -> tuple[Wait, Callable[[], None]]:
     mailboxes = FullMailboxes()
     link: Any = SimpleNamespace(full_mailboxes={}, end_record_group=list, take_waiting=take_waiting)
     mailboxes.receive_control(link, AllowanceUpdate(9, 1, 0))

@@ -14,5 +14,6 @@ or JSON. A ``NetworkError`` ends it with one sentence and an exit code.
 - ``times.py``: parses points in time, such as ``tomorrow 9am``.
 - ``command_socket.py``: the path of a node's command socket, and checks of the process at its other end.
 - ``terminal.py``: line editing, reading standard input, and stopping on signals.
+- ``debugging.py``: lets pdb read the terminal, beside the prompt and in workers.
 - ``interrupts.py``: Ctrl-C while a program is being imported.
 """

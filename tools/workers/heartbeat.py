@@ -23,7 +23,7 @@ from typing import Final
 from zmesh import AgentNetwork
 from zmesh.base.interpreter.stacks import call_stacks, format_stack, source_lines
 from zmesh.base.system import open_memory_file, resident_bytes
-from zmesh.tools.debugging import DEBUGGER_FILES
+from zmesh.tools.framework.debugging import DEBUGGER_FILES
 from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.hang_watchdog import HANG_SIGNAL, MAX_BLOCK_S, HangWatchdog
 from zmesh.tools.workers.abandoned_threads import AbandonedThreads

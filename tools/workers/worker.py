@@ -34,8 +34,8 @@ from zmesh.base.process.forks import direct_descriptors, handled_signals
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.errors import ConfigurationError, NetworkError, check
 from zmesh.node.network import node_of
-from zmesh.tools.debugging import debugging_at_prompt
 from zmesh.tools.framework.console import Console, ExitCode, exit_code_of
+from zmesh.tools.framework.debugging import debugging_at_prompt
 from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.framework.terminal import StopRequest, cancel_and_wait, printing_above_prompt
 from zmesh.tools.node_agents import Application, load_application

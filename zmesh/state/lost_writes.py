@@ -202,7 +202,7 @@ class LostWrites:
         if copy is not None and (copy.is_replica or use.is_following(WHOLE_SHARD)):
             return missing_writes(number, copy.shard, seen)
 
-        # This node has no whole copy to compare with, so it looks only for its own writes. ``machine`` is the
+        # This node has no whole copy to compare with, so it looks only for its own writes. ``protocol`` is the
         # state machine of the replication protocol, and is None while the store is closed.
         protocol = self._store.replicator.machine
         last_write = protocol.last_dot(number) if protocol is not None else None

@@ -32,8 +32,8 @@ async def restart_after_every_step(call: CallInfo) -> AsyncIterator[None]:
 
     current = current_scope()
     if call.kind == "job" and current is not None:
-        # The job calls ``restart`` after storing an outcome. ``hand_over`` then puts the job back into the queue, with
-        # a grace period of 0 seconds.
+        # The job calls ``restart_for_test`` after storing an outcome. ``hand_over`` then puts the job back into the
+        # queue, with a grace period of 0 seconds.
         current.scope.attempt.is_replay_test = True
         current.scope.attempt.restart_for_test = partial(current.execution.hand_over, 0, waits_for_threads=False)
     yield

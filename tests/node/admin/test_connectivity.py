@@ -51,7 +51,7 @@ def test_all_members_of_an_earlier_version_are_named_once_a_node_is_relayed() ->
 
 def test_doctor_calls_only_a_proven_path_ok() -> None:
     check = DialCheck(reached_by=("desk",), failures={"a": "closed", "b": "closed"}, unanswered=("c",), outdated=())
-    findings = dial_findings(check, SimpleNamespace(is_client=False, relays=("a",)), served=["a"])
+    findings = dial_findings(check, SimpleNamespace(is_client=False, relays=("a",)), responding=["a"])
     assert [(each.text.split()[0], each.is_well) for each in findings] == [
         ("desk", True),
         ("a", True),

@@ -169,8 +169,8 @@ class Recipients:
             copies = dict(self._seal_copies(from_agent, group, copies, data))
             older_nodes = []
 
-        forbidden = {copy: content for copy, content in copies.items() if copy in plan.forbidden}
-        copies = {copy: content for copy, content in copies.items() if copy not in forbidden}
+        refused = {copy: content for copy, content in copies.items() if copy in plan.forbidden}
+        copies = {copy: content for copy, content in copies.items() if copy not in refused}
         if not (copies or older_nodes):
             raise UnknownAgent(
                 f"cannot publish a durable message to group {group!r}: it has no other subscriber that the policy "
@@ -184,12 +184,12 @@ class Recipients:
         member_copy_count = len(commits)
         may_have_durable_groups = options.encoding is not Encoding.BYTES and not options.is_sealed
         if may_have_durable_groups:
-            copy_for_unknown_groups = self._held.copy_for_later(from_agent, group, (*copies, *forbidden), len(data))
+            copy_for_unknown_groups = self._held.copy_for_later(from_agent, group, (*copies, *refused), len(data))
             if copy_for_unknown_groups:
                 commits.append(store(copy_for_unknown_groups, data))
-        if forbidden:
+        if refused:
             store_as_dead_letter = partial(self._durable.dead_letter_unsent, from_agent, group, options)
-            commits += starmap(store_as_dead_letter, forbidden.items())
+            commits += starmap(store_as_dead_letter, refused.items())
 
         # ``gather`` would cost two more iterations of the event loop.
         results = [await commits[0]] if len(commits) == 1 else await asyncio.gather(*commits)

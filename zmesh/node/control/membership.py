@@ -162,8 +162,8 @@ class MembershipDriver:
         self._readmit_at: dict[str, float] = {}
         # At this time, a neighbour last reported the same view as this node's.
         self._view_confirmed_ms = 0
-        # The next call of ``_save_members`` is due at this time.
-        self._save_members_at = self._clock()
+        # The next call of ``_record_contact`` is due at this time.
+        self._record_contact_at = self._clock()
         # Notices can be waiting for routes only if the mesh was small at some time since the last ``reconcile``.
         self._was_small = True
         self._saved_view_digest = 0
@@ -428,8 +428,8 @@ class MembershipDriver:
 
         # Store the members on disk now and then. A small mesh stores each new view, which a wide one has too often.
         is_new = view.is_small_mesh and view.digest != self._saved_view_digest
-        if self._save_members_at <= now or is_new:
-            self._save_members(now)
+        if self._record_contact_at <= now or is_new:
+            self._record_contact(now)
 
         # In a small mesh, notices wait for routes, so retry the missing ones. If the mesh has just become wide, those
         # notices need no route any more, and one last pass sends them.
@@ -456,14 +456,14 @@ class MembershipDriver:
         self.heard_ms.pop(node_id, None)
         self.plane_state.loads.pop(node_id, None)
 
-    def _save_members(self, now: float) -> None:
+    def _record_contact(self, now: float) -> None:
         """Store that this machine is connected to the mesh, and who the members are.
 
         The next node to start here can then tell whether the machine was offline, and may have missed revocations.
         """
         view = self.machine.view
         if len(view) > 1:
-            self._save_members_at = now + SAVE_MEMBERS_INTERVAL_S
+            self._record_contact_at = now + SAVE_MEMBERS_INTERVAL_S
             self.rulings.note_members(view.members.values() if view.digest != self._saved_view_digest else ())
             self._saved_view_digest = view.digest
 
@@ -676,7 +676,7 @@ class MembershipDriver:
     def leave(self) -> None:
         """Announce that this node leaves."""
         # Unless this is saved, the next node to start here would wait as if the machine had been offline.
-        self._save_members(self._clock())
+        self._record_contact(self._clock())
         self._perform(self.machine.leave(self._clock()))
 
     def close(self) -> None:

@@ -137,8 +137,8 @@ class RulingExchange:
         state = self.state
         own_id = self.state.own.node_id
         audience = state.view.ring_neighbours(own_id) if source else state.view.neighbours(own_id)
-        # ``beside`` are the neighbours that exchange heartbeats with this node. ``unconnected`` are those that this
-        # node neither monitors nor sends announcements to.
+        # ``heartbeat_partners`` are the neighbours that exchange heartbeats with this node. ``unconnected`` are those
+        # that this node neither monitors nor sends announcements to.
         for node_id in dict.fromkeys((*audience, *state.heartbeat_partners)):
             if node_id != source and node_id not in state.unconnected and self._reads_rulings(node_id):
                 state.send(node_id, RulingUpdate(self._store.digest, rulings))
@@ -162,8 +162,8 @@ class RulingExchange:
         for node_id, certificate in list(state.revoked.items()):
             if not self._store.revocation_of(certificate):
                 del state.revoked[node_id]
-        # ``lost`` has former members that were removed as dead, and may return. If a current member has taken the name
-        # of one, only the current member is checked.
+        # ``presumed_dead`` has former members that were removed as dead, and may return. If a current member has taken
+        # the name of one, only the current member is checked.
         known = {**state.presumed_dead, **state.view.members}
         for node_id, alive in known.items():
             if node_id != state.own.node_id and self._store.revocation_of(alive.certificate):

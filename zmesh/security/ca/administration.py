@@ -459,7 +459,7 @@ class Administration:
         members = self._verified_members(certificates)
         member = self._eligible_delegate(name, members)
         verified = member.verified
-        roles = self._rulings.role_changes().new_roles.get(member.machine.holder)
+        roles = self._rulings.role_changes().given.get(member.machine.holder)
         certificate = self._authority.give_share(
             name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
         )

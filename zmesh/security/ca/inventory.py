@@ -320,7 +320,7 @@ class Inventory:
         """Build the public description of a machine from its entry, its certificate and the rulings about it."""
         # A ruling names a key by its hash or its fingerprint. Without a certificate, the hash stands in for both.
         names = KeyNames(entry.holder, entry.holder)
-        roles = changes.new_roles.get(entry.holder)
+        roles = changes.given.get(entry.holder)
         fingerprint = ""
         issuer = ""
         has_revoked_chain = False

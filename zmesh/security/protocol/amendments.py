@@ -132,14 +132,12 @@ class RoleChanges(Struct, frozen=True):
     """The roles that have changed since machines were certified. A machine is identified by the hash of its keys."""
 
     # These roles replace those in each machine's certificate.
-    new_roles: Mapping[bytes, tuple[str, ...]] = {}
+    given: Mapping[bytes, tuple[str, ...]] = {}
     # These machines have no delegation, although their certificates may still have the role ``authority``.
     without_delegation: frozenset[bytes] = frozenset()
 
     def roles_of(self, holder: bytes, certified: tuple[str, ...]) -> tuple[str, ...]:
         """The roles of the machine with the key hash ``holder``. ``certified`` are those in its certificate."""
         has_delegation = AUTHORITY_ROLE in certified and holder not in self.without_delegation
-        others = (
-            role for role in without_ephemeral_mark(self.new_roles.get(holder, certified)) if role != AUTHORITY_ROLE
-        )
+        others = (role for role in without_ephemeral_mark(self.given.get(holder, certified)) if role != AUTHORITY_ROLE)
         return (AUTHORITY_ROLE, *others) if has_delegation else tuple(others)

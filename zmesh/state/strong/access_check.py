@@ -7,8 +7,8 @@ The policy speaks of *acts* on names, such as taking the lock NAME or calling th
 only keys. Most of this module therefore translates an access to a key into the act that it stands for.
 
 ``AccessControl`` has the policy. Its ``enforced`` policy refuses requests, and its ``observed`` one is a dry run that
-only reports them. Its ``policy`` is None if there is neither. A policy can also require that the values of some keys
-are *sealed*, which means encrypted.
+only reports them. Its ``enforced_or_observed`` is None if there is neither. A policy can also require that the values
+of some keys are *sealed*, which means encrypted.
 
 A command may be wrapped in a ``SessionCommand``, which makes it safe to retry. Only the inner command is checked.
 """

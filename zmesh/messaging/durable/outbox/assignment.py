@@ -177,8 +177,8 @@ class Assigner:
 
     async def _assign_from(self, backlog: QueueBacklog) -> None:
         """Assign the next rows of a backlog to its eligible groups, or drop a page if its group has ended."""
-        # ``progress`` changes whenever rows are read, skipped or removed, and another step is then due. ``ending`` is
-        # set once the group was deleted or replaced.
+        # ``progress`` changes whenever rows are read, skipped or removed, and another step is then due. ``end_state``
+        # is set once the group was deleted or replaced.
         progress_before = backlog.progress
         if backlog.end_state is not None:
             page = await self.backlogs.heads(backlog, after=0, limit=PAGE_ROWS)

@@ -112,7 +112,7 @@ class Shipper:
         self._producer_id = producer_id
         self._link_to = link_to
         self._loopback = loopback
-        # The backlog tracks unfinished work items. Its ``assigned`` has the spans that are assigned to a node.
+        # The workload tracks unfinished work items. Its ``assigned`` has the spans that are assigned to a node.
         self.workload = WorkBacklog()
         self.machine = DurableSender(self.workload.assigned.last_stored)
         self.receipts = DurableReceipts(runtime.loop, self.machine.is_out)

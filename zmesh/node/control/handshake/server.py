@@ -364,9 +364,7 @@ class HandshakeServer:
                 self._now_ms(),
                 # ``KeyNames`` takes a hash and a fingerprint, but only the hash is known here.
                 is_revoked=lambda holder: self._is_revoked(KeyNames(holder, holder)),
-                roles=self._rulings.role_changes().new_roles.get(
-                    holder_of(verified.curve_public, verified.signing_public)
-                ),
+                roles=self._rulings.role_changes().given.get(holder_of(verified.curve_public, verified.signing_public)),
             )
             sealed = seal_answer(certificate, self._identity.gate_secret, verified.curve_public).sealed
         except CertificateRefused as refusal:

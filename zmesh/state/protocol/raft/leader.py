@@ -137,7 +137,7 @@ class Leader:
     def hears_majority(self, now: float) -> bool:
         peers = self.peers
         min_timeout_s, _ = self.state.settings.election_timeout_s
-        # ``slowdown`` stretches the timeout after recent delays, so that an overloaded group keeps its leader.
+        # ``timeout_scale`` stretches the timeout after recent delays, so that an overloaded group keeps its leader.
         timeout_s = min_timeout_s * self.state.timeout_scale.factor(now)
         return self.state.configuration.has_majority(
             lambda name: name == self.state.name or (name in peers and now - peers[name].heard_at < timeout_s)

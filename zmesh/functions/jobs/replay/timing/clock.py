@@ -107,9 +107,8 @@ class ScopeClock:
         self._last_us = 0
         # These lists are pruned lazily, so they may include wakeups that have fired or were cancelled.
         self._wakeups_by_source: dict[WakeupSource, list[Wakeup]] = {}
-        self._prune_above_sources = (
-            MAX_SOURCES  # ``add`` prunes ``_wakeups_by_source`` when it has more sources than this.
-        )
+        # ``add`` prunes ``_wakeups_by_source`` when it has more sources than this.
+        self._prune_above_sources = MAX_SOURCES
 
         # In live mode, a *countdown* of event loop iterations lets the job react to one event before it gets the next.
         # These wakeups are due, and wait for the end of the countdown.
