@@ -285,9 +285,13 @@ def at_least(least: int) -> Callable[[str], int]:
     """Return an argparse type for integers of at least ``least``."""
 
     def whole_number(text: str) -> int:
-        if int(text) < least:
+        try:
+            number = int(text)
+        except ValueError:
+            raise argparse.ArgumentTypeError(f"{text!r} is not a whole number") from None
+        if number < least:
             raise argparse.ArgumentTypeError(f"{text} is below {least}")
-        return int(text)
+        return number
 
     return whole_number
 
