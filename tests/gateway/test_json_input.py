@@ -29,7 +29,7 @@ from zmesh.gateway.websocket.messages import JsonCodec, RequestOp
 )
 def test_half_a_character_is_replaced(given: str, read: str) -> None:
     text = json.dumps({"id": 1, "method": "x", "params": {"text": given}})
-    (message,) = mcp.read(text.encode()).requests
+    (message,) = mcp.parse_messages(text.encode()).requests
     assert message["params"]["text"] == read
     op = JsonCodec().decode(json.dumps({"op": "request", "id": 1, "to": "echo", "text": given}))
     assert isinstance(op, RequestOp)

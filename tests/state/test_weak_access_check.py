@@ -162,4 +162,4 @@ def test_an_observed_policy_takes_nothing_away():
     access.install(None, observed=POLICY)
     guard = WeakAccessCheck(access, lambda: 0.0, lambda shard, key: [])
     message = push("doors.front", OTHERS)
-    assert (guard.is_open, guard.admit("radio", message)) == (True, message)
+    assert (guard.allows_everything, guard.admit("radio", message)) == (True, message)

@@ -59,8 +59,8 @@ def test_revocations_that_were_taken_back_are_no_fault() -> None:
 
 def test_who_has_found_others_has_no_fault_in_addresses_that_nobody_gave() -> None:
     given, remembered = (Incident(kind="seed_unanswered", reason="", source=name, count=1) for name in ("a", "b"))
-    assert latest_incidents([given, remembered], wanted=["a"]) == [given]
-    assert latest_incidents([given, remembered], wanted=None) == [given, remembered]
+    assert latest_incidents([given, remembered], configured=["a"]) == [given]
+    assert latest_incidents([given, remembered], configured=None) == [given, remembered]
 
 
 @pytest.mark.parametrize("reason", ["tcp://127.0.0.1:7650: no answer", "no answer"])
