@@ -268,7 +268,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         tracker.held_bytes = held_bytes if held_bytes > 0 else 0
         if item.topic not in self._topics_awaiting_room:
             return False
-        # With the freed space, the tracker may want to request repairs again, so look at its deadline anew.
+        # With the freed space, the tracker may want to request repairs again, so recompute its deadline.
         self._apply_tracker_effects(item.topic, effects=())
         return item.topic not in self._topics_awaiting_room
 
