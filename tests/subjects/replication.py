@@ -184,7 +184,7 @@ class StoreProcess(Process):
         super().__init__(host)
         self.replica_id = f"{host.name}~{host.run if self.is_ephemeral else 1}"
         self.machine = self.machine_class(host.name, self.replica_id, SETTINGS, is_ephemeral=self.is_ephemeral)
-        self.machine.allows_dormancy = host.name != WITHOUT_DELTAS
+        self.machine.digests.allows_dormancy = host.name != WITHOUT_DELTAS
         self.log = CommitLog(host, f"state{self.replica_id}")
         self.is_user_active = True
         self._layout = layout

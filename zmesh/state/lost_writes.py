@@ -20,7 +20,7 @@ A late write is given up as soon as no running node has it, and no absent node c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from itertools import chain, count
@@ -78,7 +78,11 @@ def _loss_of(number: int, shard: Shard, replica_id: str) -> LossRecord:
 
 
 def missing_writes(number: int, shard: Shard, seen: Mapping[str, int]) -> dict[str, int]:
-    """Return the entries of a version vector for which a copy lacks a write that has not been given up."""
+    """Return the entries of a version vector for which a copy lacks a write that has not been given up.
+
+    ``seen`` has the highest announced counter of each writer. Suppose that it is 10, and that 7 to 9 were given up. A
+    copy with the writes 1 to 6 and 10 then lacks nothing, whereas one without 6 or without 10 does.
+    """
     missing = {}
     for replica_id, counter in seen.items():
         complete_up_to = shard.context.vector.get(replica_id, 0)
@@ -150,16 +154,12 @@ class LostWrites:
         # The causal history has a *version vector* for each shard: the highest counter seen, by replica id.
         self._past = past
         self._announcer = announcer
-        # A member that went down just before this node started may be missing from the member list. From this time on,
-        # the mesh would have forgotten such a member anyway, so a node that is not listed counts as gone for good.
-        self._member_list_trusted_at = self._clock() + forget_after_s
+        self._absences = _Absences(runtime.clock, registry, store, forget_after_s)
         self._tasks = Tasks(runtime.incidents)
         self._watching: asyncio.Task[None] | None = None
         self._is_closed = False
         # The awaited writes are indexed by the number of the watched shard, and then by replica id.
         self._awaited: dict[int, dict[str, _AwaitedWrite]] = {}
-        self._dead_since: dict[str, float] = {}
-        registry.table.on_change.append(self._member_changed)
         announcer.on_received.append(self.watch)
 
     def watch(self, numbers: Iterable[int]) -> None:
@@ -173,19 +173,12 @@ class LostWrites:
         self._is_closed = True
         await self._tasks.close()
 
-    def _member_changed(self, node_id: str) -> None:
-        node = self._members.get(node_id)
-        if node is not None and node.liveness is NodeStatus.DISCONNECTED:
-            self._dead_since.setdefault(node_id, self._clock())
-        else:
-            self._dead_since.pop(node_id, None)
-
     async def _watch_loop(self) -> None:
         while self._awaited:
             await asyncio.sleep(CHECK_S)
             late_by_shard = {}
             for number in list(self._awaited):
-                late = self._find_late(number)
+                late = self._update_awaited(number)
                 if late:
                     late_by_shard[number] = late
             await asyncio.gather(*(self._give_up_if_lost(number, late) for number, late in late_by_shard.items()))
@@ -201,9 +194,11 @@ class LostWrites:
         use = self._store.uses[number]
         if copy is not None and (copy.is_replica or use.is_following(WHOLE_SHARD)):
             return missing_writes(number, copy.shard, seen)
+        return self._own_writes_in_doubt(number, seen)
 
-        # This node has no whole copy to compare with, so it looks only for its own writes. ``protocol`` is the
-        # state machine of the replication protocol, and is None while the store is closed.
+    def _own_writes_in_doubt(self, number: int, seen: Mapping[str, int]) -> dict[str, int]:
+        """This node's announced writes that a crash may have undone, judged without a whole copy of the shard."""
+        # The state machine of the replication protocol is None while the store is closed.
         protocol = self._store.replicator.machine
         last_write = protocol.last_dot(number) if protocol is not None else None
         own_writes = {replica_id: counter for replica_id, counter in seen.items() if self._is_own(replica_id)}
@@ -216,8 +211,12 @@ class LostWrites:
         """Whether only this node has written under an id. Nodes without a disk pass their ids on."""
         return writer_of(replica_id) == self._own and _has_disk(self._members[self._own].record)
 
-    def _find_late(self, number: int) -> list[Dot]:
-        """Update a shard's awaited writes, and return those that were already missing at the last check."""
+    def _update_awaited(self, number: int) -> list[Dot]:
+        """Update a shard's awaited writes, and return the late ones. A shard that lacks none is no longer watched.
+
+        One write is awaited per writer. If write 5 was missing at the last check, and 8 is announced since, 5 is late
+        and stays the awaited one. Once 5 arrives, the wait for 8 begins, so a busy writer does not look overdue.
+        """
         now = self._clock()
         awaited_before = self._awaited.pop(number)
         counters_before = {replica_id: awaited.counter for replica_id, awaited in awaited_before.items()}
@@ -225,13 +224,16 @@ class LostWrites:
         not_arrived = counters_before if copy is None else missing_writes(number, copy.shard, counters_before)
 
         missing_now = self._missing(number)
+        late = {replica_id: counter for replica_id, counter in not_arrived.items() if replica_id in missing_now}
+        awaited_now = {}
         for replica_id, counter in missing_now.items():
-            if replica_id in not_arrived:
-                awaited = awaited_before[replica_id]
+            if replica_id in late:
+                awaited_now[replica_id] = awaited_before[replica_id]
             else:
-                awaited = _AwaitedWrite(counter, since=now, remind_at=now)
-            self._awaited.setdefault(number, {})[replica_id] = awaited
-        return [Dot(replica_id, counter) for replica_id, counter in not_arrived.items() if replica_id in missing_now]
+                awaited_now[replica_id] = _AwaitedWrite(counter, since=now, remind_at=now)
+        if awaited_now:
+            self._awaited[number] = awaited_now
+        return [Dot(replica_id, counter) for replica_id, counter in late.items()]
 
     def _report_overdue(self) -> None:
         # ``since`` is set by the first check, when the write may already have been missing for ``CHECK_S``.
@@ -245,7 +247,7 @@ class LostWrites:
             if writer not in overdue:
                 self._incidents.end(IncidentKind.CAUSAL_WRITE_MISSING, source=writer)
         for writer, number in overdue.items():
-            nodes = ", ".join(dict.fromkeys((writer, *self._absent_replicas(number))))
+            nodes = ", ".join(dict.fromkeys((writer, *self._absences.replicas_that_may_return(number))))
             reason = (
                 f"CAUSAL reads and writes of some keys wait for a write of {writer} that has not arrived: start or "
                 f"reconnect {nodes}, or run 'zmesh forget' for a machine that is gone for good"
@@ -258,20 +260,20 @@ class LostWrites:
         """Give up the late writes that this node may decide about, unless a node that is up still has them."""
         store = self._store
         self._remind(number, late)
-        lost = [dot for dot in late if self._may_give_up(number, dot.replica_id)]
-        if not lost:
+        candidates = [dot for dot in late if self._may_give_up(number, dot.replica_id)]
+        if not candidates:
             return
 
         # Fetch everything from the nodes that could have the writes. If those nodes change meanwhile, try again later.
         use = store.uses[number]
         await store.readable(use)
-        holders = self._holders(number, lost)
+        holders = self._holders(number, candidates)
         is_merged = await store.replicator.confirm_merged(number, holders)
-        if not is_merged or holders != self._holders(number, lost):
+        if not is_merged or holders != self._holders(number, candidates):
             return
 
         shard = store.shard(use)
-        still_missing = missing_writes(number, shard, {dot.replica_id: dot.counter for dot in lost})
+        still_missing = missing_writes(number, shard, {dot.replica_id: dot.counter for dot in candidates})
         for replica_id, counter in still_missing.items():
             if self._may_give_up(number, replica_id):
                 self._give_up(number, shard, Dot(replica_id, counter))
@@ -303,7 +305,10 @@ class LostWrites:
         copy = self._store.copies.get(number)
         if copy is None or not copy.is_replica:
             return False
-        return self._is_writer_gone(number, replica_id) and not self._absent_replicas(number)
+        missing_since = self._awaited[number][replica_id].since
+        return self._absences.is_writer_gone(replica_id, missing_since) and not self._absences.replicas_that_may_return(
+            number
+        )
 
     def _may_give_up_own_write(self, number: int, replica_id: str) -> bool:
         copy = self._store.copies.get(number)
@@ -314,9 +319,57 @@ class LostWrites:
             return True  # A write that never reached its writer's disk was never sent, so no absent replica has it.
         if protocol.is_ephemeral:
             return False  # This node could not open its disk, and that disk may have the write.
-        return not self._absent_replicas(number)
+        return not self._absences.replicas_that_may_return(number)
 
-    def _is_writer_gone(self, number: int, replica_id: str) -> bool:
+    def _give_up(self, number: int, shard: Shard, dot: Dot) -> None:
+        """Record a writer's missing writes up to ``dot`` as lost, wake the waiting reads, and report the loss."""
+        store = self._store
+        last = max(_last_missing(shard, dot), _loss_of(number, shard, dot.replica_id).last)
+        record = LossRecord(last, survived=shard.context.vector.get(dot.replica_id, 0))
+        key = key_of_losses(number)
+        if dot.replica_id == shard.replica_id:
+            _skip_to(shard, last)
+        if store.access_check.may_replicate(self._own):
+            shard.put(key, ItemKind.MAP, dot.replica_id.encode(), msgspec.msgpack.encode(record), store.stamp())
+        elif (
+            self._is_own(dot.replica_id) and not self._absences.replicas_that_may_return(number) and last <= MAX_SKIPPED
+        ):
+            # The policy does not let this node write the record, but every node may declare its own writes removed.
+            shard.join_context(CausalContext({dot.replica_id: last}))
+        store.wrote(store.uses[number], key)
+        store.replicator.wake_waiters()
+
+        if not missing_writes(number, shard, {dot.replica_id: dot.counter}):
+            del self._awaited[number][dot.replica_id]
+            writer = writer_of(dot.replica_id)
+            reason = (
+                f"the last CAUSAL writes of {writer} were lost before a replica had stored them, so their keys keep "
+                "the earlier values: await state.flushed() after a write that must outlive its process"
+            )
+            self._incidents.report(IncidentKind.CAUSAL_WRITE_LOST, source=writer, reason=reason)
+
+
+class _Absences:
+    """Judges whether a node may still return with a write that no running node has."""
+
+    def __init__(self, clock: Callable[[], float], registry: Registry, store: WeakStore, forget_after_s: float) -> None:
+        self._clock = clock
+        self._members = registry.table.nodes
+        self._store = store
+        # A member that went down just before this node started may be missing from the member list. From this time on,
+        # the mesh would have forgotten such a member anyway, so a node that is not listed counts as gone for good.
+        self._member_list_trusted_at = self._clock() + forget_after_s
+        self._dead_since: dict[str, float] = {}
+        registry.table.on_change.append(self._member_changed)
+
+    def _member_changed(self, node_id: str) -> None:
+        node = self._members.get(node_id)
+        if node is not None and node.liveness is NodeStatus.DISCONNECTED:
+            self._dead_since.setdefault(node_id, self._clock())
+        else:
+            self._dead_since.pop(node_id, None)
+
+    def is_writer_gone(self, replica_id: str, missing_since: float) -> bool:
         """Whether a write can no longer be expected from its writer.
 
         A member with a disk may always return with the write, unless it was expelled. Others get ``LOST_WRITE_S``.
@@ -324,7 +377,7 @@ class LostWrites:
         now = self._clock()
         writer = writer_of(replica_id)
         node = self._members.get(writer)
-        is_long_missing = now - self._awaited[number][replica_id].since >= LOST_WRITE_S
+        is_long_missing = now - missing_since >= LOST_WRITE_S
         if node is None:
             may_return_with_disk = now < self._member_list_trusted_at and is_id_of_disk(replica_id)
             return is_long_missing and not may_return_with_disk
@@ -340,7 +393,7 @@ class LostWrites:
         dead_since = self._dead_since.setdefault(writer, now)
         return now - dead_since >= LOST_WRITE_S
 
-    def _absent_replicas(self, number: int) -> list[str]:
+    def replicas_that_may_return(self, number: int) -> list[str]:
         """The nodes that are down, and that may return with writes to a shard that no other replica has got."""
         shard_map = self._store.shard_map
         absent = self._absent_nodes_with_disks()
@@ -365,28 +418,3 @@ class LostWrites:
             storing = shard_map.epoch.nodes if shard_map.epoch else self._store.replicator.recovery.former_partners
             absent |= {candidate.node: candidate for candidate in storing if candidate.node not in self._members}
         return absent
-
-    def _give_up(self, number: int, shard: Shard, dot: Dot) -> None:
-        """Record a writer's missing writes up to ``dot`` as lost, wake the waiting reads, and report the loss."""
-        store = self._store
-        last = max(_last_missing(shard, dot), _loss_of(number, shard, dot.replica_id).last)
-        record = LossRecord(last, survived=shard.context.vector.get(dot.replica_id, 0))
-        key = key_of_losses(number)
-        if dot.replica_id == shard.replica_id:
-            _skip_to(shard, last)
-        if store.access_check.may_replicate(self._own):
-            shard.put(key, ItemKind.MAP, dot.replica_id.encode(), msgspec.msgpack.encode(record), store.stamp())
-        elif self._is_own(dot.replica_id) and not self._absent_replicas(number) and last <= MAX_SKIPPED:
-            # The policy does not let this node write the record, but every node may declare its own writes removed.
-            shard.join_context(CausalContext({dot.replica_id: last}))
-        store.wrote(store.uses[number], key)
-        store.replicator.wake_waiters()
-
-        if not missing_writes(number, shard, {dot.replica_id: dot.counter}):
-            del self._awaited[number][dot.replica_id]
-            writer = writer_of(dot.replica_id)
-            reason = (
-                f"the last CAUSAL writes of {writer} were lost before a replica had stored them, so their keys keep "
-                "the earlier values: await state.flushed() after a write that must outlive its process"
-            )
-            self._incidents.report(IncidentKind.CAUSAL_WRITE_LOST, source=writer, reason=reason)

@@ -111,41 +111,46 @@ class StatePacer:
 
         # A loop that both reads and writes (the table's first row) yields when it returns to reading. Yielding before
         # its write would let another task change the value that it has just read.
-        wants_to_yield = False
-        begins_new_run = is_write != turn.is_writing
-        if begins_new_run:
-            wants_to_yield = not is_write and now - turn.began_at >= YIELD_AFTER_S
+        if is_write != turn.is_writing:
             turn.begin_run(now, is_write)
-        turn.run_length += 1
+            turn.run_length = 1
+            turn.targets.add(target)
+            if is_write or now - turn.began_at < YIELD_AFTER_S:
+                return False
+            return self._schedule_yield(turn, target, now)
 
-        # The first target that occurs twice probably marks the start of the program's loop body.
+        # A loop of only reads or only writes (the other rows) is one long run. The first target that occurs twice
+        # probably marks the start of its body.
+        turn.run_length += 1
         if target not in turn.targets:
             turn.targets.add(target)
         elif turn.loop_start is None:
             turn.loop_start = target
 
         run_s = now - turn.run_began_at
-        # A loop of only reads or only writes (the other rows) is one long run, so the rule above never applies. It
-        # yields at the start of its body, or anywhere after ``LONG_RUN_S``.
-        if run_s >= YIELD_AFTER_S:
-            may_yield_anywhere = run_s >= LONG_RUN_S and turn.run_length > SHORT_RUN
-            wants_to_yield = target == turn.loop_start or may_yield_anywhere
-        elif is_write and turn.loop_start is not None:
-            # A loop of writes has time left, so it may take the shortcut above until that time is up.
-            self._repeated_write = target
-            self._repeat_until = turn.run_began_at + YIELD_AFTER_S
-
-        if not wants_to_yield:
+        if run_s < YIELD_AFTER_S:
+            if is_write and turn.loop_start is not None:
+                # A loop of writes may take the shortcut above until its time is up.
+                self._repeated_write = target
+                self._repeat_until = turn.run_began_at + YIELD_AFTER_S
             return False
+
+        may_yield_anywhere = run_s >= LONG_RUN_S and turn.run_length > SHORT_RUN
+        if target == turn.loop_start or may_yield_anywhere:
+            return self._schedule_yield(turn, target, now)
+        return False
+
+    def _schedule_yield(self, turn: _Turn, target: Target, now: float) -> bool:
+        """Place a yield that is due before this operation, after it, or later. Returns True for "before"."""
         is_postponed = _postpone_for_handler(turn, now)
         if is_postponed:
             return False
-
-        # The task yields, before or after this operation. The search for the start of its loop begins again.
-        self.must_yield_after_write = is_write and len(turn.targets) == 1
+        writes_one_target = turn.is_writing and len(turn.targets) == 1
+        self.must_yield_after_write = writes_one_target
+        # The search for the start of the loop begins again.
         turn.targets = {target}
         turn.loop_start = None
-        return not self.must_yield_after_write
+        return not writes_one_target
 
     async def pause(self) -> None:
         """Let this node store and send its writes, and receive those of other nodes."""
@@ -186,8 +191,10 @@ def _postpone_for_handler(turn: _Turn, now: float) -> bool:
     is_in_handler = OVERDRAWN.get() is not None
     if not is_in_handler:
         return False
-    postponed_turn, postponed_at = _FIRST_POSTPONEMENT.get() or (None, now)
-    if postponed_turn is not turn:
-        _FIRST_POSTPONEMENT.set((turn, now))
-        return True
-    return now - postponed_at < LATE_YIELD_AFTER_S
+    first = _FIRST_POSTPONEMENT.get()
+    if first is not None:
+        postponed_turn, postponed_at = first
+        if postponed_turn is turn:
+            return now - postponed_at < LATE_YIELD_AFTER_S
+    _FIRST_POSTPONEMENT.set((turn, now))
+    return True

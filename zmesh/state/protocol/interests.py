@@ -4,11 +4,15 @@ An *observer* is a node that keeps a copy of a shard because it uses the shard, 
 *home* is the replica that sends it changes.
 
 A node that only adds to a counter needs none of the other writers' additions, and a node that reads one key needs no
-other key. An observer therefore names what it needs, as 32-bit hashes. A collision only sends it a needless change.
-When it compares its copy with a replica's, it names the same needs in a ``ShardScope``.
+other key. An observer states such *needs* in two forms. Suppose that it reads the key "a", that node W has written
+"a" and "b", and that node X has written "c":
 
-So a *need* is a key, or one element of it, and an *interest* is the hash of a need. A *writer* is identified by its
-replica id, and each stored *item* by a *dot*, which names its writer.
+- For pushes, it sends *interests*, the 32-bit hashes of its needs. The home files them in ``ShardObservers``, and
+  pushes the changes of "a", but not of "b" or "c". A collision only sends a needless change.
+- For comparisons, it sends a ``ShardScope``. Copies record what they have seen by writer, and not by key, so a scope
+  selects whole writers. The home describes all that W wrote, including "b", and nothing of X.
+
+A writer is identified by its *replica id*, which is part of the id (the *dot*) of each item that it writes.
 """
 
 from __future__ import annotations
@@ -27,8 +31,8 @@ Need: TypeAlias = tuple[Key, bytes | None]
 # None stands for all changes of the shard.
 Interests: TypeAlias = frozenset[int] | None
 
-# An observer of all changes is indexed under these interests. -1 cannot collide with a hash, which is never negative.
-_EVERYTHING: Final = (-1,)
+# An observer of all changes is indexed under this interest. -1 cannot collide with a hash, which is never negative.
+_ANY_CHANGE: Final = -1
 MAX_NAME_BYTES: Final = 512  # A scope names the whole key instead of a longer element or field.
 
 
@@ -64,7 +68,8 @@ class ShardScope(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def interests(self) -> frozenset[int]:
-        return frozenset((interest_in_removals(self.replica_ids[0]), *(interest_in(*need) for need in self.needs)))
+        observer_id = self.replica_ids[0]
+        return frozenset((interest_in_removals(observer_id), *(interest_in(*need) for need in self.needs)))
 
     def writers_in(self, shard: Shard) -> dict[str, None]:
         """Return the replica ids that this scope selects: the listed ones, and the writers of the needed items."""
@@ -91,7 +96,7 @@ def needs_in_scope(needs: Iterable[Need]) -> tuple[Need, ...]:
 
 
 def _interests_met_by(change: KeyDelta) -> Iterator[int]:
-    yield from _EVERYTHING
+    yield _ANY_CHANGE
     yield interest_in(change.key)
     yield from (interest_in(change.key, item.name) for item in change.added)
     yield from (interest_in_removals(dot.replica_id) for dot in change.removed)
@@ -101,49 +106,49 @@ class ShardObservers:
     """The observers of a replica's copy, indexed by interest, so that a write costs nothing for the uninterested."""
 
     def __init__(self) -> None:
-        self._interests: dict[str, Interests] = {}
-        # This is the reverse index, from an interest to the observers that have it.
-        self._nodes: dict[int, dict[str, None]] = {}
+        self._interests_by_node: dict[str, Interests] = {}
+        self._nodes_by_interest: dict[int, dict[str, None]] = {}
         # These are the committed changes that each observer has yet to be sent.
         self.unsent: dict[str, list[KeyDelta]] = {}
 
     def __contains__(self, node: object) -> bool:
-        return node in self._interests
+        return node in self._interests_by_node
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._interests)
+        return iter(self._interests_by_node)
 
     def __len__(self) -> int:
-        return len(self._interests)
+        return len(self._interests_by_node)
 
     def add(self, node: str, interests: Interests) -> None:
         """Add an observer, or replace its interests."""
-        if node not in self._interests or self._interests[node] != interests:
-            self._unindex(node)
-            self._interests[node] = interests
-            index_keys = _EVERYTHING if interests is None else sorted(interests)
-            for interest in index_keys:
-                self._nodes.setdefault(interest, {})[node] = None
+        if node in self._interests_by_node and self._interests_by_node[node] == interests:
+            return
+        self._unindex(node)
+        self._interests_by_node[node] = interests
+        index_keys = (_ANY_CHANGE,) if interests is None else sorted(interests)
+        for interest in index_keys:
+            self._nodes_by_interest.setdefault(interest, {})[node] = None
 
     def gets_everything(self, node: str) -> bool:
-        return node in self._interests and self._interests[node] is None
+        return node in self._interests_by_node and self._interests_by_node[node] is None
 
     def discard(self, node: str) -> None:
         self._unindex(node)
         self.unsent.pop(node, None)
 
     def _unindex(self, node: str) -> None:
-        interests = self._interests.pop(node, ())
-        index_keys = _EVERYTHING if interests is None else sorted(interests)
+        interests = self._interests_by_node.pop(node, ())
+        index_keys = (_ANY_CHANGE,) if interests is None else sorted(interests)
         for interest in index_keys:
-            del self._nodes[interest][node]
-            if not self._nodes[interest]:
-                del self._nodes[interest]
+            del self._nodes_by_interest[interest][node]
+            if not self._nodes_by_interest[interest]:
+                del self._nodes_by_interest[interest]
 
     def queue(self, source: str, change: KeyDelta) -> None:
         """Add a change to ``unsent`` for each interested observer, except the one that it came from."""
         met = dict.fromkeys(_interests_met_by(change))
-        interested = dict.fromkeys(node for interest in met for node in self._nodes.get(interest, ()))
+        interested = dict.fromkeys(node for interest in met for node in self._nodes_by_interest.get(interest, ()))
         for node in interested:
             if node != source:
                 self.unsent.setdefault(node, []).append(change)

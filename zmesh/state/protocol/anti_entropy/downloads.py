@@ -1,14 +1,13 @@
 """Fetches the data that a copy of a shard lacks, one page at a time.
 
-A *page* lists a limited number of the other copy's items (``pages.py``). A copy's *context* is the set of writes that
-it has seen, each identified by a *dot*. A *scope* limits a download to the part of the shard that this node needs.
+A shard's keys are divided into *buckets*. A download of two pages goes like this:
 
-Nodes compare their copies by exchanging *digests*, which have the context and a hash of the items. ``copy.peers`` has
-what each node's last digest said. A digest or page is *projected* if it covers only this node's scope.
-``copy.home_filter`` says which changes this node has asked to be sent, and is None for all of them.
+1. This node sends the hash of each bucket, and its *context*: the set of writes that it has seen.
+2. The other node lists the items of the buckets that differ (``pages.py``). The page is full at the position ``until``.
+3. This node merges and commits the items, and asks for those ``after`` that position.
+4. The last page has no ``until``. This node merges its items, and only then the context that came with the first page.
 
-A shard's keys are divided into *buckets*. A request has the hash of each bucket, and the answer lists the items of
-those that differ, from the position ``after`` to ``until``. On the last page, ``until`` is None.
+``copy.peers`` has what each node has last reported about its copy, in a *digest*.
 """
 
 from __future__ import annotations
@@ -72,29 +71,37 @@ class ShardDownloads:
     def advance(self, now: float) -> None:
         """Begin downloads that are due, and move those without progress to other nodes."""
         for copy in self._copies.values():
-            # If a page is overdue, keep waiting, unless another node has the data, or so much time has passed that the
-            # request was probably lost. In those cases, drop the download, and start a new one below.
             download = copy.download
             if download is not None and download.deadline is not None and download.deadline <= now:
-                download.is_late = True
-                download.deadline = now + PAGE_TIMEOUT_S
-                if copy.find_source(except_for=download.node) or now >= download.requested_at + LOST_AFTER_S:
-                    copy.forget_digest(download.node)
-                    copy.page_timeout_s = min(2 * copy.page_timeout_s, LOST_AFTER_S)
-                    copy.download = None
-                    copy.download_at = now
+                self._handle_overdue_page(now, copy, download)
 
-            # Start a download from any node that has the missing data.
             is_due = copy.download_at is not None and copy.download_at <= now
             if is_due and self.may_start():
                 copy.download_at = None
                 node = copy.find_source()
                 if node is not None and copy.download is None:
-                    peer = copy.peers[node]
-                    is_projected = peer.is_projected and copy.home_filter is not None
-                    scope = copy.scope(*peer.context.replica_ids) if is_projected else None
-                    copy.download = Download(node, deadline=None, interests=copy.home_filter, scope=scope)
-                    self.request_page(now, copy, copy.download)
+                    self._start(now, copy, node)
+
+    def _start(self, now: float, copy: ShardCopy, node: str) -> None:
+        # A copy with a ``home_filter`` needs only a part of the shard, its *scope*. If the node's digest was limited to
+        # that part (*projected*), so is the download.
+        peer = copy.peers[node]
+        scope = None
+        if peer.is_projected and copy.home_filter is not None:
+            scope = copy.scope(*peer.context.replica_ids)
+        copy.download = Download(node, deadline=None, interests=copy.home_filter, scope=scope)
+        self.request_page(now, copy, copy.download)
+
+    def _handle_overdue_page(self, now: float, copy: ShardCopy, download: Download) -> None:
+        """Keep waiting, or restart the download if another node has the data or the request was probably lost."""
+        download.is_late = True
+        download.deadline = now + PAGE_TIMEOUT_S
+        if copy.find_source(except_for=download.node) or now >= download.requested_at + LOST_AFTER_S:
+            # Without its digest, the slow node is not chosen again.
+            copy.forget_digest(download.node)
+            copy.page_timeout_s = min(2 * copy.page_timeout_s, LOST_AFTER_S)
+            copy.download = None
+            copy.download_at = now
 
     def may_start(self) -> bool:
         """Whether another download may begin. Those with an overdue page do not count towards the limit."""
@@ -108,7 +115,7 @@ class ShardDownloads:
         download.requested_at = now
         download.deadline = now + copy.page_timeout_s
         buckets = copy.shard.hashes.buckets()
-        # The page will repeat this hash of all buckets, which matches it to this request.
+        # The page will repeat this hash of all buckets as its ``total``, which matches it to this request.
         download.root_hash = root_hash_of(buckets)
 
         # If the other node keeps only a part of the shard, it needs only that part of the context.
@@ -117,6 +124,7 @@ class ShardDownloads:
         if peer is not None and peer.scope is not None:
             context = context.of_writers(peer.scope.replica_ids)
 
+        # If this node keeps only a part, it names the writers of that part.
         scope = download.scope
         if scope is not None:
             # The page must cover each writer that has an item here, or that an earlier page has covered.
@@ -138,13 +146,15 @@ class ShardDownloads:
     def receive_page(self, now: float, sender: str, page: ShardPage) -> None:
         """Merge a page into the local copy, and then request the next page or finish the download."""
         copy = self._copies.get(page.shard)
-        download = copy.download if copy is not None else None
-        if copy is None or download is None:
+        if copy is None or copy.download is None:
             return
-        # Ignore a page that answers an earlier request, or was made for an earlier scope.
-        if (download.node, download.root_hash, download.after) != (sender, page.total, page.after):
-            return
-        if page.projected_for is not None and (download.scope is None or download.scope.tag != page.projected_for):
+        download = copy.download
+        answers_last_request = (
+            sender == download.node and page.total == download.root_hash and page.after == download.after
+        )
+        requested_tag = download.scope.tag if download.scope is not None else None
+        is_for_other_scope = page.projected_for is not None and page.projected_for != requested_tag
+        if not answers_last_request or is_for_other_scope:
             return
 
         copy.page_timeout_s = PAGE_TIMEOUT_S
@@ -164,12 +174,14 @@ class ShardDownloads:
             # Until the sender applies them, the two copies differ even after a complete download.
             download.is_exact = False
 
+        # Keep the first page's context. A later one may have new writes to buckets that were already listed.
         download.context = download.context or page.context
         download.after = page.until
         download.deadline = None
         if page.until is None:
             self._finish_download(now, copy, download)
             return
+        # If the page has yet to be committed, ``AntiEntropy.committed`` requests the next one.
         is_committed = copy.shard.after_commit(NextPage(download))
         if is_committed:
             self.request_page(now, copy, download)

@@ -1,24 +1,20 @@
 """The state machine of anti-entropy, which makes the copies of a shard equal. ``__init__.py`` has the whole protocol.
 
-The kinds of copies:
+A shard's *replicas* are the nodes that the placement assigns to it. Any other node that uses the shard keeps a copy
+too, as an *observer*, and gets its changes from one replica, its *home*.
 
-- A *replica* is a copy of a shard that the placement assigns to a node. An *epoch* numbers that placement, and is
-  0 until one is known.
-- An *observer* is a copy on any other node that uses the shard. It gets changes from one replica, its *home*.
-- An observer is *filtered* if it has asked its home for only some changes. ``ShardCopy.home_filter`` then has those
-  *interests*, and is otherwise None. In a comparison, the observer names the part that it needs, its *scope*. The home
-  may then describe only that part, in a *projection*.
-- A replica is *dormant* if it is empty and unused in a large mesh. It answers other nodes, but starts no comparisons.
+Suppose that A and B are replicas, and that C observes at B:
 
-How the copies exchange data:
+1. A commits a write, and pushes it to B as a *delta*. B *joins* (merges) and commits it, and pushes it to C.
+2. If the push to B is lost, nobody repeats it. But A soon sends B a *digest* of its copy, which has the *context* (the
+   ids, or *dots*, of all writes seen) and a hash of the items.
+3. B finds a dot in that context that it lacks, and downloads the difference from A.
 
-- A node writes under a *replica id*, and a *dot* identifies one write. A copy's *context* is all dots that it has seen.
-- Changes are pushed as a *delta*, which the receiver *joins* (merges) into its copy. A push that needs acknowledgements
-  carries *tickets*, which number those requests.
-- Copies are compared by *digests*, which have the context and ``total``, a hash of all items. A copy is repaired by
-  downloading a *listing* of items.
-- ``Unobserve`` means "forget what you know of my copy, and stop waiting for it". So it not only ends an observation,
-  but also answers a message about a shard that this node lacks or cannot serve.
+``AntiEntropy`` takes all inputs, and opens and drops the copies. It leaves step 1 to ``_Pushes``, step 2 to
+``DigestSender``, step 3 to ``_DigestReceiver`` and ``ShardDownloads``, and C's choice of B to ``_Homes``.
+
+The message ``Unobserve`` means "forget what you know of my copy, and stop waiting for it". So it not only ends an
+observation, but also answers a message about a shard that this node lacks or cannot serve.
 
 ``number`` is always a shard's number.
 """
@@ -122,8 +118,6 @@ class AntiEntropy:
         ``may_forward`` returns whether other nodes accept the writes that a replica forwards: an observer prefers such
         a replica as its home. ``supports_interests`` is false for nodes before version 0.7, which send all changes.
         """
-        self._may_forward = may_forward
-        self._supports_interests = supports_interests
         # This spreads the observers over the replicas, and their comparisons over time. It depends only on the machine,
         # so that a client finds the replica id that the previous client has left at its home.
         machine_name, _, _ = node.partition("/")
@@ -137,24 +131,28 @@ class AntiEntropy:
         self._replica_ids_used = 1
         # This keeps the last write to each dropped shard, because the next write must continue after that dot.
         self._last_dots: dict[int, Dot] = {}
-        self.allows_dormancy = False  # The driver sets this. See ``_is_dormant``.
         self._last_digest_serial = 0
         self._compare_at = 0.0
-        # This counts the rounds of comparisons. Each machine starts at another number, which staggers their work.
-        self._round = self._machine_hash
         self._placement = KnownPlacement()
         # Besides the effects, the queue has the ``connected`` nodes and their ``histories``: the contexts that were
         # exchanged over each connection, so that later digests need only contain the differences.
         self._effects = EffectQueue(self._placement, settings)
         self._downloads = ShardDownloads(self.copies, self._effects, settings)
         self.quorums = QuorumExchange(self.copies, self._placement, self._effects, settings)
+        self._pushes = _Pushes(self.copies, self._effects, self.quorums, settings)
+        # Each machine starts at another round, which staggers their work.
+        self.digests = DigestSender(node, self._placement, self._effects, first_round=self._machine_hash)
+        self._homes = _Homes(self._effects, self.digests, settings, may_forward, supports_interests)
+        digest_receiver = _DigestReceiver(
+            self.copies, self._placement, self._effects, self._pushes, self.digests, self._homes, settings
+        )
         self._receivers: Mapping[type, Callable[[float, str, Any], None]] = {
-            Digest: self._receive_digest,
+            Digest: digest_receiver.receive,
             PageRequest: self._downloads.receive_page_request,
             ShardPage: self._downloads.receive_page,
-            Push: self._receive_push,
-            PatchedPush: self._receive_patches,
-            ResendRequest: self._receive_resend,
+            Push: self._pushes.receive_push,
+            PatchedPush: self._pushes.receive_patches,
+            ResendRequest: self._pushes.receive_resend,
             Ack: self.quorums.receive_ack,
             ReadRequest: self.quorums.receive_read,
             ReadAnswer: self.quorums.receive_answer,
@@ -187,7 +185,7 @@ class AntiEntropy:
         """The nodes to keep connections to."""
         return list(dict.fromkeys(node for copy in self.copies.values() for node in (*copy.replicas, *copy.observers)))
 
-    # -- placement and connections -------------------------------------------------------------------------------------
+    # -- placement -----------------------------------------------------------------------------------------------------
 
     def place(
         self,
@@ -199,6 +197,7 @@ class AntiEntropy:
     ) -> list[Effect]:
         """Set the replicas of each shard, and those ``before`` while shards are moving.
 
+        ``epoch`` numbers the placements that the mesh has agreed on, and is 0 until one is known.
         ``fallback_replicas`` hold the shards that have no reachable replica, as long as that lasts. By default, no
         shard has any.
         """
@@ -219,10 +218,44 @@ class AntiEntropy:
         """Apply a new placement to each copy. An empty copy whose shard has moved away is dropped without a message."""
         for copy in list(self.copies.values()):
             has_moved_away = self._placement.epoch and self.node not in self._placement.replicas_of(copy.number)
-            if has_moved_away and self._is_dormant(copy) and self._is_disposable(now, copy):
+            is_unused = copy.shard.is_clean and not copy.is_used(now) and not copy.observers
+            if has_moved_away and is_unused and self.digests.is_dormant(copy):
                 self._drop(copy)
             else:
                 self._apply_placement(copy)
+
+    def _apply_placement(self, copy: ShardCopy) -> None:
+        """Adapt a copy's observers, home and comparisons to a new placement."""
+        new_replicas = self._set_replicas(copy)
+        for node in [node for node in copy.observers if node in copy.replicas or not copy.is_replica]:
+            self._effects.send(node, Unobserve(copy.number))
+            copy.observers.discard(node)
+        self._homes.update(copy)
+        was_filtered = copy.home_filter is not None
+        if copy.is_replica and was_filtered:
+            # A filtered observer has become a replica, and lacks the changes that its home left out. Forgetting the
+            # other copies, as after a lost connection, forces a download, which also shows the missed removals.
+            self._homes.set_filter(copy, None)
+            copy.peers.clear()
+            copy.unmerged.clear()
+            copy.synchronised.clear()
+            new_replicas = list(copy.replicas)
+        if copy.is_replica:
+            for node in new_replicas:
+                self.digests.force_compare(node, [copy])
+
+    def _set_replicas(self, copy: ShardCopy) -> list[str]:
+        """Set the copy's replicas. Returns the new ones among the other nodes."""
+        before = copy.replicas
+        replicas = self._placement.replicas_of(copy.number)
+        copy.placed_on = self._placement.replicas[copy.number]
+        copy.is_replica = self.node in replicas
+        copy.replicas = tuple(node for node in replicas if node != self.node)
+        if not copy.is_replica and copy.replicas:
+            # The driver connects in this order, and the first replica that is connected becomes the home.
+            first = self._machine_hash % len(copy.replicas)
+            copy.replicas = copy.replicas[first:] + copy.replicas[:first]
+        return [node for node in copy.replicas if node not in before]
 
     def _open_new_replicas(self) -> None:
         """Open a copy of each shard that is newly placed here, and ask its other replicas for the data."""
@@ -230,7 +263,7 @@ class AntiEntropy:
             if number not in self.copies and self.node in self._placement.replicas_of(number):
                 copy = self._open(number)
                 for node in copy.replicas:
-                    self._force_compare(node, [copy])
+                    self.digests.force_compare(node, [copy])
 
     def _begin_epoch(self, now: float) -> None:
         """Do the work that had to wait until this node knew the new epoch."""
@@ -238,9 +271,22 @@ class AntiEntropy:
         # A move of shards ends only after the nodes have exchanged digests of the new epoch.
         if self._placement.previous_replicas:
             for node in self.partners:
-                self._force_compare(node, [copy for copy in self.copies.values() if copy.compares_on_connect(node)])
+                self.digests.force_compare(
+                    node, [copy for copy in self.copies.values() if copy.compares_on_connect(node)]
+                )
         for sender, request in self.quorums.take_early_requests():
             self._receivers[type(request)](now, sender, request)
+
+    def report_again(self) -> None:
+        """Emit ``Synchronised`` again for the peers that reported the current epoch before this node knew of it."""
+        for copy in self.copies.values():
+            copy.synchronised = {
+                node: epoch for node, epoch in copy.synchronised.items() if epoch < self._placement.epoch
+            }
+            copy.unmerged = dict.fromkeys(copy.peers)
+            self._effects.report_synchronised(copy)
+
+    # -- connections ---------------------------------------------------------------------------------------------------
 
     def connected(self, now: float, node: str) -> list[Effect]:
         """Record a new connection to this node. Messages sent over the last one may be lost."""
@@ -250,7 +296,9 @@ class AntiEntropy:
         for copy in copies:
             self._forget_peer(now, copy, node)
             self.share_replica_ids(copy, node)
-        self._compare(node, [copy for copy in copies if copy.compares_on_connect(node) or node in copy.observers])
+        self.digests.compare(
+            node, [copy for copy in copies if copy.compares_on_connect(node) or node in copy.observers]
+        )
         self.quorums.repeat_requests(node)
         return self._effects.take()
 
@@ -263,14 +311,30 @@ class AntiEntropy:
             self._forget_peer(now, copy, node)
         return self._effects.take()
 
+    def _forget_peer(self, now: float, copy: ShardCopy, node: str) -> None:
+        """Forget the reports made over an earlier connection."""
+        copy.forget_digest(node)
+        self._stop_waiting_for(now, copy, node)
+        if copy.home == node:
+            copy.home = ""
+        if not copy.home:
+            self._homes.update(copy)
+
+    def _stop_waiting_for(self, now: float, copy: ShardCopy, node: str) -> None:
+        """Stop waiting for a node's answers."""
+        copy.awaited_digests.pop(node, None)
+        if copy.download is not None and copy.download.node == node:
+            copy.download = None
+            copy.download_at = now
+
     # -- users on this node --------------------------------------------------------------------------------------------
 
     def observe(self, number: int) -> list[Effect]:
         """Open the shard for a user on this node. Call ``release`` once for each call."""
         copy = self._open(number)
-        was_dormant = self._is_dormant(copy)
+        was_dormant = self.digests.is_dormant(copy)
         copy.uses += 1
-        self._update_home(copy)
+        self._homes.update(copy)
         if was_dormant:
             return self.ask_replicas(number)
         return self._effects.take()
@@ -284,7 +348,7 @@ class AntiEntropy:
         copy = self._open(number)
         copy.needs = needs_in_scope(needs or ())
         copy.interests = None if needs is None else frozenset(interest_in(*need) for need in needs)
-        self._update_home(copy)
+        self._homes.update(copy)
         return self._effects.take()
 
     def ask_replicas(self, number: int, nodes: Sequence[str] = ()) -> list[Effect]:
@@ -292,12 +356,12 @@ class AntiEntropy:
         copy = self.copies[number]
         for node in nodes or copy.replicas:
             if node not in copy.peers:
-                self._compare(node, [copy])
+                self.digests.compare(node, [copy])
         return self._effects.take()
 
     def compare(self, number: int, node: str) -> list[Effect]:
         """Compare an open shard with a connected node now, unless that node has yet to answer the last digest."""
-        self._compare(node, [self.copies[number]])
+        self.digests.compare(node, [self.copies[number]])
         return self._effects.take()
 
     def release(self, now: float, number: int) -> None:
@@ -322,7 +386,7 @@ class AntiEntropy:
                     self._effects.send(node, KeepCopy(copy.number))
                 asked.setdefault(node, []).append(copy)
         for node, copies in asked.items():
-            self._compare(node, copies)
+            self.digests.compare(node, copies)
         return self._effects.take()
 
     def has_handed_over(self, is_up: Callable[[str], bool]) -> bool:
@@ -396,43 +460,35 @@ class AntiEntropy:
         """Compare each copy with its next peer, continue downloads, and send batches of changes."""
         if now >= self._compare_at:
             self._compare_at = now + COMPARE_S
-            self._round += 1
-            includes_equal_replicas = self._round % QUIET_ROUNDS == 0
+            self.digests.round += 1
 
             # Collect the copies by peer, so that each peer gets their digests together.
             due: dict[str, list[ShardCopy]] = {}
             are_shards_moving = bool(self._placement.previous_replicas)
             for copy in self.copies.values():
-                if self._is_dormant(copy) and not are_shards_moving:
+                if self.digests.is_dormant(copy) and not are_shards_moving:
                     continue
                 copy.peer_index += 1
                 # A digest that is unanswered after ``LOST_AFTER_S`` counts as lost, and may be sent again.
                 copy.awaited_digests = {
                     node: sent_round
                     for node, sent_round in copy.awaited_digests.items()
-                    if (self._round - sent_round) * COMPARE_S < LOST_AFTER_S
+                    if (self.digests.round - sent_round) * COMPARE_S < LOST_AFTER_S
                 }
                 # Remind the home of this observer, unless the home is slow and still owes an answer.
-                self._update_home(copy, is_reminder=copy.home not in copy.awaited_digests)
-
-                # A copy that waits to be dropped skips no round, because it needs the replicas' digests for that.
-                if self._must_keep(now, copy) and copy.skips_comparison(self._round):
-                    continue
-                skips_equal_peers = copy.is_replica and not includes_equal_replicas
-                for node in copy.next_peers(now, self._effects.connected):
-                    if skips_equal_peers and copy.was_equal(node, self._placement.epoch):
-                        continue
+                self._homes.update(copy, is_reminder=copy.home not in copy.awaited_digests)
+                for node in self.digests.peers_due(now, copy):
                     due.setdefault(node, []).append(copy)
 
             for node, copies in due.items():
-                self._compare(node, copies)
+                self.digests.compare(node, copies)
             self._drop_unneeded(now)
 
         # Downloads and batches have deadlines of their own, between the rounds.
         self._downloads.advance(now)
         for copy in self.copies.values():
             if copy.observers.unsent:
-                self._push_to_observers(now, copy)
+                self._pushes.flush_if_due(now, copy)
         return self._effects.take()
 
     def next_deadline(self) -> float:
@@ -466,7 +522,8 @@ class AntiEntropy:
         delta, follow_ups = copy.shard.committed()
         changes = {change.key: change for change in delta}
 
-        # First serve the quorum requests. If the delta has all that a request needs, its ticket goes with the delta.
+        # First serve the quorum requests. If the delta has all that a request needs, the request's number, its
+        # *ticket*, goes with the delta, and the replicas acknowledge that ticket.
         tickets_for_push = []
         for follow_up in follow_ups:
             if isinstance(follow_up, AckDue):
@@ -478,309 +535,20 @@ class AntiEntropy:
         is_filtered = copy.home_filter is not None
         if delta and is_filtered and copy.home:
             # The interests depend on the replica id, which may have changed.
-            self._send_observe(copy)
-        self._push(copy, THIS_NODE, delta, tickets_for_push)
+            self._homes.send_interests(copy)
+        self._pushes.send(copy, THIS_NODE, delta, tickets_for_push)
 
         # Finally, forward the writes of other nodes, and continue a download.
         for follow_up in follow_ups:
             if isinstance(follow_up, Forward):
-                self._push(copy, follow_up.source, follow_up.delta)
+                self._pushes.send(copy, follow_up.source, follow_up.delta)
             elif isinstance(follow_up, NextPage):
                 self._downloads.request_page(now, copy, follow_up.download)
-        self._push_to_observers(now, copy)
+        self._pushes.flush_if_due(now, copy)
         self._effects.report_synchronised(copy)
         return self._effects.take()
 
-    # -- pushing changes -----------------------------------------------------------------------------------------------
-
-    def _push(self, copy: ShardCopy, source: str, delta: Delta, tickets: Sequence[int] = ()) -> None:
-        """Send committed changes from ``source`` to other replicas, and queue them for the observers."""
-        recipients = copy.recipients(source, needs_acks=bool(tickets))
-        if not delta or not (recipients or copy.observers):
-            return
-        # A versioned value is sent together with its *siblings*, the concurrent values of the same key.
-        delta = with_siblings(copy.shard, delta)
-        if recipients:
-            self._effects.send_delta(copy, delta, recipients, tickets)
-        if copy.observers:
-            for change in delta:
-                copy.observers.queue(source, change)
-
-    def _push_to_observers(self, now: float, copy: ShardCopy) -> None:
-        """Send the queued changes, unless many observers have just had a batch. So a single write is never delayed."""
-        unsent = copy.observers.unsent
-        if not unsent or now < copy.push_at:
-            return
-        # ``unsent`` has one entry for each observer with queued changes.
-        if len(unsent) > self._settings.few_observers:
-            copy.push_at = now + min(len(unsent) * BATCH_S_PER_OBSERVER, MAX_BATCH_S)
-        for node in list(unsent):
-            self._flush_observer(copy, node)
-
-    def _flush_observer(self, copy: ShardCopy, node: str) -> None:
-        changes = copy.observers.unsent.pop(node, None)
-        if changes:
-            self._effects.send_delta(copy, tuple(changes), (node,))
-
-    def _receive_patches(self, now: float, sender: str, push: PatchedPush) -> None:
-        """Handle a push whose values may be *patches*: edits of the values that they replace.
-
-        The changes are joined one by one, because each may be based on the one before. If a patch's base is missing
-        here, the sender is asked for the whole value.
-        """
-        copy = self.copies.get(push.shard)
-        rejected = []
-        for change in push.delta:
-            if copy is None:
-                break  # ``_receive_push`` below reports the missing copy.
-            whole = without_patches(copy.shard, change)
-            if whole is None:
-                dots = (*change.removed, *(item.dot for item in change.added))
-                rejected.append((change.key, dots))
-            else:
-                self._effects.report_joined(copy, sender, copy.shard.join((whole,)))
-        if rejected:
-            self._effects.reply(sender, ResendRequest(push.shard, tuple(rejected), push.tickets), is_urgent=True)
-        else:
-            # All changes are joined, so only the tickets are left to answer.
-            self._receive_push(now, sender, Push(push.shard, (), push.epoch, push.tickets))
-
-    def _receive_resend(self, _now: float, sender: str, resend: ResendRequest) -> None:
-        copy = self.copies.get(resend.shard)
-        if copy is None:
-            return
-        removed: dict[str, list[Dot]] = {}
-        for key, dots in resend.keys:
-            removed.setdefault(key, []).extend(filter(copy.shard.committed_context.covers, dots))
-        delta = tuple([state_of_key(copy.shard, key, dots) for key, dots in removed.items()])
-        self._effects.send_delta(copy, delta, (sender,), may_patch=False)
-        self.quorums.resend_without_patches(copy, sender, resend.tickets)
-
-    def _receive_push(self, _now: float, sender: str, push: Push) -> None:
-        copy = self.copies.get(push.shard)
-        if copy is not None:
-            self._effects.report_joined(copy, sender, copy.shard.join(push.delta))
-        else:
-            # A large delta comes in several pushes. The sender must learn that this one was dropped before it gets an
-            # acknowledgement for a later one.
-            self._effects.reply(sender, Unobserve(push.shard), is_urgent=True)
-        if push.tickets:
-            self.quorums.receive_tickets(sender, push)
-
-    # -- comparing copies ----------------------------------------------------------------------------------------------
-
-    def _compare(self, node: str, copies: Iterable[ShardCopy]) -> None:
-        """Send the digests of these copies, except where the node has yet to answer the last one."""
-        self._force_compare(node, [copy for copy in copies if node not in copy.awaited_digests])
-
-    def _force_compare(self, node: str, copies: Sequence[ShardCopy]) -> None:
-        """Send the digests of these copies in any case, because something has changed that the node must know."""
-        if node in self._effects.connected:
-            copies = [copy for copy in copies if not self._is_dormant(copy) or self._moves_with(copy, node)]
-            for copy in copies:
-                copy.awaited_digests[node] = self._round
-            self._effects.send_digests(node, [copy.digest() for copy in copies], is_answer=False)
-
-    def _is_dormant(self, copy: ShardCopy) -> bool:
-        """Whether a replica only answers digests, because its shard is empty and unused here.
-
-        A node opens its weak store at the first message. If empty replicas sent digests, one open store would soon
-        open all stores of the mesh. A dormant replica misses nothing, because every copy with data starts comparisons.
-        """
-        return self.allows_dormancy and copy.is_replica and not copy.uses and not copy.shard.context
-
-    def _moves_with(self, copy: ShardCopy, node: str) -> bool:
-        """Whether a shard moves between this node and another. Even an empty shard needs their digests for that."""
-        if not self._placement.epoch or not self._placement.previous_replicas:
-            return False
-        before = self._placement.previous_replicas[copy.number]
-        return (self.node in before) != (node in before)
-
-    def _receive_digest(self, now: float, sender: str, digest: Digest) -> None:
-        """Record the state of the sender's copies, schedule downloads of missing data, and answer the digest."""
-        own_digests = []
-        for reported in digest.shards:
-            copy = self.copies.get(reported.shard)
-            if copy is None:
-                self._effects.reply(sender, Unobserve(reported.shard))
-                continue
-            if digest.is_answer:
-                copy.awaited_digests.pop(sender, None)
-            is_projected = reported.projected_for is not None
-            if is_projected:
-                is_accepted = self._accept_projection(copy, sender, reported)
-                if not is_accepted:
-                    continue
-
-            # Step 1: describe this copy. If it has many writers, describe and push only what the sender needs.
-            scope = reported.scope if self._has_many_writers(copy) else None
-            own = copy.digest(scope)
-            own_digests.append(own)
-            if scope is not None and copy.observers.gets_everything(sender):
-                copy.observers.add(sender, scope.interests)
-
-            # Step 2: remember the sender's copy. Having merged a projection says nothing about the whole copy.
-            previous = copy.peers.get(sender)
-            if previous is not None and previous.is_projected and not is_projected:
-                copy.synchronised.pop(sender, None)
-            may_differ = needs_listing(own, previous, reported)
-            copy.peers[sender] = PeerCopy(reported.context, digest.epoch, may_differ, scope, is_projected)
-            copy.unmerged[sender] = None  # The sender may have data that is not committed here yet.
-            self._effects.report_synchronised(copy)
-            # Queued changes go first, or the answer would make the sender download them.
-            self._flush_observer(copy, sender)
-
-            # Step 3: schedule a download of what is missing. A filtered copy that is no longer used is an exception.
-            # It is dropped once the replicas' digests cover its data, and each download of newer data would postpone
-            # that. So it downloads only if a removal may have been missed.
-            waits_to_be_dropped = copy.home_filter is not None and not self._must_keep(now, copy)
-            wants_data = not waits_to_be_dropped or copy.peers[sender].may_differ
-            has_download = copy.download is not None or copy.download_at is not None
-            if wants_data and copy.lacks(sender) and not has_download:
-                # A new copy downloads at once. For any other, the missing data is probably on its way in a push.
-                copy.download_at = now + LAG_S if copy.synchronised else now
-
-        if not digest.is_answer:
-            self._effects.send_digests(sender, own_digests, is_answer=True)
-
-    def _has_many_writers(self, copy: ShardCopy) -> bool:
-        return len(copy.shard.context.vector) > self._settings.few_writers
-
-    def _accept_projection(self, copy: ShardCopy, sender: str, reported: ShardDigest) -> bool:
-        """Whether a projection has the part of the shard that is needed here now. If not, ask for a current one."""
-        scope = copy.scope()
-        copy.has_many_writers = True
-        # A home that sends a projection has also begun to filter the changes. If this copy has asked for all of them,
-        # the two disagree, so it tells the home its interests again.
-        has_asked_for_all = copy.home_filter is None
-        self._update_home(copy, is_reminder=has_asked_for_all)
-        is_for_current_scope = scope is not None and scope.tag == reported.projected_for
-        is_filtered = copy.home_filter is not None
-        if is_for_current_scope and is_filtered:
-            return True
-        self._compare(sender, [copy])
-        return False
-
-    def report_again(self) -> None:
-        """Emit ``Synchronised`` again for the peers that reported the current epoch before this node knew of it."""
-        for copy in self.copies.values():
-            copy.synchronised = {
-                node: epoch for node, epoch in copy.synchronised.items() if epoch < self._placement.epoch
-            }
-            copy.unmerged = dict.fromkeys(copy.peers)
-            self._effects.report_synchronised(copy)
-
-    def _forget_peer(self, now: float, copy: ShardCopy, node: str) -> None:
-        """Forget the reports made over an earlier connection."""
-        copy.forget_digest(node)
-        self._stop_waiting_for(now, copy, node)
-        if copy.home == node:
-            copy.home = ""
-        if not copy.home:
-            self._update_home(copy)
-
-    def _stop_waiting_for(self, now: float, copy: ShardCopy, node: str) -> None:
-        """Stop waiting for a node's answers."""
-        copy.awaited_digests.pop(node, None)
-        if copy.download is not None and copy.download.node == node:
-            copy.download = None
-            copy.download_at = now
-
-    # -- opening and placing copies ------------------------------------------------------------------------------------
-
-    def _open(self, number: int) -> ShardCopy:
-        """This node's copy of a shard; a new, empty one if there was none."""
-        copy = self.copies.get(number)
-        if copy is None:
-            last = self._last_dots.pop(number, None)
-            shard = Shard(self._replica_id) if last is None else Shard(last.replica_id, last.counter)
-            shard.many_writers = self._settings.many_writers
-            copy = ShardCopy(number, shard, self.is_ephemeral)
-            self.copies[number] = copy
-            self._set_replicas(copy)
-        return copy
-
-    def _set_replicas(self, copy: ShardCopy) -> list[str]:
-        """Set the copy's replicas. Returns the new ones among the other nodes."""
-        before = copy.replicas
-        replicas = self._placement.replicas_of(copy.number)
-        copy.placed_on = self._placement.replicas[copy.number]
-        copy.is_replica = self.node in replicas
-        copy.replicas = tuple(node for node in replicas if node != self.node)
-        if not copy.is_replica and copy.replicas:
-            # The driver connects in this order, and the first replica that is connected becomes the home.
-            first = self._machine_hash % len(copy.replicas)
-            copy.replicas = copy.replicas[first:] + copy.replicas[:first]
-        return [node for node in copy.replicas if node not in before]
-
-    def _apply_placement(self, copy: ShardCopy) -> None:
-        """Adapt a copy's observers, home and comparisons to a new placement."""
-        new_replicas = self._set_replicas(copy)
-        for node in [node for node in copy.observers if node in copy.replicas or not copy.is_replica]:
-            self._effects.send(node, Unobserve(copy.number))
-            copy.observers.discard(node)
-        self._update_home(copy)
-        was_filtered = copy.home_filter is not None
-        if copy.is_replica and was_filtered:
-            # A filtered observer has become a replica, and lacks the changes that its home left out. Forgetting the
-            # other copies, as after a lost connection, forces a listing, which also shows the missed removals.
-            self._set_home_filter(copy, None)
-            copy.peers.clear()
-            copy.unmerged.clear()
-            copy.synchronised.clear()
-            new_replicas = list(copy.replicas)
-        if copy.is_replica:
-            for node in new_replicas:
-                self._force_compare(node, [copy])
-
-    # -- observers and their homes -------------------------------------------------------------------------------------
-
-    def _update_home(self, copy: ShardCopy, *, is_reminder: bool = False) -> None:
-        """Ensure that an observer's copy has a home. A reminder repeats the request, which the home may have lost."""
-        if copy.is_replica:
-            self._leave_home(copy)
-            return
-        connected_replicas = [node for node in copy.replicas if node in self._effects.connected]
-        connected_replicas = list(filter(self._may_forward, connected_replicas)) or connected_replicas
-        if copy.home in connected_replicas:
-            self._send_observe(copy, is_forced=is_reminder)
-            return
-        self._leave_home(copy)
-        if connected_replicas:
-            copy.home = connected_replicas[(copy.peer_index + copy.number) % len(connected_replicas)]
-            self._send_observe(copy, is_forced=True)
-            self._force_compare(copy.home, [copy])
-
-    def _send_observe(self, copy: ShardCopy, *, is_forced: bool = False) -> None:
-        """Tell the home which changes to send, if that has changed."""
-        is_supported = self._supports_interests(copy.home)
-        interests = copy.interests_to_announce(self._settings.few_writers) if is_supported else None
-        if is_forced or interests != copy.home_filter:
-            self._set_home_filter(copy, interests)
-            # A node without a disk that has not written yet asks for the replica id of an earlier client.
-            is_new = self.is_ephemeral and not copy.shard.last_counter and not copy.free_replica_ids
-            if interests is None:
-                self._effects.send(copy.home, Observe(copy.number, is_new))
-            else:
-                self._effects.send(
-                    copy.home, ObserveSome(copy.number, is_new, tuple(sorted(interests)), sends_scopes=True)
-                )
-
-    def _set_home_filter(self, copy: ShardCopy, interests: Interests) -> None:
-        """Record which changes the home sends. If they are more, the copy must download what was left out."""
-        have_grown = copy.home_filter is not None and (interests is None or not interests <= copy.home_filter)
-        if have_grown:
-            copy.is_behind = True
-            copy.download_at = AT_ONCE
-            # Earlier projections cover only the old interests.
-            for node in [node for node, peer in copy.peers.items() if peer.is_projected and node != copy.home]:
-                copy.forget_digest(node)
-        copy.home_filter = interests
-
-    def _leave_home(self, copy: ShardCopy) -> None:
-        if copy.home:
-            self._effects.send(copy.home, Unobserve(copy.number))
-            copy.home = ""
+    # -- serving as the home of other nodes ----------------------------------------------------------------------------
 
     def _receive_observe(self, _now: float, sender: str, observe: Observe) -> None:
         copy = self.copies.get(observe.shard)
@@ -800,7 +568,8 @@ class AntiEntropy:
         This node may have forgotten the observer after a lost connection, and sent it no changes since. The observer
         cannot know that, and its own next comparison may be minutes away.
         """
-        if request.sends_scopes and self._has_many_writers(copy):
+        has_few_writers = len(copy.shard.context.vector) <= self._settings.few_writers
+        if request.sends_scopes and not has_few_writers:
             # The whole digest would be long, so send an empty projection. The observer then names the part it needs.
             digest = ShardDigest(copy.number, CausalContext(), total=0, projected_for=UNKNOWN_SCOPE_TAG)
         else:
@@ -822,32 +591,39 @@ class AntiEntropy:
                 # The next round of comparisons chooses another home.
                 copy.home = ""
 
-    # -- keeping and dropping copies -----------------------------------------------------------------------------------
+    # -- opening and dropping copies -----------------------------------------------------------------------------------
+
+    def _open(self, number: int) -> ShardCopy:
+        """This node's copy of a shard; a new, empty one if there was none."""
+        copy = self.copies.get(number)
+        if copy is None:
+            last = self._last_dots.pop(number, None)
+            shard = Shard(self._replica_id) if last is None else Shard(last.replica_id, last.counter)
+            shard.many_writers = self._settings.many_writers
+            copy = ShardCopy(number, shard, self.is_ephemeral)
+            self.copies[number] = copy
+            self._set_replicas(copy)
+        return copy
 
     def _receive_keep(self, now: float, _sender: str, keep: KeepCopy) -> None:
         self._open(keep.shard).used_until = now + self._settings.linger_s
-
-    def _must_keep(self, now: float, copy: ShardCopy) -> bool:
-        """Whether a copy stays even if the replicas have all its data: it is in use, or no placement is agreed yet."""
-        return copy.is_used(now) or not self._placement.epoch
 
     def _drop_unneeded(self, now: float) -> None:
         for copy in list(self.copies.values()):
             if not copy.is_replica and not copy.is_needed(now, self._placement.epoch):
                 self._drop(copy)
 
-    def _is_disposable(self, now: float, copy: ShardCopy) -> bool:
-        """Whether an empty copy can be dropped without a message to any node."""
-        return copy.shard.is_clean and not copy.is_used(now) and not copy.observers
-
     def _drop(self, copy: ShardCopy) -> None:
         self._give_away_replica_ids(copy)
-        self._leave_home(copy)
+        self._homes.leave(copy)
         del self.copies[copy.number]
         self._last_dots[copy.number] = Dot(copy.shard.replica_id, copy.shard.last_counter)
         self._effects.pending.append(Dropped(copy.number, copy.shard.last_counter))
 
     # -- reusing replica ids: see ``ReplicaIdTransfer`` ----------------------------------------------------------------
+
+    # Each id under which a node has written, its *replica id*, stays in the shard's context. So a node without a disk
+    # leaves its id to a replica, which gives it to the next such node.
 
     def _receive_replica_id(self, _now: float, _sender: str, transfer: ReplicaIdTransfer) -> None:
         copy = self.copies.get(transfer.shard)
@@ -884,8 +660,321 @@ class AntiEntropy:
         copy.free_replica_ids.clear()
 
 
+class _Pushes:
+    """Sends committed changes to other copies, and joins theirs. Replicas get them at once, observers in batches."""
+
+    def __init__(
+        self,
+        copies: Mapping[int, ShardCopy],
+        effects: EffectQueue,
+        quorums: QuorumExchange,
+        settings: AntiEntropySettings,
+    ) -> None:
+        self._copies = copies
+        self._effects = effects
+        self._quorums = quorums
+        self._settings = settings
+
+    def send(self, copy: ShardCopy, source: str, delta: Delta, tickets: Sequence[int] = ()) -> None:
+        """Send committed changes from ``source`` to other replicas, and queue them for the observers."""
+        recipients = copy.recipients(source, needs_acks=bool(tickets))
+        if not delta or not (recipients or copy.observers):
+            return
+        # A versioned value is sent together with its *siblings*, the concurrent values of the same key.
+        delta = with_siblings(copy.shard, delta)
+        if recipients:
+            self._effects.send_delta(copy, delta, recipients, tickets)
+        if copy.observers:
+            for change in delta:
+                copy.observers.queue(source, change)
+
+    def flush_if_due(self, now: float, copy: ShardCopy) -> None:
+        """Send the queued changes, unless many observers have just had a batch. So a single write is never delayed."""
+        unsent = copy.observers.unsent
+        if not unsent or now < copy.push_at:
+            return
+        # ``unsent`` has one entry for each observer with queued changes.
+        if len(unsent) > self._settings.few_observers:
+            copy.push_at = now + min(len(unsent) * BATCH_S_PER_OBSERVER, MAX_BATCH_S)
+        for node in list(unsent):
+            self.flush_observer(copy, node)
+
+    def flush_observer(self, copy: ShardCopy, node: str) -> None:
+        changes = copy.observers.unsent.pop(node, None)
+        if changes:
+            self._effects.send_delta(copy, tuple(changes), (node,))
+
+    def receive_push(self, _now: float, sender: str, push: Push) -> None:
+        copy = self._copies.get(push.shard)
+        if copy is not None:
+            self._effects.report_joined(copy, sender, copy.shard.join(push.delta))
+        else:
+            # A large delta comes in several pushes. The sender must learn that this one was dropped before it gets an
+            # acknowledgement for a later one.
+            self._effects.reply(sender, Unobserve(push.shard), is_urgent=True)
+        if push.tickets:
+            self._quorums.receive_tickets(sender, push)
+
+    def receive_patches(self, now: float, sender: str, push: PatchedPush) -> None:
+        """Handle a push whose values may be *patches*: edits of the values that they replace.
+
+        The changes are joined one by one, because each may be based on the one before. If a patch's base is missing
+        here, the sender is asked for the whole value.
+        """
+        copy = self._copies.get(push.shard)
+        if copy is None:
+            self.receive_push(now, sender, Push(push.shard, (), push.epoch, push.tickets))
+            return
+        rejected = []
+        for change in push.delta:
+            whole = without_patches(copy.shard, change)
+            if whole is None:
+                dots = (*change.removed, *(item.dot for item in change.added))
+                rejected.append((change.key, dots))
+            else:
+                self._effects.report_joined(copy, sender, copy.shard.join((whole,)))
+        if rejected:
+            self._effects.reply(sender, ResendRequest(push.shard, tuple(rejected), push.tickets), is_urgent=True)
+        else:
+            # All changes are joined, so only the tickets are left to answer.
+            self.receive_push(now, sender, Push(push.shard, (), push.epoch, push.tickets))
+
+    def receive_resend(self, _now: float, sender: str, resend: ResendRequest) -> None:
+        copy = self._copies.get(resend.shard)
+        if copy is None:
+            return
+        removed: dict[str, list[Dot]] = {}
+        for key, dots in resend.keys:
+            removed.setdefault(key, []).extend(filter(copy.shard.committed_context.covers, dots))
+        delta = tuple([state_of_key(copy.shard, key, dots) for key, dots in removed.items()])
+        self._effects.send_delta(copy, delta, (sender,), may_patch=False)
+        self._quorums.resend_without_patches(copy, sender, resend.tickets)
+
+
+class DigestSender:
+    """Starts comparisons, by sending digests.
+
+    The receiver then stays in the copy's ``awaited_digests`` until it answers, or the digest counts as lost. Meanwhile
+    ``compare`` sends it no further digest of that copy, so a slow peer gets less work.
+    """
+
+    def __init__(self, node: str, placement: KnownPlacement, effects: EffectQueue, first_round: int) -> None:
+        self._node = node
+        self._placement = placement
+        self._effects = effects
+        self.round = first_round  # ``AntiEntropy.handle_timeout`` advances this every ``COMPARE_S``.
+        self.allows_dormancy = False  # The driver sets this in a large mesh. See ``is_dormant``.
+
+    def compare(self, node: str, copies: Iterable[ShardCopy]) -> None:
+        """Send the digests of these copies, except where the node has yet to answer the last one."""
+        self.force_compare(node, [copy for copy in copies if node not in copy.awaited_digests])
+
+    def force_compare(self, node: str, copies: Sequence[ShardCopy]) -> None:
+        """Send the digests of these copies in any case, because something has changed that the node must know."""
+        if node in self._effects.connected:
+            copies = [copy for copy in copies if not self.is_dormant(copy) or self._moves_with(copy, node)]
+            for copy in copies:
+                copy.awaited_digests[node] = self.round
+            self._effects.send_digests(node, [copy.digest() for copy in copies], is_answer=False)
+
+    def peers_due(self, now: float, copy: ShardCopy) -> list[str]:
+        """The nodes with which to compare a copy in this round."""
+        # An unused observer skips no round, because it can be dropped only once the replicas' digests cover its data.
+        waits_to_be_dropped = not copy.is_used(now) and self._placement.epoch
+        if not waits_to_be_dropped and copy.skips_comparison(self.round):
+            return []
+        skips_equal_peers = copy.is_replica and self.round % QUIET_ROUNDS != 0
+        peers = []
+        for node in copy.next_peers(now, self._effects.connected):
+            if skips_equal_peers and copy.was_equal(node, self._placement.epoch):
+                continue
+            peers.append(node)
+        return peers
+
+    def is_dormant(self, copy: ShardCopy) -> bool:
+        """Whether a replica only answers digests, because its shard is empty and unused here.
+
+        A node opens its weak store at the first message. If empty replicas sent digests, one open store would soon
+        open all stores of the mesh. A dormant replica misses nothing, because every copy with data starts comparisons.
+        """
+        return self.allows_dormancy and copy.is_replica and not copy.uses and not copy.shard.context
+
+    def _moves_with(self, copy: ShardCopy, node: str) -> bool:
+        """Whether a shard moves between this node and another. Even an empty shard needs their digests for that."""
+        if not self._placement.epoch or not self._placement.previous_replicas:
+            return False
+        before = self._placement.previous_replicas[copy.number]
+        return (self._node in before) != (node in before)
+
+
+class _Homes:
+    """Chooses the home of each observer on this node, and tells it which changes to send.
+
+    ``copy.interests`` has the changes that the local users need, and ``copy.home_filter`` those that the home was last
+    asked for. In both, None means all changes. A copy with a ``home_filter`` is *filtered*.
+    """
+
+    def __init__(
+        self,
+        effects: EffectQueue,
+        digests: DigestSender,
+        settings: AntiEntropySettings,
+        may_forward: Callable[[str], bool],
+        supports_interests: Callable[[str], bool],
+    ) -> None:
+        self._effects = effects
+        self._digests = digests
+        self._settings = settings
+        self._may_forward = may_forward
+        self._supports_interests = supports_interests
+
+    def update(self, copy: ShardCopy, *, is_reminder: bool = False) -> None:
+        """Ensure that an observer's copy has a home. A reminder repeats the request, which the home may have lost."""
+        if copy.is_replica:
+            self.leave(copy)
+            return
+        connected_replicas = [node for node in copy.replicas if node in self._effects.connected]
+        connected_replicas = list(filter(self._may_forward, connected_replicas)) or connected_replicas
+        if copy.home in connected_replicas:
+            self.send_interests(copy, is_forced=is_reminder)
+            return
+        self.leave(copy)
+        if connected_replicas:
+            copy.home = connected_replicas[(copy.peer_index + copy.number) % len(connected_replicas)]
+            self.send_interests(copy, is_forced=True)
+            self._digests.force_compare(copy.home, [copy])
+
+    def send_interests(self, copy: ShardCopy, *, is_forced: bool = False) -> None:
+        """Tell the home which changes to send, if that has changed."""
+        is_supported = self._supports_interests(copy.home)
+        interests = copy.interests_to_announce(self._settings.few_writers) if is_supported else None
+        if is_forced or interests != copy.home_filter:
+            self.set_filter(copy, interests)
+            # A node without a disk that has not written yet asks for the replica id of an earlier client.
+            is_new = copy.is_ephemeral and not copy.shard.last_counter and not copy.free_replica_ids
+            if interests is None:
+                self._effects.send(copy.home, Observe(copy.number, is_new))
+            else:
+                self._effects.send(
+                    copy.home, ObserveSome(copy.number, is_new, tuple(sorted(interests)), sends_scopes=True)
+                )
+
+    def set_filter(self, copy: ShardCopy, interests: Interests) -> None:
+        """Record which changes the home sends. If they are more, the copy must download what was left out."""
+        have_grown = copy.home_filter is not None and (interests is None or not interests <= copy.home_filter)
+        if have_grown:
+            copy.is_behind = True
+            copy.download_at = AT_ONCE
+            # Earlier projections cover only the old interests.
+            for node in [node for node, peer in copy.peers.items() if peer.is_projected and node != copy.home]:
+                copy.forget_digest(node)
+        copy.home_filter = interests
+
+    def leave(self, copy: ShardCopy) -> None:
+        if copy.home:
+            self._effects.send(copy.home, Unobserve(copy.number))
+            copy.home = ""
+
+
+class _DigestReceiver:
+    """Answers digests, and finds out from them what this node must download.
+
+    A digest replaces its sender's entry in ``copy.peers``, and puts the sender into ``copy.unmerged``. Once all that it
+    describes is committed here, ``report_synchronised`` moves the sender to ``copy.synchronised``. So ``unmerged`` is
+    always a subset of ``peers``. A node that is also ``synchronised`` has had an earlier digest merged.
+
+    An observer's digest may name the part of the shard that it needs, its *scope*. The answer may then describe only
+    that part, and is called a *projection*.
+    """
+
+    def __init__(
+        self,
+        copies: Mapping[int, ShardCopy],
+        placement: KnownPlacement,
+        effects: EffectQueue,
+        pushes: _Pushes,
+        digests: DigestSender,
+        homes: _Homes,
+        settings: AntiEntropySettings,
+    ) -> None:
+        self._copies = copies
+        self._placement = placement
+        self._effects = effects
+        self._pushes = pushes
+        self._digests = digests
+        self._homes = homes
+        self._settings = settings
+
+    def receive(self, now: float, sender: str, digest: Digest) -> None:
+        """Record the state of the sender's copies, schedule downloads of missing data, and answer the digest."""
+        own_digests = []
+        for reported in digest.shards:
+            copy = self._copies.get(reported.shard)
+            if copy is None:
+                self._effects.reply(sender, Unobserve(reported.shard))
+                continue
+            if digest.is_answer:
+                copy.awaited_digests.pop(sender, None)
+            if reported.projected_for is not None:
+                is_accepted = self._accept_projection(copy, sender, reported)
+                if not is_accepted:
+                    continue
+
+            # Unless the shard has few writers, describe and push only what the sender needs.
+            has_few_writers = len(copy.shard.context.vector) <= self._settings.few_writers
+            scope = None if has_few_writers else reported.scope
+            own = copy.digest(scope)
+            own_digests.append(own)
+            if scope is not None and copy.observers.gets_everything(sender):
+                copy.observers.add(sender, scope.interests)
+
+            may_differ = needs_listing(own, copy.peers.get(sender), reported)
+            is_projected = reported.projected_for is not None
+            peer = PeerCopy(reported.context, digest.epoch, may_differ, scope, is_projected)
+            self._synchronise_with(now, copy, sender, peer)
+
+        if not digest.is_answer:
+            self._effects.send_digests(sender, own_digests, is_answer=True)
+
+    def _synchronise_with(self, now: float, copy: ShardCopy, sender: str, peer: PeerCopy) -> None:
+        """Record the sender's copy, send it its queued changes, and schedule a download of what is missing here."""
+        previous = copy.peers.get(sender)
+        if previous is not None and previous.is_projected and not peer.is_projected:
+            # Having merged a projection says nothing about the whole copy.
+            copy.synchronised.pop(sender, None)
+        copy.peers[sender] = peer
+        copy.unmerged[sender] = None
+        self._effects.report_synchronised(copy)
+        # Queued changes go first, or the answer would make the sender download them.
+        self._pushes.flush_observer(copy, sender)
+
+        # An unused filtered copy is dropped once the replicas' digests cover its data, and each download of newer data
+        # would postpone that. So it downloads only if a removal may have been missed.
+        waits_to_be_dropped = copy.home_filter is not None and not copy.is_used(now) and self._placement.epoch
+        if waits_to_be_dropped and not peer.may_differ:
+            return
+        if copy.lacks(sender) and copy.download is None and copy.download_at is None:
+            # A new copy downloads at once. For any other, the missing data is probably on its way in a push.
+            copy.download_at = now + LAG_S if copy.synchronised else now
+
+    def _accept_projection(self, copy: ShardCopy, sender: str, reported: ShardDigest) -> bool:
+        """Whether a projection has the part of the shard that is needed here now. If not, ask for a current one."""
+        scope = copy.scope()
+        copy.has_many_writers = True
+        # A home that sends a projection has also begun to filter the changes. If this copy has asked for all of them,
+        # the two disagree, so it tells the home its interests again.
+        has_asked_for_all = copy.home_filter is None
+        self._homes.update(copy, is_reminder=has_asked_for_all)
+        is_for_current_scope = scope is not None and scope.tag == reported.projected_for
+        is_filtered = copy.home_filter is not None
+        if is_for_current_scope and is_filtered:
+            return True
+        self._digests.compare(sender, [copy])
+        return False
+
+
 def needs_listing(own: ShardDigest, before: PeerCopy | None, reported: ShardDigest) -> bool:
-    """Whether only a listing can show what one of the two copies has missed.
+    """Whether only a listing of the items, in a download, can show what one of the two copies has missed.
 
     Contexts do not reveal every difference. Suppose that write 2 replaces write 1, and its push is lost. Write 3 then
     replaces write 2, and its push arrives. The receiver has now seen all three dots, but still has the item of write 1.
