@@ -56,6 +56,26 @@ from zmesh.messaging.tracing import CLASSES_HEADER, UnsampledTrace
 from zmesh.messaging.validation import SendOptions
 from zmesh.messaging.waiters import SendQueue, WaitingSender
 
+# A label is the message id and the time (ms since the epoch) that a user gave a message.
+Label = tuple[str, int]
+LABEL_OVERHEAD_BYTES: Final = 12  # A frame needs this much for the timestamp and the header of the id.
+TRACE_OVERHEAD_BYTES: Final = 64  # The names of the trace headers, and their own record group, need this much.
+GROUP_OVERHEAD_BYTES: Final = 37  # No header of a record group is longer.
+# With more consecutive messages on one route, a separate record group is cheaper than interleaving.
+MAX_INTERLEAVED_RUN: Final = 4
+# Nobody waits for records of these kinds, so ``SendPacer`` may hold them back for a moment.
+COALESCED_KINDS: Final = frozenset((Kind.MESSAGE, Kind.QUEUED))
+# Records of these kinds go to an agent's mailbox.
+MAILBOX_KINDS: Final = frozenset((Kind.MESSAGE, Kind.REQUEST, Kind.STREAM, Kind.QUEUED))
+# Each record of these kinds has a *correlation*: the number of the request that it is about. A STREAM record is itself
+# a request, so the wire format uses its correlation for the offset at which the stream begins.
+CORRELATED_KINDS: Final = frozenset(
+    (Kind.REPLY, Kind.FAILURE, Kind.CANCEL, Kind.STREAM, Kind.ITEM, Kind.PROGRESS, Kind.CREDIT, Kind.WATCH)
+)
+# These enum members are looked up once, because the hot path uses them.
+MESSAGE = Kind.MESSAGE
+INTERLEAVED = Kind.INTERLEAVED
+WATCH = Kind.WATCH
 NORMAL = MessagePriority.NORMAL
 HIGH = MessagePriority.HIGH
 CRITICAL = MessagePriority.CRITICAL
@@ -89,8 +109,7 @@ class Route(Struct, eq=False):
     @property
     def mailbox(self) -> int | None:
         """The agent whose mailbox the records go to; None for answers."""
-        # ``kind <= REQUEST`` means MESSAGE or REQUEST.
-        return self.to_agent if self.kind <= REQUEST or self.kind in (Kind.STREAM, Kind.QUEUED) else None
+        return self.to_agent if self.kind in MAILBOX_KINDS else None
 
 
 class _UnblockedRoute(Route):
@@ -125,7 +144,7 @@ class OpenRequest(Struct, eq=False):
     route: Route
     deadline: float  # The deadline is measured by the node's clock.
     timeout_s: float
-    # The record's number is 0 while the request is being gathered. ``Outbox.number_of`` assigns it.
+    # The record's number is 0 while the request is being gathered. See ``Outbox.add_request``.
     number: int = 0
     offset: int | None = None  # A stream begins at this item.
     # The *options* of a request are the (kind, payload) of extra records that follow it: WATCH asks for keepalives, and
@@ -141,38 +160,18 @@ class _Gathering(Struct):
     requests: list[OpenRequest]
 
 
-# A label is the message id and the time (ms since the epoch) that a user gave a message.
-Label = tuple[str, int]
-LABEL_OVERHEAD_BYTES: Final = 12  # A frame needs this much for the timestamp and the header of the id.
-TRACE_OVERHEAD_BYTES: Final = 64  # The names of the trace headers, and their own record group, need this much.
-GROUP_OVERHEAD_BYTES: Final = 37  # No header of a record group is longer.
-# With more consecutive messages on one route, a separate record group is cheaper than interleaving.
-MAX_INTERLEAVED_RUN: Final = 4
-# Nobody waits for records of these kinds, so ``SendPacer`` may hold them back for a moment.
-COALESCED_KINDS: Final = frozenset((Kind.MESSAGE, Kind.QUEUED))
-# These enum members are looked up once, because the hot path uses them.
-MESSAGE = Kind.MESSAGE
-INTERLEAVED = Kind.INTERLEAVED
-REQUEST = Kind.REQUEST
-REPLY = Kind.REPLY
-FAILURE = Kind.FAILURE
-CANCEL = Kind.CANCEL
-WATCH = Kind.WATCH
-
-
 class Outbox(SendQueue):
     """The send buffer for one destination node, and the delivery status of the records that were sent.
 
     Each appended payload is a *record* with a number; ``next_record`` is the next one. Consecutive records with the
     same ``Route`` share a ``RecordGroup``, so their header is encoded once.
 
-    A record group for a single request costs both nodes more than the request itself. So consecutive requests are
-    *gathered* into one record group per receiving agent, even if they alternate between agents. Gathering reorders
-    them, so they get their numbers only when something else is appended, or at the flush. The requests to one agent
-    keep their order, and no request overtakes a record of another kind.
+    The outbox is always in one of three states, and ``end_record_group`` returns it to the first:
 
-    One-way messages keep their order even across agents. If their routes alternate, they share an INTERLEAVED record
-    group, which lists an *address* (receiver, sender, message type) for each message.
+    - Between groups: the next record starts a new record group.
+    - One route is *open* (``_open_route``). Its ``payloads`` is the very list of the last record group, so a sender
+      appends to it directly. Every other route has None there, and its sender calls ``open_record_group`` first.
+    - Requests are being *gathered* (``_gathered``) into one record group per receiver. See ``add_request``.
 
     ``budget``, which comes from ``SendQueue``, is the number of bytes that senders may append without waiting.
     ``budget_base`` is the budget of an empty outbox, so their difference is the size of the unflushed records. They are
@@ -184,12 +183,12 @@ class Outbox(SendQueue):
         "_call_soon",
         "_control_route",
         "_correlated_route",
+        "_first_gathered_number",
         "_first_unaddressed",
         "_flush_scheduled",
         "_gathered",
-        "_gathered_from",
-        "_gathering",
-        "_interleaved_payloads",
+        "_gathering_by_agent",
+        "_interleaved_routes",
         "_lone_request",
         "_open_route",
         "correlations",
@@ -217,15 +216,14 @@ class Outbox(SendQueue):
         self.origin = origin  # Messages from the other side have this origin.
         self.receipt_prefix = receipt_prefix  # A message's id is this prefix and its record number.
 
-        # These records wait for the next flush. Senders append to the last record group while its route is *open*.
+        # These records wait for the next flush.
         self.record_groups: list[RecordGroup] = []
         self._open_route: Route | None = None
         self.next_record = 1
         self._flush_scheduled = False
         self.preamble: Callable[[], None] | None = None  # See ``set_preamble``.
         # Beside its payloads, a record group can have these three lists, with an entry for each record. The attributes
-        # refer to the newest such lists, so that senders can append to them. ``correlations`` has the numbers of the
-        # requests being answered. An INTERLEAVED group reuses that field for its addresses.
+        # refer to the newest such lists, so that senders can append to them.
         self.correlations: list[int] = []
         self.ids: list[str] = []
         self.timestamps: list[int] = []
@@ -233,28 +231,24 @@ class Outbox(SendQueue):
         self._control_route: Route | None = None
         self._correlated_route: Route | None = None
 
-        # The last INTERLEAVED record group has these payloads and routes. Its records from ``_first_unaddressed`` on
-        # have no address of their own, and implicitly repeat the last one.
-        self._interleaved_payloads: list[bytes] = []
-        self._addresses: dict[Route, tuple[int, int, int]] = {}
-        self._first_unaddressed = 0
+        # These describe the open record group if it is INTERLEAVED. See ``_interleave``.
+        self._addresses: list[int] = []
+        self._first_unaddressed = 0  # The records from this number on have no entry in ``_addresses``.
+        self._interleaved_routes: dict[Route, tuple[int, int, int]] = {}  # Each accepted route maps to its address.
 
         self.requests: dict[int, OpenRequest] = {}  # These numbered requests await their answers.
         self.earliest_deadline = inf  # No open request times out earlier.
-        # These requests have no numbers yet. There is one list per record group.
-        self._gathered: list[list[OpenRequest]] = []
-        self._gathered_from = 0  # The first of them gets this number.
-        # Each agent maps to the record group that gathers its requests.
-        self._gathering: dict[int, _Gathering] = {}
+        self._gathered: list[_Gathering] = []  # These requests have no numbers yet.
+        self._first_gathered_number = 0
+        self._gathering_by_agent: dict[int, _Gathering] = {}  # Only an agent's newest gathering takes more requests.
 
         # The remaining attributes hold what this node has learned from the other side.
         self.takes_interleaved = False  # The other side has announced support for INTERLEAVED record groups.
         self.refused: dict[int, tuple[str, str]] = {}  # Each refused record maps to (cause, detail).
         self.full_mailboxes: dict[int, FullMailbox[WaitingSender]] = {}  # The keys are agents of the other side.
         self.loads: dict[int, int] = {}  # Agents of the other side have reported these loads with their last answers.
-        self.peer_session_resets = (
-            0  # The other side has dropped its session, and the answers it owed, this many times.
-        )
+        # The other side has dropped its session, and the answers it owed, this many times.
+        self.peer_session_resets = 0
         # This is the number of the last record that arrived alone in its frame. A reply to it is flushed at once.
         self._lone_request = 0
 
@@ -278,7 +272,7 @@ class Outbox(SendQueue):
     def append(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
         """Add a record of at most ``INLINE_BYTES``, and return its number. The caller has checked that there is budget.
 
-        ``correlation`` is the number of the request that the record is about, or the offset that a stream begins at.
+        Only records of the ``CORRELATED_KINDS`` have a ``correlation``.
         """
         payloads = route.payloads
         if payloads is None:
@@ -353,14 +347,19 @@ class Outbox(SendQueue):
             self.flush_soonest()
             return
 
-        # Gather the request with others for the same agent. Numbers are reserved now, and assigned later.
-        gathering = self._gathering.get(route.to_agent)
+        # A record group for a single request costs both nodes more than the request itself, so requests are gathered by
+        # receiver. Requests to the agents A, B, A become the groups [A, A] and [B]. A record's number is its position,
+        # so they are numbered n, n + 2, n + 1, and a third request to A would move B again. ``next_record`` therefore
+        # only counts them here. ``_number_gathered`` numbers them at the flush, or before any other record is added.
+        # The requests to one agent keep their order, and no request overtakes a record of another kind.
+        gathering = self._gathering_by_agent.get(route.to_agent)
         if gathering is None or gathering.route is not route:
             if not self._gathered:
                 self.end_record_group()
-                self._gathered_from = self.next_record
-            gathering = self._gathering[route.to_agent] = _Gathering(route, self._add_record_group(route), [])
-            self._gathered.append(gathering.requests)
+                self._first_gathered_number = self.next_record
+            gathering = _Gathering(route, self._add_record_group(route), [])
+            self._gathering_by_agent[route.to_agent] = gathering
+            self._gathered.append(gathering)
             self.schedule_flush()
         record_group = gathering.record_group
         record_group.payloads.append(payload)
@@ -380,26 +379,27 @@ class Outbox(SendQueue):
         for kind, payload in request.options:
             self.append_for_request(kind, request.route, number, payload)
 
-    def number_of(self, request: OpenRequest) -> int:
-        """The number of a request's record."""
+    def ensure_numbered(self, request: OpenRequest) -> int:
+        """Return the number of a request's record. If it has none yet, end the gathering, which assigns it."""
         if not request.number:
             self.end_record_group()
         return request.number
 
     def _number_gathered(self) -> None:
         """Number the requests that were gathered, and add their options behind them."""
-        number = self._gathered_from
+        number = self._first_gathered_number
         open_requests = self.requests
-        for requests in self._gathered:
-            for request in requests:
+        for gathering in self._gathered:
+            for request in gathering.requests:
                 request.number = number
                 open_requests[number] = request
                 number += 1
-        if number < self.next_record:  # The remaining numbers were reserved for options.
-            for requests in self._gathered:
-                self._add_options(requests)
+        has_options = number < self.next_record  # ``add_request`` has counted their records too.
+        if has_options:
+            for gathering in self._gathered:
+                self._add_options(gathering.requests)
         self._gathered.clear()
-        self._gathering.clear()
+        self._gathering_by_agent.clear()
 
     def _add_options(self, requests: list[OpenRequest]) -> None:
         """Add the WATCH and CREDIT records of numbered requests that share a route."""
@@ -496,17 +496,14 @@ class Outbox(SendQueue):
 
         previous = self._open_route
         if previous is not None:
-            open_payloads = previous.payloads
             previous.payloads = None
-            # This is the hot path for alternating routes. It applies if ``_interleave`` has accepted this route before,
-            # and every record of the open group already has its own address.
-            is_known_route = open_payloads is self._interleaved_payloads and route in self._addresses
-            if is_known_route and self.next_record == self._first_unaddressed:
-                self.correlations += self._addresses[route]
-                self._first_unaddressed += 1
+            if route in self._interleaved_routes and self.next_record == self._first_unaddressed:
+                # Inline the end of ``_interleave``: it has accepted this route before, and no address is left out.
+                self._addresses += self._interleaved_routes[route]
+                self._first_unaddressed = self.next_record + 1
                 self._open_route = route
-                route.payloads = open_payloads
-                return self._interleaved_payloads
+                payloads = route.payloads = self.record_groups[-1].payloads
+                return payloads
             if type(route.trace) is UnsampledTrace:
                 shared = self._extend_with_trace(previous, route)
                 if shared is not None:
@@ -519,6 +516,8 @@ class Outbox(SendQueue):
             self._number_gathered()
         payloads = route.payloads = self._add_record_group(route).payloads
         self._open_route = route
+        if self._interleaved_routes:  # They were accepted for an earlier record group.
+            self._interleaved_routes.clear()
         if not self._flush_scheduled:
             if route.kind in COALESCED_KINDS and route.priority < HIGH:
                 self.flush_later()
@@ -526,11 +525,71 @@ class Outbox(SendQueue):
                 self.schedule_flush()
         return payloads
 
+    def _add_record_group(self, route: Route) -> RecordGroup:
+        """Append an empty record group, of the smallest class that has all the fields that the route needs."""
+        kind = route.kind
+        trace = route.trace
+        group_class: Any = RecordGroup
+        if route.encoding is not BYTES:
+            group_class = EncodedRecordGroup
+        elif trace is not None:
+            group_class = MultiTraceRecordGroup if type(trace) is UnsampledTrace else TracedRecordGroup
+        record_group = group_class(
+            kind, route.to_agent, route.from_agent, route.message_type, route.priority, route.ttl_ms, []
+        )
+        if group_class is EncodedRecordGroup:
+            record_group.encoding = route.encoding
+        if route.is_job_work:
+            record_group = of_job(record_group)
+        if kind in CORRELATED_KINDS:
+            record_group.correlations = self.correlations = []
+        if trace is not None:
+            record_group.trace = trace
+            self.budget -= len("".join(trace.values()).encode(errors="replace")) + TRACE_OVERHEAD_BYTES
+        # Headers are counted only in an enlarged frame, which they could push over the transport's size limit.
+        if self.frame_bytes > FRAME_BYTES:
+            self.budget -= GROUP_OVERHEAD_BYTES
+        self.record_groups.append(record_group)
+        return record_group  # type: ignore[no-any-return]  # one of these classes
+
+    def end_record_group(self) -> None:
+        """Let the next record start a new record group."""
+        if self._open_route is not None:
+            self._open_route.payloads = None
+            self._open_route = None
+        elif self._gathered:
+            self._number_gathered()
+
+    def take_record_groups(self) -> list[RecordGroup]:
+        """Return the record groups that were appended since the last call."""
+        if self._open_route is not None:
+            self._open_route.payloads = None
+            self._open_route = None
+        elif self._gathered:
+            self._number_gathered()
+        record_groups = self.record_groups
+        self.record_groups = []
+        if self._addresses:  # An idle link must not keep these alive.
+            self._addresses = []
+            self._interleaved_routes.clear()
+        return record_groups
+
+    # -- several routes in one record group ----------------------------------------------------------------------------
+
     def _interleave(self, route: Route) -> list[bytes] | None:
         """Continue the open record group with the address of ``route``, if possible. Returns its payloads if so.
 
-        An address is written only when the route changes. After messages to A, B, B, the list is [A, B], and the last
-        message implicitly repeats B. A further message to A makes the list [A, B, B, A].
+        Unlike requests, messages keep their order even across agents. If their routes alternate, they share an
+        INTERLEAVED record group, which lists an *address* (receiver, sender, message type) for each message.
+
+        A sender on the open route appends only a payload, so the list can be too short. On the wire, that means that
+        the last address repeats. The next change of route writes out the missing addresses:
+
+            record  to  ``_addresses``  ``_first_unaddressed``
+            1       A   (still an ordinary record group)
+            2       B   A B             3
+            3       B   A B             3
+            4       A   A B B A         5
         """
         record_group = self.record_groups[-1]
         needs_own_header = route.ttl_ms or route.trace is not None or route.message_type >= SEALED
@@ -538,20 +597,20 @@ class Outbox(SendQueue):
             return None
         if record_group.kind is not INTERLEAVED and not self._make_interleaved(record_group):
             return None
-        payloads = record_group.payloads
-        addresses = self.correlations
-        # This many records have implicitly repeated the last address, which must now be written out for them.
-        repeats = self.next_record - self._first_unaddressed
-        if repeats:
-            if repeats >= MAX_INTERLEAVED_RUN:
-                return None
-            addresses += addresses[-ADDRESS_FIELDS:] * repeats
-        self._addresses[route] = route.to_agent, route.from_agent, int(route.message_type)
-        addresses += self._addresses[route]
+        unaddressed_count = self.next_record - self._first_unaddressed
+        if unaddressed_count >= MAX_INTERLEAVED_RUN:
+            return None
+        if unaddressed_count:
+            last_address = self._addresses[-ADDRESS_FIELDS:]
+            self._addresses += last_address * unaddressed_count
+        self._interleaved_routes[route] = route.to_agent, route.from_agent, int(route.message_type)
+
+        # Address the record that the caller is about to append.
+        self._addresses += self._interleaved_routes[route]
         self._first_unaddressed = self.next_record + 1
-        route.payloads = payloads
         self._open_route = route
-        return payloads
+        route.payloads = record_group.payloads
+        return record_group.payloads
 
     def _make_interleaved(self, record_group: RecordGroup) -> bool:
         """Turn a short record group of messages without options into an INTERLEAVED one. Returns whether it did."""
@@ -567,12 +626,12 @@ class Outbox(SendQueue):
             and len(record_group.payloads) <= MAX_INTERLEAVED_RUN
         ):
             return False
-        self.correlations = [record_group.to_agent, record_group.from_agent, record_group.message_type]
-        self._interleaved_payloads = record_group.payloads
-        self._addresses.clear()
-        self._first_unaddressed = self.next_record - len(record_group.payloads) + 1
+        # The group's header becomes the address of its first record.
+        first_record = self.next_record - len(record_group.payloads)
+        self._addresses = [record_group.to_agent, record_group.from_agent, record_group.message_type]
+        self._first_unaddressed = first_record + 1
         record_group.kind = INTERLEAVED
-        record_group.correlations = self.correlations
+        record_group.correlations = self._addresses  # The wire format has no separate field for addresses.
         return True
 
     def _extend_with_trace(self, before: Route, route: Route) -> list[bytes] | None:
@@ -601,56 +660,6 @@ class Outbox(SendQueue):
         route.payloads = record_group.payloads
         self._open_route = route
         return record_group.payloads
-
-    def _add_record_group(self, route: Route) -> RecordGroup:
-        """Append an empty record group, of the smallest class that has all the fields that the route needs."""
-        kind = route.kind
-        trace = route.trace
-        group_class: Any = RecordGroup
-        if route.encoding is not BYTES:
-            group_class = EncodedRecordGroup
-        elif trace is not None:
-            group_class = MultiTraceRecordGroup if type(trace) is UnsampledTrace else TracedRecordGroup
-        record_group = group_class(
-            kind, route.to_agent, route.from_agent, route.message_type, route.priority, route.ttl_ms, []
-        )
-        if group_class is EncodedRecordGroup:
-            record_group.encoding = route.encoding
-        if route.is_job_work:
-            record_group = of_job(record_group)
-        # REPLY, FAILURE, CANCEL, ITEM, PROGRESS, CREDIT and WATCH records name a request, and STREAM records an offset.
-        if kind >= REPLY and (kind <= FAILURE or CANCEL <= kind <= WATCH):
-            record_group.correlations = self.correlations = []
-        if trace is not None:
-            record_group.trace = trace
-            self.budget -= len("".join(trace.values()).encode(errors="replace")) + TRACE_OVERHEAD_BYTES
-        # Headers are counted only in an enlarged frame, which they could push over the transport's size limit.
-        if self.frame_bytes > FRAME_BYTES:
-            self.budget -= GROUP_OVERHEAD_BYTES
-        self.record_groups.append(record_group)
-        return record_group  # type: ignore[no-any-return]  # one of these classes
-
-    def end_record_group(self) -> None:
-        """Let the next record start a new record group."""
-        if self._open_route is not None:
-            self._open_route.payloads = None
-            self._open_route = None
-        elif self._gathered:
-            self._number_gathered()
-
-    def take_record_groups(self) -> list[RecordGroup]:
-        """Return the record groups that were appended since the last call."""
-        if self._open_route is not None:
-            self._open_route.payloads = None
-            self._open_route = None
-        elif self._gathered:
-            self._number_gathered()
-        record_groups = self.record_groups
-        self.record_groups = []
-        if self._interleaved_payloads:  # An idle link must not keep these payloads alive.
-            self._interleaved_payloads = []
-            self._addresses.clear()
-        return record_groups
 
     # -- flushing, large payloads and closing --------------------------------------------------------------------------
 

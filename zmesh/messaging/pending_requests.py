@@ -93,8 +93,13 @@ DEADLINE: Final[ContextVar[float | None]] = ContextVar("zmesh_deadline", default
 class OpenRequests:
     """Tracks the requests that this node has sent, until they are answered.
 
-    Each reply carries its request's record number, which is used to look up the caller's future. If a request times
-    out, is cancelled or loses its peer, this class sends a CANCEL record to stop the remote handler.
+    ``expect`` creates a request with the future that its caller awaits. The request then stays in ``outbox.requests``,
+    under its record number, until the first of these events removes it:
+
+    - Its answer arrives, which carries that number (``deliver``).
+    - Its caller stops waiting (``give_up``), its deadline passes (``expire``), or its peer is lost (``fail``). Each of
+      these sends a CANCEL record to stop the remote handler.
+    - Its peer drops the session, and with it the request (``fail_below``).
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, statistics: Counters, clock: Callable[[], float]) -> None:
@@ -103,52 +108,16 @@ class OpenRequests:
         self.times = DurationCounter()
         self.clock = clock
         self.create_future = loop.create_future
-        # This describes the last stall of the event loop, as (end time, duration in seconds).
-        self._last_stall = -inf, 0.0
+        # These describe the last stall of the event loop, for error messages.
+        self._stall_ended_at = -inf
+        self._stall_s = 0.0
         self._statistics = statistics
         self._outboxes_with_deadlines: dict[Outbox, None] = {}
         # A request is *followed* if it receives progress reports, keepalives or stream items before its reply.
         self._followed: dict[OpenRequest, FollowedRequest] = {}
-        # This maps the ``asyncio.Timeout`` of each pending ``unless_dead`` call to that call's outbox. To abort a call,
-        # ``fail`` replaces the outbox with an error and triggers the timeout.
-        self._abortable_waits: dict[asyncio.Timeout, Outbox | NetworkError] = {}
-
-    async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
-        """Wait until there is room to send a request on ``route``. ``waiting`` must complete when there is room.
-
-        Raises ``RequestTimeout`` after ``timeout_s``, or ``PeerLost`` if the peer is lost first.
-        """
-        try:
-            return await self.unless_dead(route.outbox, waiting, timeout_s)
-        except TimeoutError:
-            self._statistics.requests_timed_out += 1
-            raise no_answer(route.to_agent, timeout_s) from None
-
-    async def unless_dead(self, outbox: Outbox, waiting: Awaitable[T], timeout_s: float | None = None) -> T:
-        """Await ``waiting``. Raises ``PeerLost`` if the outbox's peer is lost first, or ``TimeoutError`` on timeout."""
-        scope = asyncio.timeout(timeout_s)
-        self._abortable_waits[scope] = outbox
-        try:
-            async with scope:
-                return await waiting
-        except TimeoutError:
-            lost = self._abortable_waits[scope]
-            if isinstance(lost, NetworkError):
-                raise lost from None
-            raise
-        finally:
-            del self._abortable_waits[scope]
-
-    def within_deadline(self, timeout_s: float) -> float:
-        """Cap a timeout at the current handler's remaining time. Raises ``RequestTimeout`` if no time remains."""
-        deadline = DEADLINE.get()
-        if deadline is None:
-            return timeout_s
-        left_s = deadline - self.clock()
-        if left_s <= 0:
-            self._statistics.requests_timed_out += 1
-            raise RequestTimeout(TOO_LATE)
-        return min(timeout_s, left_s)
+        # Each pending ``unless_dead`` call has an entry in the first dictionary, and once aborted, also in the second.
+        self._abortable_waits: dict[asyncio.Timeout, Outbox] = {}
+        self._abort_errors: dict[asyncio.Timeout, NetworkError] = {}
 
     def expect(
         self, route: Route, timeout_s: float, followed: FollowedRequest | None = None, spent_s: float = 0.0
@@ -168,77 +137,11 @@ class OpenRequests:
             self._followed[request] = followed
             request.deadline = followed.deadline(now)
             request.offset = followed.offset
-            request.options = followed.begin()  # These extra records are sent right after the request.
+            request.options = followed.begin()  # The outbox sends these records after the request.
         if request.deadline < outbox.earliest_deadline:
             outbox.earliest_deadline = request.deadline
             self._outboxes_with_deadlines[outbox] = None
         return request
-
-    def give_up(self, request: OpenRequest) -> None:
-        """Forget a request whose caller has stopped waiting. If the request is still open, cancel its handler."""
-        self.unfollow(request)
-        outbox = request.route.outbox
-        if outbox.requests.pop(outbox.number_of(request), None) is not None:
-            self._statistics.requests_cancelled += 1
-            outbox.append_for_request(CANCEL, request.route, request.number)
-
-    def fail(self, outbox: Outbox, error: NetworkError) -> None:
-        """Fail all requests that were sent over this outbox. Answers that still arrive are counted as late."""
-        for scope in [scope for scope, waits_for in self._abortable_waits.items() if waits_for is outbox]:
-            # Each caller gets a copy of the error, so that they do not share one traceback.
-            self._abortable_waits[scope] = type(error)(*error.args)
-            if not scope.expired():
-                scope.reschedule(self._loop.time())
-        # The newest requests get their numbers, and enter ``outbox.requests``, only when their record group ends.
-        outbox.end_record_group()
-        requests = outbox.requests
-        outbox.requests = {}
-        for number, request in requests.items():
-            # Queue a CANCEL in case the peer is only paused: if it resumes, it should not run a request that has
-            # failed.
-            outbox.append_for_request(CANCEL, request.route, number)
-            if not request.future.done():
-                request.future.set_exception(type(error)(*error.args))
-
-    def fail_below(self, outbox: Outbox, below: int, error: NetworkError) -> None:
-        """Fail the open requests whose record number is less than ``below``.
-
-        Call this when the peer has closed its session with this node, and so will never answer those requests.
-        """
-        for number in [number for number in outbox.requests if number < below]:
-            future = outbox.requests.pop(number).future
-            if not future.done():
-                future.set_exception(type(error)(*error.args))
-
-    def record_delay(self, now: float, late_s: float) -> None:
-        """Record an event loop stall if a timer has fired more than ``STALL_S`` seconds late."""
-        if late_s > STALL_S:
-            self._last_stall = now, late_s
-
-    def expire(self, now: float) -> float:
-        """End the requests whose deadline has passed. Returns when to call this again."""
-        due = inf
-        for outbox in list(self._outboxes_with_deadlines):
-            if outbox.earliest_deadline <= now:
-                self._expire(outbox, now)
-            due = min(due, outbox.earliest_deadline)
-        return min(due, now + STALL_CHECK_S) if self._followed else due
-
-    def _expire(self, outbox: Outbox, now: float) -> None:
-        outbox.end_record_group()
-        requests = outbox.requests
-        for request in [request for request in requests.values() if request.deadline <= now]:
-            del requests[request.number]
-            outbox.append_for_request(CANCEL, request.route, request.number)
-            if not request.future.done():
-                self._statistics.requests_timed_out += 1
-                to = request.route.to_agent
-                followed = self._followed.get(request)
-                error = no_answer(to, request.timeout_s) if followed is None else self.timeout_error(to, followed)
-                request.future.set_exception(error)
-        outbox.earliest_deadline = min((request.deadline for request in requests.values()), default=inf)
-        if not requests:
-            del self._outboxes_with_deadlines[outbox]
 
     def deliver(self, outbox: Outbox, record_group: RecordGroup, first: int, timestamp: int) -> None:
         """Match each REPLY or FAILURE record in a batch to its request, and resolve that request's future."""
@@ -265,7 +168,87 @@ class OpenRequests:
             # would double the cost per reply. The request began at ``deadline - timeout_s``.
             self.times.add(self.clock() - request.deadline + request.timeout_s, len(record_group.payloads))
 
-    # -- requests with progress, keepalives or streams -----------------------------------------------------------------
+    def give_up(self, request: OpenRequest) -> None:
+        """Forget a request whose caller has stopped waiting. If the request is still open, cancel its handler."""
+        self.unfollow(request)
+        outbox = request.route.outbox
+        if outbox.requests.pop(outbox.ensure_numbered(request), None) is not None:
+            self._statistics.requests_cancelled += 1
+            outbox.append_for_request(CANCEL, request.route, request.number)
+
+    # -- lost peers ----------------------------------------------------------------------------------------------------
+
+    def fail(self, outbox: Outbox, error: NetworkError) -> None:
+        """Fail all requests that were sent over this outbox. Answers that still arrive are counted as late."""
+        self._abort_waits(outbox, error)
+        # The newest requests get their numbers, and enter ``outbox.requests``, only when their record group ends.
+        outbox.end_record_group()
+        requests = outbox.requests
+        outbox.requests = {}
+        for number, request in requests.items():
+            # Queue a CANCEL in case the peer is only paused: if it resumes, it should not run a request that has
+            # failed.
+            outbox.append_for_request(CANCEL, request.route, number)
+            if not request.future.done():
+                request.future.set_exception(_copy_of(error))
+
+    def fail_below(self, outbox: Outbox, below: int, error: NetworkError) -> None:
+        """Fail the open requests whose record number is less than ``below``.
+
+        Call this when the peer has closed its session with this node, and so will never answer those requests.
+        """
+        for number in [number for number in outbox.requests if number < below]:
+            future = outbox.requests.pop(number).future
+            if not future.done():
+                future.set_exception(_copy_of(error))
+
+    async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
+        """Wait until there is room to send a request on ``route``. ``waiting`` must complete when there is room.
+
+        Raises ``RequestTimeout`` after ``timeout_s``, or ``PeerLost`` if the peer is lost first.
+        """
+        try:
+            return await self.unless_dead(route.outbox, waiting, timeout_s)
+        except TimeoutError:
+            self._statistics.requests_timed_out += 1
+            raise no_answer(route.to_agent, timeout_s) from None
+
+    async def unless_dead(self, outbox: Outbox, waiting: Awaitable[T], timeout_s: float | None = None) -> T:
+        """Await ``waiting``. Raises ``PeerLost`` if the outbox's peer is lost first, or ``TimeoutError`` on timeout."""
+        scope = asyncio.timeout(timeout_s)
+        self._abortable_waits[scope] = outbox
+        try:
+            async with scope:
+                return await waiting
+        except TimeoutError:
+            if scope in self._abort_errors:
+                raise self._abort_errors[scope] from None
+            raise
+        finally:
+            del self._abortable_waits[scope]
+            if scope in self._abort_errors:
+                del self._abort_errors[scope]
+
+    def _abort_waits(self, outbox: Outbox, error: NetworkError) -> None:
+        """Make the ``unless_dead`` calls for this outbox raise ``error``, by letting their timeouts expire now."""
+        for scope, waits_for in list(self._abortable_waits.items()):
+            if waits_for is outbox and scope not in self._abort_errors:
+                self._abort_errors[scope] = _copy_of(error)
+                if not scope.expired():
+                    scope.reschedule(self._loop.time())
+
+    # -- deadlines -----------------------------------------------------------------------------------------------------
+
+    def within_deadline(self, timeout_s: float) -> float:
+        """Cap a timeout at the current handler's remaining time. Raises ``RequestTimeout`` if no time remains."""
+        deadline = DEADLINE.get()
+        if deadline is None:
+            return timeout_s
+        left_s = deadline - self.clock()
+        if left_s <= 0:
+            self._statistics.requests_timed_out += 1
+            raise RequestTimeout(TOO_LATE)
+        return min(timeout_s, left_s)
 
     def until(self, timeout_s: float | None) -> float:
         """Return the deadline for a new request, capped by the deadline of the current handler."""
@@ -273,20 +256,51 @@ class OpenRequests:
         asked = inf if timeout_s is None else self.clock() + timeout_s
         return asked if inherited is None else min(asked, inherited)
 
+    def expire(self, now: float) -> float:
+        """End the requests whose deadline has passed. Returns when to call this again."""
+        due = inf
+        for outbox in list(self._outboxes_with_deadlines):
+            if outbox.earliest_deadline <= now:
+                self._expire(outbox, now)
+            due = min(due, outbox.earliest_deadline)
+        return min(due, now + STALL_CHECK_S) if self._followed else due
+
+    def _expire(self, outbox: Outbox, now: float) -> None:
+        outbox.end_record_group()
+        requests = outbox.requests
+        for request in [request for request in requests.values() if request.deadline <= now]:
+            del requests[request.number]
+            outbox.append_for_request(CANCEL, request.route, request.number)
+            if not request.future.done():
+                self._statistics.requests_timed_out += 1
+                to = request.route.to_agent
+                followed = self._followed.get(request)
+                error = no_answer(to, request.timeout_s) if followed is None else self.timeout_error(to, followed)
+                request.future.set_exception(error)
+        outbox.earliest_deadline = min((request.deadline for request in requests.values()), default=inf)
+        if not requests:
+            del self._outboxes_with_deadlines[outbox]
+
     def timeout_error(self, to: int, followed: FollowedRequest) -> RequestTimeout:
         """Build the ``RequestTimeout`` for a request to agent ``to``, at its idle timeout or overall deadline."""
-        if self.clock() < followed.until:
-            ended_at, stall_s = self._last_stall
-            # A long, recent stall of this process is a likelier cause than a silent agent.
-            if stall_s > followed.idle_s / 2 and self.clock() - ended_at < followed.idle_s:
-                return RequestTimeout(
-                    f"this process was stalled for {stall_s:.1f} s, so it received nothing from agent {to} within "
-                    f"{followed.idle_s:g} s: it was suspended, or its event loop was blocked"
-                )
-            return RequestTimeout(f"agent {to} sent no reply and no progress for {followed.idle_s:g} s")
-        if followed.timeout_s is None:
-            return RequestTimeout(TOO_LATE)
-        return no_answer(to, followed.timeout_s)
+        is_idle_timeout = self.clock() < followed.until
+        if not is_idle_timeout:
+            return RequestTimeout(TOO_LATE) if followed.timeout_s is None else no_answer(to, followed.timeout_s)
+        # A long, recent stall of this process is a likelier cause than a silent agent.
+        if self._stall_s > followed.idle_s / 2 and self.clock() - self._stall_ended_at < followed.idle_s:
+            return RequestTimeout(
+                f"this process was stalled for {self._stall_s:.1f} s, so it received nothing from agent {to} within "
+                f"{followed.idle_s:g} s: it was suspended, or its event loop was blocked"
+            )
+        return RequestTimeout(f"agent {to} sent no reply and no progress for {followed.idle_s:g} s")
+
+    def record_delay(self, now: float, late_s: float) -> None:
+        """Record an event loop stall if a timer has fired more than ``STALL_S`` seconds late."""
+        if late_s > STALL_S:
+            self._stall_ended_at = now
+            self._stall_s = late_s
+
+    # -- requests with progress, keepalives or streams -----------------------------------------------------------------
 
     def unfollow(self, request: OpenRequest) -> None:
         """Stop tracking the progress reports and stream items of a request that has ended."""
@@ -320,11 +334,11 @@ class OpenRequests:
                 if request is not None and followed is not None:
                     # Restart the idle timeout.
                     request.deadline = followed.deadline(now)
-            if followed is None:
-                if is_item:
-                    self._statistics.late_replies += 1
-            elif not is_item:
-                followed.report(decode_progress(payload))
+            if not is_item:
+                if followed is not None:
+                    followed.report(decode_progress(payload))
+            elif followed is None:
+                self._statistics.late_replies += 1
             elif followed.sink is not None:
                 followed.sink.receive(len(payload))
                 followed.items.append(payload)
@@ -403,7 +417,7 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
     timeout is too long for the wire format, the TTL is 0, which means no limit.
 
     Requests can share a cached route or a record group only if their TTLs are equal. Without rounding, each request
-    that inherits a handler's deadline would have a different TTL.
+    that inherits a handler's deadline would have a different TTL. For example, 1 s gives ``(1024, 0.992, 1.024)``.
     """
     # Cap the timeout first, because ``ceil`` overflows on infinity.
     wanted_ms = ceil(min(timeout_s, 2 * LONGEST_S) * 1000)
@@ -447,6 +461,11 @@ def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
     error.agent_id = agent_id
     error.waited_s = timeout_s
     return error
+
+
+def _copy_of(error: NetworkError) -> NetworkError:
+    """Copy an error for one of several callers, so that they do not share a traceback."""
+    return type(error)(*error.args)
 
 
 def _error_from_reply(reply: ReceivedMessage) -> NetworkError:

@@ -72,12 +72,14 @@ class BacklogReader:
             while self._backlog:
                 batch = self._backlog.first()
                 message = self._take_next_wanted(batch)
-                if message is None or not batch.left:
+                if message is None:
                     self._backlog.remove(batch)
-                if message is not None:
-                    if self._backlog:
-                        self.wake()  # A batch wakes only one reader, so wake the next.
-                    return message
+                    continue
+                if not batch.left:
+                    self._backlog.remove(batch)
+                if self._backlog:
+                    self.wake()  # The arrival of a batch wakes only one reader, so wake the next.
+                return message
             if self._is_closed:
                 return None
             if self._has_handler:
@@ -85,13 +87,14 @@ class BacklogReader:
                     "agent %d has a handler, which receives all its messages: iterating over the agent yields nothing",
                     self._agent_id,
                 )
-            reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self.waiters.append(reader)
+            wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self.waiters.append(wakeup)
             try:
-                await reader
+                await wakeup
             except asyncio.CancelledError:
-                if not reader.cancelled():
-                    self.wake()  # Pass the wakeup on to another reader.
+                was_woken = not wakeup.cancelled()
+                if was_woken:
+                    self.wake()  # Another reader must take the message that this one was woken for.
                 raise
 
     def _take_next_wanted(self, batch: Batch) -> AgentMessage | None:
@@ -102,6 +105,7 @@ class BacklogReader:
         if batch.deadline is not None and self._clock() > batch.deadline:
             expired_count = self._reporter.drop_expired(batch)
             self._backlog.release(batch, expired_count)
+        # ``batch.messages`` is an iterator, so this loop continues where the last call has stopped.
         for message in batch.messages:
             batch.left -= 1
             self._backlog.release(batch, 1)
@@ -125,9 +129,9 @@ class BacklogReader:
     def wake(self) -> None:
         """Wake the reader that has waited longest."""
         while self.waiters:
-            reader = self.waiters.popleft()
-            if not reader.done():
-                reader.set_result(None)
+            wakeup = self.waiters.popleft()
+            if not wakeup.done():
+                wakeup.set_result(None)
                 return
 
     def reply(self, message: ReceivedMessage, payload: Answer) -> Coroutine[Any, Any, None] | None:
@@ -178,8 +182,15 @@ class BacklogReader:
 class UnconfirmedMessages:
     """Tracks the durable message that each task has read last while it iterates over an agent.
 
-    A durable message must be confirmed once it is handled, but an ``async for`` loop has no handler that returns. The
-    message therefore counts as finished when its task asks for the next message, or when that task has ended.
+    A durable message must be confirmed once it is handled, but an ``async for`` loop has no handler that returns. So
+    whenever any task asks for a message, ``finish_previous`` looks at the task that has read each unconfirmed one:
+
+    - It is the asking task, or it has returned: the message is confirmed.
+    - It has raised an exception, or was cancelled: the message has failed.
+    - It is still running: it gets a done callback, in case no task asks again.
+
+    The callback is not added as soon as a message is read. ``asyncio.wait_for(anext(agent), 1)`` can read in a task of
+    its own, which ends before its caller has handled the message.
     """
 
     def __init__(
@@ -190,22 +201,19 @@ class UnconfirmedMessages:
         """``reply`` confirms a message that its reader has not answered, and ``fail`` reports a reader's exception."""
         self._reply = reply
         self._fail = fail
-        self._open: dict[asyncio.Task[Any] | None, ReceivedMessage] = {}
+        self._last_read: dict[asyncio.Task[Any] | None, ReceivedMessage] = {}
         self._tasks_with_callback: dict[asyncio.Task[Any], None] = {}
 
     def add(self, message: ReceivedMessage) -> None:
         """Record that the current task has read this message."""
-        self._open[asyncio.current_task()] = message
+        self._last_read[asyncio.current_task()] = message
 
     def finish_previous(self) -> None:
-        """Finish the last message of the current task, and the messages of all tasks that have ended.
-
-        Tasks often end after one message, because ``asyncio.wait_for(anext(agent), 1)`` creates a task per call.
-        """
-        if not self._open:
+        """Finish the last message of the current task, and the messages of all tasks that have ended."""
+        if not self._last_read:
             return
         current = asyncio.current_task()
-        for task in list(self._open):
+        for task in list(self._last_read):
             if task is current or (task is not None and task.done()):
                 self._confirm_or_fail(task)
             elif task is not None and task not in self._tasks_with_callback:
@@ -220,7 +228,7 @@ class UnconfirmedMessages:
 
     def _confirm_or_fail(self, task: asyncio.Task[Any] | None) -> None:
         """Confirm the last message of a task, or report it as failed if the task has raised an exception."""
-        message = self._open.pop(task, None)
+        message = self._last_read.pop(task, None)
         if message is None or message._reply_to is None:
             return
         error = _error_of(task)
@@ -233,15 +241,15 @@ class UnconfirmedMessages:
         self._fail(outbox, message, *describe_error(error))
 
     def reject(self, message_id: str, reason: str) -> None:
-        for message in self._open.values():
+        for message in self._last_read.values():
             if message.message_id == message_id and message._reply_to is not None:
                 self._fail(message._reply_to, message, UNDECODABLE, reason)
                 message._reply_to = None
 
     def take_all(self) -> list[ReceivedMessage]:
         """Take the messages that are not done, because the agent is closed."""
-        unfinished = self._open
-        self._open = {}
+        unfinished = self._last_read
+        self._last_read = {}
         return [message for message in unfinished.values() if message._reply_to is not None]
 
 
@@ -276,7 +284,10 @@ class UnansweredRequests:
         return left
 
     async def run_stream(self, message: ReceivedMessage, answering: Coroutine[Any, Any, None]) -> None:
-        """Send a stream as the answer. If the requester gives up, ``answering`` is cancelled."""
+        """Send a stream as the answer. If the requester gives up, this stops the stream and returns normally.
+
+        ``answering`` runs in a task of its own, so that ``cancel`` can stop it without cancelling the reader.
+        """
         key = (message._origin, message._number)
         self._stream_tasks[key] = asyncio.ensure_future(answering)
         try:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager
-from functools import partial
 from math import inf
 from typing import Any, Final
 
@@ -34,6 +33,8 @@ RECHECK_POLICY_S: Final = 0.25
 SWEEP_INTERVAL_S: Final = 0.1
 SWEEP_DELAY_PER_MAILBOX_S: Final = 1e-4
 
+_SenderId = tuple[str, int]  # A node id and an agent id identify a sender.
+
 
 class Mailboxes(dict[int, Mailbox]):
     """The mailboxes of this node, by agent id, and what they share: buffer space and the running handlers.
@@ -51,15 +52,44 @@ class Mailboxes(dict[int, Mailbox]):
         self.in_flight = BufferedBytes(runtime.window_bytes)
         self.handlers = RunningHandlers(EagerStarter(runtime.loop), runtime.clock, runtime.timers)
         self.request_control = RequestControl(self, self.handlers)
-        # After a policy change, every sender's permissions are checked again. ``_undecided`` holds the (node id, agent
-        # id) of each sender that still needs this check, or None for all senders. The next check runs at
-        # ``_recheck_at``.
-        self._recheck_at = self._recheck_until = inf
-        self._undecided: dict[tuple[str, int], None] | None = None
+        self._latest_policy_pass: _PolicyPass | None = None
         self._sweep_at = 0.0
         self._stuck_agents: dict[int, None] = {}
         runtime.timers.add(self._apply_policy, groups=TimerGroup.RARE)
         runtime.timers.add(self._sweep)
+
+    def open(
+        self,
+        agent_id: int,
+        handler: Handler | None,
+        concurrency: int,
+        limit: int,
+        overflow: Overflow,
+        *,
+        takes_views: bool = False,
+    ) -> Mailbox:
+        runtime = self._runtime
+        runtime.timers.wake()
+        mailbox = self[agent_id] = Mailbox(
+            agent_id,
+            handler,
+            self.handlers,
+            runtime.statistics,
+            runtime.losses,
+            concurrency,
+            MailboxLimits(limit, overflow, self.buffered_bytes, self.in_flight),
+            runtime.clock,
+            runtime.tracing,
+            runtime.max_message_bytes,
+            takes_views=takes_views,
+        )
+        return mailbox
+
+    async def stop_handlers(self, sparing: asyncio.Task[Any] | None) -> None:
+        """Stop starting handlers, and cancel the running handlers. The task ``sparing`` is not cancelled."""
+        for mailbox in self.values():
+            mailbox.pause()
+        await self.handlers.close(sparing)
 
     def of_current_handler(self) -> Mailbox | None:
         """Return the mailbox whose handler is the caller, or has started the caller's task or thread."""
@@ -119,87 +149,78 @@ class Mailboxes(dict[int, Mailbox]):
                 incidents.end(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}")
         return self._sweep_at if busy_mailboxes else inf
 
-    def open(
-        self,
-        agent_id: int,
-        handler: Handler | None,
-        concurrency: int,
-        limit: int,
-        overflow: Overflow,
-        *,
-        takes_views: bool = False,
-    ) -> Mailbox:
-        runtime = self._runtime
-        runtime.timers.wake()
-        mailbox = self[agent_id] = Mailbox(
-            agent_id,
-            handler,
-            self.handlers,
-            runtime.statistics,
-            runtime.losses,
-            concurrency,
-            MailboxLimits(limit, overflow, self.buffered_bytes, self.in_flight),
-            runtime.clock,
-            runtime.tracing,
-            runtime.max_message_bytes,
-            takes_views=takes_views,
-        )
-        return mailbox
-
-    async def stop_handlers(self, sparing: asyncio.Task[Any] | None) -> None:
-        """Stop starting handlers, and cancel the running handlers. The task ``sparing`` is not cancelled."""
-        for mailbox in self.values():
-            mailbox.pause()
-        await self.handlers.close(sparing)
-
     def policy_changed(self) -> None:
         """Apply a new access policy to the queued messages and the open streams."""
         now = self._runtime.clock()
-        self._recheck_at = now
-        self._recheck_until = now + self._runtime.with_min_wait(UNKNOWN_S)
+        give_up_at = now + self._runtime.with_min_wait(UNKNOWN_S)
         self._runtime.timers.wake()
-        self._undecided = None
-        self._apply_policy(now)
+        self._run_policy_pass(now, give_up_at, only_senders=None)
 
     def _apply_policy(self, now: float) -> float:
-        """Apply the access policy to queued messages and open streams. Returns the time of the next check.
+        """Check the senders that the latest pass did not know, if that is due. Returns the time of the next pass."""
+        latest = self._latest_policy_pass
+        if latest is None:
+            return inf
+        if now < latest.repeat_at:
+            return latest.repeat_at
+        return self._run_policy_pass(now, latest.give_up_at, only_senders=latest.unknown_senders)
 
-        A sender cannot be checked until the registry lists it. If the sender is still missing after ``UNKNOWN_S``, its
-        streams are cancelled. Its queued messages are kept, because an authorized agent may send and then close.
-        """
-        if now < self._recheck_at:
-            return self._recheck_at
-        access = self._runtime.access
-        is_last_check = now >= self._recheck_until
-        senders_to_check = self._undecided
-        undecided: dict[tuple[str, int], None] = {}
-        self._recheck_at = inf
-        self._undecided = undecided
-
-        def is_allowed(message: ReceivedMessage, if_unknown: bool = True) -> bool:
-            """Authorize a message. If its sender is unknown, schedule another check and return ``if_unknown``."""
-            node_id = message.sender_node or ""
-            to_agent = message.to_agent
-            if senders_to_check is not None and (node_id, message.from_agent) not in senders_to_check:
-                return True
-            if message.group is None and to_agent is not None:
-                verdict = access.may_send(node_id, message.from_agent, to_agent)
-            else:
-                verdict = access.may_publish(node_id, message.group, message.from_agent)
-            if verdict is None and not is_last_check:
-                undecided[node_id, message.from_agent] = None
-                self._recheck_at = now + RECHECK_POLICY_S
-            return if_unknown if verdict is None else verdict
-
-        # Access is *suspended* while a required audit log cannot be written.
-        keeps_unknown_streams = not is_last_check or access.is_suspended
-        # Both ``refuse`` methods keep what ``is_allowed`` accepts, and end the rest.
-        self.handlers.refuse(partial(is_allowed, if_unknown=keeps_unknown_streams), access.explain_ended)
+    def _run_policy_pass(self, now: float, give_up_at: float, only_senders: Container[_SenderId] | None) -> float:
+        """End the streams and drop the queued messages that the policy forbids. Returns the time of the next pass."""
+        policy_pass = self._latest_policy_pass = _PolicyPass(self._runtime, now, give_up_at, only_senders)
+        self.handlers.refuse(policy_pass.keeps_stream, self._runtime.access.explain_ended)
         for mailbox in self.values():
             # A handler's thread may be reading ahead in the backlog, and must stop before the backlog changes.
             mailbox.end_prefetch()
-            mailbox.backlog.refuse(is_allowed)
-        return self._recheck_at
+            mailbox.backlog.refuse(policy_pass.keeps_queued)
+        return policy_pass.repeat_at
+
+
+class _PolicyPass:
+    """Decides which open streams and queued messages survive a policy change, during one pass over them.
+
+    The first pass checks every sender. A sender cannot be checked until the registry lists it, so a pass collects its
+    ``unknown_senders``, and another pass at ``repeat_at`` checks only those. A pass at or after ``give_up_at`` is the
+    last one.
+    """
+
+    def __init__(
+        self, runtime: NodeRuntime, now: float, give_up_at: float, only_senders: Container[_SenderId] | None
+    ) -> None:
+        self._access = runtime.access
+        self._now = now
+        self._only_senders = only_senders
+        self._is_last = now >= give_up_at
+        # Access is *suspended* while a required audit log cannot be written.
+        self._keeps_unknown_streams = not self._is_last or self._access.is_suspended
+        self.give_up_at = give_up_at
+        self.unknown_senders: dict[_SenderId, None] = {}
+        self.repeat_at = inf
+
+    def keeps_stream(self, request: ReceivedMessage) -> bool:
+        """Whether a stream may continue. That of an unknown sender continues until the last pass."""
+        verdict = self._authorize_or_defer(request)
+        return self._keeps_unknown_streams if verdict is None else verdict
+
+    def keeps_queued(self, message: ReceivedMessage) -> bool:
+        """Whether a message may stay. That of an unknown sender does: an authorized agent may send and then close."""
+        verdict = self._authorize_or_defer(message)
+        return verdict is None or verdict
+
+    def _authorize_or_defer(self, message: ReceivedMessage) -> bool | None:
+        """Return the policy's verdict. If the sender is unknown, return None, and note it for any further pass."""
+        node_id = message.sender_node or ""
+        sender = (node_id, message.from_agent)
+        if self._only_senders is not None and sender not in self._only_senders:
+            return True
+        if message.group is None and message.to_agent is not None:
+            verdict = self._access.may_send(node_id, message.from_agent, message.to_agent)
+        else:
+            verdict = self._access.may_publish(node_id, message.group, message.from_agent)
+        if verdict is None and not self._is_last:
+            self.unknown_senders[sender] = None
+            self.repeat_at = self._now + RECHECK_POLICY_S
+        return verdict
 
 
 def _describe_stuck(mailbox: Mailbox, waited_s: float) -> str:

@@ -64,7 +64,7 @@ class PriorityQueue(Generic[T]):
         self.length += 1
 
     def choose(self) -> int:
-        """The priority to serve now. The queue must not be empty."""
+        """Return the priority to serve now, and count it as served. The queue must not be empty."""
         if len(self._queues[self._sole_priority]) == self.length:
             # Usually, all items have the same priority.
             return self._sole_priority
@@ -193,10 +193,14 @@ Waiter = TypeVar("Waiter", bound=Waiting)
 
 
 class FullMailbox(Generic[Waiter]):
-    """The sender's half of backpressure: messages from one node to an agent whose mailbox is full wait here."""
+    """The sender's half of backpressure: messages from one node to an agent whose mailbox is full wait here.
+
+    The receiver sends a priority ``level`` and an *allowance*. A message above that level is *exempt*, and passes
+    freely. Each other message uses up one unit of the allowance, or waits until the receiver sends more.
+    """
 
     def __init__(self) -> None:
-        self.level = -1  # Messages up to this priority must wait. With -1, none do.
+        self.level = -1  # Every priority is exempt until the first allowance arrives.
         self._allowance = 0  # The receiver still allows this many messages.
         self._waiting: PriorityQueue[Waiter] = PriorityQueue()
 
@@ -267,7 +271,7 @@ class SenderAllowance(Struct, Generic[S], frozen=True):
 
 class _HeldSource(Struct):
     level: int  # The sender holds back messages up to this priority.
-    granted: int  # The sender may still send this many, as far as this node knows.
+    allowance: int  # The sender may still send this many, as far as this node knows.
 
 
 class MailboxBackpressure(Generic[S]):
@@ -280,6 +284,15 @@ class MailboxBackpressure(Generic[S]):
     Once the mailbox is half empty, each held sender gets an equal share of the room as its *allowance*. When the
     mailbox is empty, a sender that has not used half of its share is released. Releasing all senders as soon as the
     mailbox is half empty would let each send a whole window, and the mailbox would swing between empty and full.
+
+    For example, with a limit of 100 and two senders that send nothing more once they are held:
+
+        queued  share  instruction to each sender
+        100            hold back, with an allowance of 0
+        50      25     25 more
+        0       50     25 more, because its 25 are no more than half of the share
+
+    If one of them then sends a single message, the mailbox empties again with 49 and 50 unused, and both are released.
 
     HIGH and CRITICAL messages are held back only if they alone fill a quarter of the mailbox.
 
@@ -324,15 +337,18 @@ class MailboxBackpressure(Generic[S]):
             self._urgent_bytes += size
         if source is None:
             return []
+
+        # The messages use up allowance, so a threshold that ``allot_room`` has computed no longer holds.
         self._allot_threshold = self._limit // 2
         held = self.held.get(source)
         if held is not None:
-            held.granted = max(0, held.granted - count)
+            held.allowance = max(0, held.allowance - count)
+
         if not self.is_full and not is_crowded:
             return []
         level = CRITICAL if self._is_full_of_urgent else NORMAL
         if held is None:
-            held = self.held[source] = _HeldSource(level, granted=0)
+            held = self.held[source] = _HeldSource(level, allowance=0)
         elif held.level >= level:
             return []
         held.level = level
@@ -352,6 +368,30 @@ class MailboxBackpressure(Generic[S]):
         if not self.held or self.queued_bytes > self._limit_bytes // 2:
             return []
         return self.allot_room()
+
+    def allot_room(self) -> list[SenderAllowance[S]]:
+        """Top up the held senders that run low to an equal share of the room. An empty mailbox releases the others."""
+        room = min(self._limit - self.queued, (self._limit_bytes - self.queued_bytes) // self._average_bytes)
+        share = max(1, room // len(self.held))
+        updates: list[SenderAllowance[S]] = []
+        for source, held in list(self.held.items()):
+            is_running_low = held.allowance * 2 <= share
+            holds_back_urgent = held.level > NORMAL
+            if not self.queued and not is_running_low:
+                del self.held[source]
+                updates.append(SenderAllowance(source, CRITICAL, allowance=None))
+            elif is_running_low or holds_back_urgent:
+                top_up = max(0, share - held.allowance)
+                held.allowance += top_up
+                held.level = NORMAL
+                updates.append(SenderAllowance(source, NORMAL, top_up))
+
+        # Let ``departed`` skip this method until a sender runs low, or the mailbox is empty. Without further arrivals,
+        # a sender runs low only when the shares have grown to twice its allowance.
+        least_allowance = min((held.allowance for held in self.held.values()), default=0)
+        room_needed = 2 * least_allowance * len(self.held)
+        self._allot_threshold = max(0, min(self._limit // 2, self._limit - room_needed))
+        return updates
 
     def passed(self, source: S, count: int) -> list[SenderAllowance[S]]:
         """Count ``count`` messages that went straight to a handler, without waiting in the mailbox.
@@ -375,24 +415,3 @@ class MailboxBackpressure(Generic[S]):
     @property
     def _is_full_of_urgent(self) -> bool:
         return self._urgent_count * 4 >= self._limit or self._urgent_bytes * 4 >= self._limit_bytes
-
-    def allot_room(self) -> list[SenderAllowance[S]]:
-        """Divide the free room among the held senders. One that still has more than half of its share gets nothing."""
-        room = min(self._limit - self.queued, (self._limit_bytes - self.queued_bytes) // self._average_bytes)
-        allotment = max(1, room // len(self.held))
-        updates: list[SenderAllowance[S]] = []
-        for source, held in list(self.held.items()):
-            has_over_half_left = held.granted * 2 > allotment
-            if not self.queued and has_over_half_left:
-                del self.held[source]
-                updates.append(SenderAllowance(source, CRITICAL, allowance=None))
-            elif not has_over_half_left or held.level > NORMAL:
-                more = max(0, allotment - held.granted)
-                held.granted = held.granted + more
-                held.level = NORMAL
-                updates.append(SenderAllowance(source, NORMAL, more))
-        # No sender needs an update until its share has grown to twice its unused allowance. Compute the queue length at
-        # which that first happens, so that ``departed`` can skip this method until then.
-        least = min((held.granted for held in self.held.values()), default=0)
-        self._allot_threshold = max(0, min(self._limit // 2, self._limit - 2 * least * len(self.held)))
-        return updates

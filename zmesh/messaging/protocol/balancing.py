@@ -109,7 +109,7 @@ class Breaker:
             # An open breaker ignores requests that began before it opened, because their outcomes are stale.
             return False
         self._consecutive_failures = self._consecutive_failures + 1 if has_failed else 0
-        is_rate_too_high = self._window.count(now, has_failed)
+        is_rate_too_high = self._window.record(now, has_failed)
         if not is_rate_too_high and self._consecutive_failures < FAILURES_IN_A_ROW:
             return False
         self._open(now, COOL_DOWN.first_s, jitter)
@@ -148,7 +148,7 @@ class _Window:
         self._previous_total = 0
         self._previous_failed = 0
 
-    def count(self, now: float, has_failed: bool) -> bool:
+    def record(self, now: float, has_failed: bool) -> bool:
         """Count an outcome. Returns whether the failure rate is too high."""
         if now >= self._ends_at:
             is_previous_recent = now < self._ends_at + WINDOW_S / 2
@@ -213,16 +213,18 @@ class Chooser(Generic[T]):
         self._rng = rng
         self._next_index = 0
         self._fraction = 0.0
+        self._sessions: OrderedDict[str, T] = OrderedDict()
+
         # The caches below are derived from this list of candidates, and are rebuilt when ``choose`` gets a different
         # list object.
         self._indexed_candidates: Sequence[T] | None = None
-        self._total_weights: list[int] = []
+        self._cumulative_weights: list[int] = []
         self._near: list[T] = []
         # This lists the candidates twice, so that a slice can wrap around.
         self._ring: list[T] = []
         self._candidate_set: dict[T, None] = {}
         self._rendezvous_cache: dict[str, T] = {}
-        self._sessions: OrderedDict[str, T] = OrderedDict()
+
         self._strategies: dict[Choice, Callable[[Sequence[T], str], T]] = {
             Choice.ROUND_ROBIN: self._round_robin,
             Choice.RANDOM: self._random,
@@ -241,7 +243,7 @@ class Chooser(Generic[T]):
 
     def _index_candidates(self, candidates: Sequence[T]) -> None:
         self._indexed_candidates = candidates
-        self._total_weights = list(accumulate(target.weight for target in candidates))
+        self._cumulative_weights = list(accumulate(target.weight for target in candidates))
         lowest = min(target.distance for target in candidates)
         self._near = [target for target in candidates if target.distance == lowest]
         self._candidate_set = dict.fromkeys(candidates)
@@ -286,9 +288,11 @@ class Chooser(Generic[T]):
         return one if one.load + one.outstanding <= other.load + other.outstanding else other
 
     def _weighted(self, candidates: Sequence[T], _key: str) -> T:
+        """Choose in proportion to weight. With weights 1 and 3, point 0 is the first agent, and 1 to 3 the second."""
         self._fraction = (self._fraction + GOLDEN) % 1.0
-        totals = self._total_weights
-        return candidates[bisect_right(totals, int(self._fraction * totals[-1]))]
+        total_weight = self._cumulative_weights[-1]
+        point = int(self._fraction * total_weight)
+        return candidates[bisect_right(self._cumulative_weights, point)]
 
     def _rendezvous(self, candidates: Sequence[T], key: str) -> T:
         chosen = self._rendezvous_cache.get(key)
@@ -324,7 +328,8 @@ SMOOTHING_GAIN: Final = 1 / 8
 class AckTimer:
     """Detects that a peer's acknowledgements are late, compared with the usual round-trip time of its link.
 
-    Each acknowledgement restarts the timer, so a saturated link that still makes progress does not count as late.
+    Each acknowledgement restarts the timer, so a saturated link that still makes progress does not count as late. The
+    caller polls the link, passes what it finds to ``advance``, and compares ``waited_s`` with ``late_after_s``.
     """
 
     __slots__ = ("_acked", "_min_s", "_oldest_at", "_round_trip_s", "idle_s", "late_after_s", "waited_s")
@@ -349,18 +354,20 @@ class AckTimer:
             self._acked = acked
             self.waited_s = 0.0
             self.idle_s = 0.0
-            self._add_sample(0.0 if self._oldest_at is None else now - self._oldest_at)
+            # If nothing was unacknowledged at the previous call, the round trip was too short to measure.
+            round_trip_s = 0.0 if self._oldest_at is None else now - self._oldest_at
+            self._add_sample(round_trip_s)
         elif oldest_at is None:
             self.idle_s += step_s
         else:
-            self.waited_s = self.waited_s + step_s
+            self.waited_s += step_s
             self.idle_s = 0.0
         self._oldest_at = oldest_at
 
     def _add_sample(self, round_trip_s: float) -> None:
         # Cap the sample, so that one outage does not inflate the estimate.
-        round_trip_s = min(round_trip_s, 2 * self.late_after_s)
-        self._round_trip_s += SMOOTHING_GAIN * (round_trip_s - self._round_trip_s)
+        capped_s = min(round_trip_s, 2 * self.late_after_s)
+        self._round_trip_s += SMOOTHING_GAIN * (capped_s - self._round_trip_s)
         self.late_after_s = max(self._min_s, LATE_ROUND_TRIPS * self._round_trip_s)
 
 
@@ -408,8 +415,14 @@ PlanEffect = AskAgent | FinishRequest
 class RequestPlan:
     """Decides when to send an idempotent request to another agent, because the first agent is gone or slow.
 
-    The first reply ends the request. A handler's error ends it too, unless another agent is still working on the
-    request. Attempts are numbered from 0.
+    Each agent that is asked is an *attempt*, numbered from 0. After ``begin``, three events start another attempt:
+
+    - ``handle_timeout``: no reply has come within ``hedge_after_s``. Up to ``MAX_AT_ONCE`` attempts may be open.
+    - ``all_late``: the acknowledgements of all open attempts are late. Up to ``MAX_WHILE_LATE`` may be open.
+    - ``ended``: the last open attempt was LOST.
+
+    Once an attempt has FAILED, or no untried agent was found, only ``all_late`` still starts one. The request finishes
+    with the first reply, or else when no attempt is open any more.
     """
 
     def __init__(self, hedge_after_s: float | None = None) -> None:
@@ -432,7 +445,9 @@ class RequestPlan:
         if self._hedge_at is None or now < self._hedge_at:
             return ()
         self._hedge_at = None
-        return self._ask(now) if self._may_ask() and len(self._open) < MAX_AT_ONCE else ()
+        if self._may_ask() and len(self._open) < MAX_AT_ONCE:
+            return self._ask(now)
+        return ()
 
     def all_late(self, now: float) -> Sequence[PlanEffect]:
         """Ask one more agent, because the acknowledgements of all open attempts are late. Those attempts continue."""

@@ -245,7 +245,7 @@ class Requester:
         else:
             outbox.add_numbered_request(request, number)
         if self._tracing.has_spans and self._tracing.is_recording():
-            self._tracing.request_sent(f"{outbox.receipt_prefix}{outbox.number_of(request):x}")
+            self._tracing.request_sent(f"{outbox.receipt_prefix}{outbox.ensure_numbered(request):x}")
         return request
 
     def _route(self, to: int, settings: RequestSettings, timeout_s: float) -> Route:

@@ -191,7 +191,7 @@ class Stream:
             return
         router = self._requester.router
         outbox = opened.route.outbox
-        if router.slow_peers.is_late(outbox, outbox.number_of(opened)):
+        if router.slow_peers.is_late(outbox, outbox.ensure_numbered(opened)):
             self._next_agent = router.choose_punctual(capability, self._requester.agent_id)
             if self._next_agent is not None:
                 self._followed.wake()
