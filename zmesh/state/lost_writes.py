@@ -247,7 +247,7 @@ class LostWrites:
             if writer not in overdue:
                 self._incidents.end(IncidentKind.CAUSAL_WRITE_MISSING, source=writer)
         for writer, number in overdue.items():
-            nodes = ", ".join(dict.fromkeys((writer, *self._absences.replicas_that_may_return(number))))
+            nodes = ", ".join(dict.fromkeys((writer, *self._absences.absent_replicas(number))))
             reason = (
                 f"CAUSAL reads and writes of some keys wait for a write of {writer} that has not arrived: start or "
                 f"reconnect {nodes}, or run 'zmesh forget' for a machine that is gone for good"
@@ -306,9 +306,7 @@ class LostWrites:
         if copy is None or not copy.is_replica:
             return False
         missing_since = self._awaited[number][replica_id].since
-        return self._absences.is_writer_gone(replica_id, missing_since) and not self._absences.replicas_that_may_return(
-            number
-        )
+        return self._absences.is_writer_gone(replica_id, missing_since) and not self._absences.absent_replicas(number)
 
     def _may_give_up_own_write(self, number: int, replica_id: str) -> bool:
         copy = self._store.copies.get(number)
@@ -319,7 +317,7 @@ class LostWrites:
             return True  # A write that never reached its writer's disk was never sent, so no absent replica has it.
         if protocol.is_ephemeral:
             return False  # This node could not open its disk, and that disk may have the write.
-        return not self._absences.replicas_that_may_return(number)
+        return not self._absences.absent_replicas(number)
 
     def _give_up(self, number: int, shard: Shard, dot: Dot) -> None:
         """Record a writer's missing writes up to ``dot`` as lost, wake the waiting reads, and report the loss."""
@@ -331,9 +329,7 @@ class LostWrites:
             _skip_to(shard, last)
         if store.access_check.may_replicate(self._own):
             shard.put(key, ItemKind.MAP, dot.replica_id.encode(), msgspec.msgpack.encode(record), store.stamp())
-        elif (
-            self._is_own(dot.replica_id) and not self._absences.replicas_that_may_return(number) and last <= MAX_SKIPPED
-        ):
+        elif self._is_own(dot.replica_id) and not self._absences.absent_replicas(number) and last <= MAX_SKIPPED:
             # The policy does not let this node write the record, but every node may declare its own writes removed.
             shard.join_context(CausalContext({dot.replica_id: last}))
         store.wrote(store.uses[number], key)
@@ -393,7 +389,7 @@ class _Absences:
         dead_since = self._dead_since.setdefault(writer, now)
         return now - dead_since >= LOST_WRITE_S
 
-    def replicas_that_may_return(self, number: int) -> list[str]:
+    def absent_replicas(self, number: int) -> list[str]:
         """The nodes that are down, and that may return with writes to a shard that no other replica has got."""
         shard_map = self._store.shard_map
         absent = self._absent_nodes_with_disks()

@@ -218,8 +218,8 @@ class AntiEntropy:
         """Apply a new placement to each copy. An empty copy whose shard has moved away is dropped without a message."""
         for copy in list(self.copies.values()):
             has_moved_away = self._placement.epoch and self.node not in self._placement.replicas_of(copy.number)
-            is_unused = copy.shard.is_clean and not copy.is_used(now) and not copy.observers
-            if has_moved_away and is_unused and self.digests.is_dormant(copy):
+            is_empty_leftover = has_moved_away and self.digests.is_dormant(copy)
+            if is_empty_leftover and copy.shard.is_clean and not copy.is_used(now) and not copy.observers:
                 self._drop(copy)
             else:
                 self._apply_placement(copy)
