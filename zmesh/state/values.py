@@ -187,7 +187,12 @@ async def watch_key(store: WeakStore, key: str, read: Callable[[], Awaitable[Any
 
 
 class PartsView:
-    """Caches the decoded and sorted parts of a watched set or map, so that a change decodes only its own part."""
+    """Caches the decoded and sorted parts of a watched set or map, so that a change decodes only its own part.
+
+    ``_names`` is sorted, and ``_decoded[i]`` is the part ``_names[i]``. A part becomes outdated when it is written,
+    which the shard records in ``_changes``, or when it expires, which ``_expiries`` shows. ``read`` refreshes both
+    kinds from the shard, so an expiry time that no longer applies costs only a needless refresh.
+    """
 
     def __init__(
         self,
@@ -205,7 +210,6 @@ class PartsView:
         self._shard: Shard | None = None
         self._changes = PartChanges(kind)
         self._names: list[bytes] = []
-        # The decoded parts are in the order of ``_names``.
         self._decoded: list[Any] = []
         # Lists and dicts are decoded again for each read, because a reader could modify them.
         self._nested: dict[bytes, bytes | int] = {}
@@ -223,7 +227,7 @@ class PartsView:
         # Rebuild the cache if the changes are unknown, or if the heap of expiries is mostly outdated entries.
         # The margin of ``crdt.EXPIRY_HEAP_SLACK`` entries keeps a small set from being rebuilt all the time.
         if changed is None or len(self._expiries) > 2 * len(shard.items(self._key)) + crdt.EXPIRY_HEAP_SLACK:
-            self._read_all(shard.items(self._key), now_ms)
+            self._refresh_all(shard.items(self._key), now_ms)
         else:
             ended = []
             while self._expiries:
@@ -233,13 +237,13 @@ class PartsView:
                 heappop(self._expiries)
                 ended.append(name)
             for name in (*changed, *ended):
-                self._read_one(name, shard.part(self._key, self._kind, name), now_ms)
+                self._refresh_part(name, shard.part(self._key, self._kind, name), now_ms)
         found = self._decoded.copy()
         for name, data in self._nested.items():
             found[bisect_left(self._names, name)] = self._decode(name, data)
         return found
 
-    def _read_all(self, items: Items, now_ms: int) -> None:
+    def _refresh_all(self, items: Items, now_ms: int) -> None:
         parts = self._parts_of(items, now_ms)
         self._decoded = [self._decode(*part) for part in parts.items()]
         self._names = list(parts)
@@ -247,7 +251,7 @@ class PartsView:
         self._expiries = [(item.expires_ms, item.name) for item in items.values() if item.expires_ms]
         heapify(self._expiries)
 
-    def _read_one(self, name: bytes, items: Items, now_ms: int) -> None:
+    def _refresh_part(self, name: bytes, items: Items, now_ms: int) -> None:
         start = bisect_left(self._names, name)
         data = self._parts_of(items, now_ms).get(name)
         is_present = start < len(self._names) and self._names[start] == name
@@ -309,6 +313,9 @@ class ReadClock(dict[str, int]):
     Successive writes of one reader must replace each other, while the writes of two readers are concurrent. But two
     readers of a value get equal states, and may even use the same ``agent_id``. So each read gets its own clock object,
     which tells the readers apart.
+
+    For example, two tasks read the value V. The first writes A and then B, and the second writes C. All three clocks
+    cover only V. B replaces A nevertheless, because the first task's clock remembers A. B and C remain as siblings.
     """
 
     def __init__(self, *counters: Any) -> None:
@@ -363,19 +370,23 @@ class Versioned:
         if len(state.data) > VALUE_BYTES:
             raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
 
-        # Find the values to replace: those that ``clock`` covers, or all if it is None, and the writer's ``own``.
         present = crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())
-        clock = joined_clocks(seen) if seen is not None else None
-        if clock is None and self._policy_of(key) is Resolution.KEEP_ALL and len(present) > 1:
-            # The writer has not read the values, so it must not replace them.
-            clock = {}
-        node = writer_of(shard.replica_id)
-        own = []
-        if clock is not None:
+        # The write replaces the values that ``clock`` covers.
+        if seen is not None:
+            clock = joined_clocks(seen)
             # A program may increment this node's entry of the vector clock itself. The clock would then cover the new
             # write too, and mark it as replaced. So limit the entry to the writes that exist.
             if shard.replica_id in clock:
                 clock[shard.replica_id] = min(clock[shard.replica_id], shard.last_counter)
+        elif self._policy_of(key) is Resolution.KEEP_ALL and len(present) > 1:
+            clock = {}  # It covers none, because the writer has not read them.
+        else:
+            clock = None  # It covers all.
+
+        # The write also replaces the writer's ``own`` values. The rest stay as its siblings.
+        node = writer_of(shard.replica_id)
+        own = []
+        if clock is not None:
             own = self._earlier_writes(node, state, present)
             kept = [item for item in present if not (crdt_values.covers(clock, item.dot) or item.dot in own)]
             if len(kept) >= MAX_SIBLINGS:
@@ -623,20 +634,12 @@ class Document:
                 "are replicated: reopen the document, and make the change in smaller parts"
             )
         shard = self._store.shard(self._use)
-        # Collect the stored updates that fit into one. If there are many, the new item replaces them all.
-        merged = dict[Dot, bytes]()
-        size = 0
-        for dot, earlier in self._updates(shard).items():
-            if size + len(earlier) <= MERGED_BYTES:
-                merged[dot] = earlier
-                size += len(earlier)
-        if len(merged) >= MERGE_AFTER_UPDATES:
+        replaced = _updates_to_merge(self._updates(shard))
+        if replaced:
             import pycrdt
 
-            update = pycrdt.merge_updates(*merged.values(), update)
-        else:
-            merged = {}
-        item = shard.write(self.key, merged, ItemKind.DOCUMENT, b"", update, self._store.stamp())
+            update = pycrdt.merge_updates(*replaced.values(), update)
+        item = shard.write(self.key, replaced, ItemKind.DOCUMENT, b"", update, self._store.stamp())
         self._seen[item.dot] = None
         self._store.wrote(self._use, self.key)
 
@@ -654,3 +657,14 @@ class Document:
             for dot, item in shard.items(self.key).items()
             if item.kind == ItemKind.DOCUMENT and isinstance(item.value, bytes)
         }
+
+
+def _updates_to_merge(stored: Mapping[Dot, bytes]) -> dict[Dot, bytes]:
+    """Select the stored updates that fit into ``MERGED_BYTES`` together, or none if they are too few to merge."""
+    fitting = {}
+    size = 0
+    for dot, update in stored.items():
+        if size + len(update) <= MERGED_BYTES:
+            fitting[dot] = update
+            size += len(update)
+    return fitting if len(fitting) >= MERGE_AFTER_UPDATES else {}

@@ -303,7 +303,7 @@ class MemberSelector:
     def observe(self, now: float, available: Sequence[AvailableNode], status: RaftStatus | None) -> None:
         """Tell the planner which nodes are up, and report if this node is configured for another number of voters."""
         self._planner.update_nodes(now, available, status.configuration.voters if status is not None else ())
-        count, name = self._planner.requested_count
+        count, name = self._planner.requested_counts.largest
         record = self._placement.current.nodes.get(self._own)
         own_count = record.voter_count if record is not None else 0
         # A count of 0 means that this node has no such setting.

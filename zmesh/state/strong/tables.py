@@ -60,8 +60,10 @@ class RaftLog:
         self.snapshots = SnapshotTable(journal, self._submit_alone, _OWN_SNAPSHOT_NUMBERS)
         self.incoming = SnapshotTable(journal, self._submit, _INCOMING_SNAPSHOT_NUMBERS)
         self.values = ValueTable(journal)
-        # The last written row is remembered as its position, its head, and the index after its entries.
-        self._last_row: tuple[int, bytes, int] | None = None
+        # These describe the last submitted row, for the fast path of ``write``: its position and head, and the index
+        # after its entries. They are only a guess of where the log ends, because that write may fail or be truncated.
+        self._last_row = (0, b"")
+        self._last_row_end: int | None = None
         self.damage = journal.run(lambda connection: read_marks(connection, parts=1)).get(_WHOLE, "")
 
     @property
@@ -95,16 +97,16 @@ class RaftLog:
             end = batch.end
 
         is_single_insert = len(rows) == 1 and hard_state is None and not truncate_from
-        # ``append`` first reads where the log ends. A single row that follows the last written one can skip that read:
-        # ``_INSERT_BEHIND``, with these parameters, inserts it only if the log still ends with that row.
-        fast_append = None
+        # ``append`` first reads where the log ends. The fast path skips that read: if the last row had the entries 5
+        # to 7 and this one begins at 8, ``_INSERT_BEHIND`` inserts it, provided that the log really ends with that row.
+        # Otherwise the statement changes nothing, and ``append`` runs after all.
+        fast_parameters = None
         if rows:
             position, head, data = rows[-1]
-            if is_single_insert and self._last_row is not None:
-                last_position, last_head, last_end = self._last_row
-                if last_end == position:
-                    fast_append = (position, head, data, last_position, last_head)
-            self._last_row = position, head, end
+            if is_single_insert and position == self._last_row_end:
+                fast_parameters = (position, head, data, *self._last_row)
+            self._last_row = position, head
+            self._last_row_end = end
 
         def write(connection: sqlite3.Connection) -> None:
             if hard_state is not None:
@@ -114,8 +116,8 @@ class RaftLog:
             if rows:
                 # ``claim`` raises if the disk is too full. The *headroom* is space that normally stays free.
                 self._journal.claim(sum([len(data) for _, _, data in rows]), may_use_headroom=may_use_headroom)
-                if fast_append is None or not connection.execute(_INSERT_BEHIND, fast_append).rowcount:
-                    append(connection, rows, _end_of_snapshot)
+                if fast_parameters is None or not connection.execute(_INSERT_BEHIND, fast_parameters).rowcount:
+                    append(connection, rows)
 
         # Every write is all or nothing. ``is_atomic`` only tells the journal that one statement makes all changes.
         self._chain.submit(partial(self._unless_damaged, write), done, is_atomic=is_single_insert)
@@ -177,6 +179,8 @@ class RaftLog:
 
     def _write_and_clear_damage(self, write: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
         """Execute a write that makes the file usable again."""
+        # ``damage`` is cleared before the commit, so that the writes queued behind this one are accepted. If the write
+        # fails, it is restored.
         before = self.damage
 
         def admit(connection: sqlite3.Connection) -> None:
@@ -297,21 +301,18 @@ def _end_of_row(position: int, head: bytes) -> int:
     return position + int(count)
 
 
-def append(
-    connection: sqlite3.Connection, rows: Sequence[Row], snapshot_end: Callable[[sqlite3.Connection], int]
-) -> None:
+def append(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
     """Append rows to the log, which must end just before them. An empty log begins after the snapshot.
 
     If the log is empty, the rows may also begin before the snapshot's last entry, provided that they reach it. That
     happens when a failed write is repeated just after a snapshot has covered some of its entries.
     """
     first, _, _ = rows[0]
-    # Find the index that must come next. The query returns one row, or none if the log is empty.
-    expected = 0
-    for position, head in connection.execute("SELECT position, head FROM entries ORDER BY position DESC LIMIT 1"):
-        expected = _end_of_row(position, head)
-    if not expected:
-        expected = 1 + snapshot_end(connection)
+    stored = connection.execute("SELECT position, head FROM entries ORDER BY position DESC LIMIT 1").fetchall()
+    expected = _end_of_row(*stored[0]) if stored else 0
+    is_log_empty = not expected
+    if is_log_empty:
+        expected = 1 + _end_of_snapshot(connection)
         last_position, last_head, _ = rows[-1]
         if first <= expected <= _end_of_row(last_position, last_head):
             expected = first
@@ -357,18 +358,20 @@ def read_entries(connection: sqlite3.Connection, after: int) -> list[StoredEntri
 
     A damaged row counts wherever it is, since it may have held entries that the snapshot does not contain.
     """
-    found: list[StoredEntries] = []
+    batches = []
     damaged = []
     for position, head, data in connection.execute("SELECT * FROM entries ORDER BY position"):
         batch = _unpack_entries(position, head, data)
         if batch is None:
             damaged.append(position)
         elif batch.end > after + 1:
-            _merge_batch(found, batch, after)
+            in_snapshot = max(0, after + 1 - batch.first)
+            batches.append(batch._replace(first=batch.first + in_snapshot, payloads=batch.payloads[in_snapshot:]))
     if damaged:
         raise Unreadable(
             f"the Raft log has checksum mismatches (rows: {len(damaged)}), the first at entry {damaged[0]}"
         )
+    found = _join_batches(batches)
     lacks_beginning = bool(found) and found[0].first != after + 1
     has_gap = any(earlier.end != later.first for earlier, later in pairwise(found))
     if lacks_beginning or has_gap:
@@ -378,17 +381,16 @@ def read_entries(connection: sqlite3.Connection, after: int) -> list[StoredEntri
     return found
 
 
-def _merge_batch(found: list[StoredEntries], batch: StoredEntries, after: int) -> None:
-    """Add the entries that are not in the snapshot. Entries that continue the last section are merged into it."""
-    first, term, kind, payloads = batch
-    if first <= after:
-        batch = StoredEntries(after + 1, term, kind, payloads[after + 1 - first :])
-    if found:
-        last = found[-1]
-        if last.term == term and last.kind == kind and last.end == batch.first:
+def _join_batches(batches: Sequence[StoredEntries]) -> list[StoredEntries]:
+    """Join consecutive batches of the same term and kind. The result reuses their lists of payloads."""
+    joined = list(batches[:1])
+    for batch in batches[1:]:
+        last = joined[-1]
+        if last.term == batch.term and last.kind == batch.kind and last.end == batch.first:
             last.payloads.extend(batch.payloads)
-            return
-    found.append(batch)
+        else:
+            joined.append(batch)
+    return joined
 
 
 def _unpack_entries(position: int, head: object, data: object) -> StoredEntries | None:
@@ -514,6 +516,10 @@ class _Draft:
 class SnapshotTable:
     """Writes one snapshot at a time, under one of two ``numbers``: the other one may belong to the present snapshot.
 
+    For example, the present snapshot has the number 1. ``begin`` deletes any leftover pieces of 2, ``extend`` writes
+    pieces under 2, and ``finish`` makes 2 the present snapshot and deletes the pieces of 1. Each of these only queues
+    its private namesake, which runs on the journal's thread.
+
     For a leader's snapshot, ``submit`` is that of the log, so that writes after it fail if the snapshot does.
     """
 
@@ -546,7 +552,7 @@ class SnapshotTable:
 
         def write(connection: sqlite3.Connection) -> None:
             number, _ = read_snapshot(connection)
-            _insert(self._journal, {number << _PIECE_BITS | piece: data}, values, connection)
+            _insert(self._journal, {_piece_row(number, piece): data}, values, connection)
 
         self._journal.run(write)
 
@@ -579,7 +585,7 @@ class SnapshotTable:
         self, draft: _Draft, pieces: Mapping[int, bytes], values: Mapping[int, bytes], connection: sqlite3.Connection
     ) -> None:
         check(draft.number, "a chunk was written to a Raft snapshot that was never started")
-        rows = {draft.number << _PIECE_BITS | piece: data for piece, data in pieces.items()}
+        rows = {_piece_row(draft.number, piece): data for piece, data in pieces.items()}
         # A snapshot may use the disk's last free space, because only a snapshot frees the space of deleted values.
         _insert(self._journal, rows, values, connection, may_use_headroom=True)
 
@@ -622,7 +628,7 @@ class SnapshotTable:
                 f"the Raft snapshot at entry {snapshot.last_index} no longer exists: start again with the current "
                 "snapshot"
             )
-        return _read_piece(connection, number << _PIECE_BITS | piece)
+        return _read_piece(connection, _piece_row(number, piece))
 
 
 def read_snapshot(connection: sqlite3.Connection) -> tuple[int, StoredSnapshot | None]:
@@ -640,7 +646,7 @@ def _verify_pieces(connection: sqlite3.Connection) -> None:
     """Check every piece of the present snapshot, and every large value. Raises ``Unreadable``."""
     number, snapshot = read_snapshot(connection)
     for piece in range(0 if snapshot is None else snapshot.pieces):
-        _read_piece(connection, number << _PIECE_BITS | piece)
+        _read_piece(connection, _piece_row(number, piece))
     for value in _value_sizes(connection):
         _read_piece(connection, _VALUES + value)
 
@@ -658,8 +664,13 @@ def _delete_pieces(connection: sqlite3.Connection, number: int) -> None:
     connection.execute(_DELETE_PIECES, _rows_of(number))
 
 
+def _piece_row(number: int, piece: int) -> int:
+    return number << _PIECE_BITS | piece
+
+
 def _rows_of(number: int) -> tuple[int, int]:
-    return number << _PIECE_BITS, (number + 1) << _PIECE_BITS
+    """The first row id of a snapshot's pieces, and the id after its last possible one."""
+    return _piece_row(number, 0), _piece_row(number + 1, 0)
 
 
 def _checksum(row: int, data: bytes) -> int:

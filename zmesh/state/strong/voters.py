@@ -12,7 +12,7 @@ location, such as a data center.
 
 A new node gets its vote in these stages:
 
-1. It has been up for ``settle_s``, and can become a learner.
+1. It has *settled*: it has been up for ``settle_s``, and can become a learner.
 2. It has passed its probation, which lasts up to ``stay_s``.
 3. It has *caught up*: it has almost the whole log. It now gets a vote if ``choose_voters`` picks it.
 
@@ -133,9 +133,10 @@ def available_nodes(
     nodes = []
     for record in records:
         node = AvailableNode.of(record)
-        if node.is_relayed and node.name in voters:
+        has_relay = bool(record.via)
+        if has_relay and node.name in voters:
             node = node._replace(is_relayed=_is_behind_nat(record, voting, records))
-        elif node.is_relayed:
+        elif has_relay:
             # Each node's record lists the members that it reaches only through a relay.
             is_reported = any(node.name in voter.relayed_members for voter in voting)
             node = node._replace(is_relayed=is_reported or not is_direct(node.name))
@@ -247,7 +248,26 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_records: VoterRecords, c
     if not allowed:
         return []
     added = [node for node in allowed if voter_records.is_added(node.name)]
+    candidates = _likely_to_stay(allowed, added, voter_records)
+    chosen = _spread_votes(candidates, voter_records, count)
 
+    # Normally no node is added, and the result is the start of ``chosen``: four chosen nodes make three voters.
+    size = _round_down_to_odd(len(chosen))
+    best_first = [*added, *chosen]
+    if len(added) > 1:
+        # Every added node should vote, so four of them make five voters. The fifth is preferably on another machine.
+        size = max(size, _round_down_to_odd(len(added) + 1))
+        best_first += _one_of_each_machine(candidates, voter_records, size)
+    best_first += allowed
+
+    names = list(dict.fromkeys([node.name for node in best_first]))
+    return names[: _round_down_to_odd(min(size, len(names)))]
+
+
+def _likely_to_stay(
+    allowed: Sequence[AvailableNode], added: Container[AvailableNode], voter_records: VoterRecords
+) -> list[AvailableNode]:
+    """Drop relayed nodes and workers from ``allowed``, which is sorted best first. The best node always remains."""
     # Worker nodes are the least likely to stay, so they are normally candidates only if the best node is a worker too.
     worst_rank = max(allowed[0].rank, RANKS[VoterPreference.UNNAMED])
     has_direct = not all(node.is_relayed for node in allowed)
@@ -262,23 +282,45 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_records: VoterRecords, c
         elif voter_records.seniority_of_machine(node.name) < NEVER_VOTED:
             # A server that has voted before does not lose its vote to a laptop, even if it runs only workers.
             candidates.append(node)
+    return candidates
 
-    # Spread the votes over machines. If there are too few machines, use only the best one.
-    chosen = _one_of_each_machine(candidates, voter_records, count or SPREAD_VOTERS)
-    if len(chosen) < MIN_VOTERS:
-        first = chosen[0]
-        chosen = [node for node in candidates if node.machine == first.machine and node.rank <= first.rank]
-        chosen = chosen[: count or MIN_VOTERS]
 
-    # The number of voters must be odd. Four chosen nodes make three voters. But every node that the operator has added
-    # should vote, so four added nodes make five voters, and the next best node fills the gap.
-    added_rounded_up = len(added) if len(added) % 2 else len(added) + 1
-    size = max(_round_down_to_odd(len(chosen)), added_rounded_up)
-    fillers = _one_of_each_machine(candidates, voter_records, size) if len(added) > 1 else []
-    # Fill the places from these lists in order, without duplicates. With too few nodes, use a smaller odd number.
-    best_first = list(dict.fromkeys(node.name for node in (*added, *chosen, *fillers, *allowed)))
-    possible_size = _round_down_to_odd(min(size, len(best_first)))
-    return best_first[:possible_size]
+def _spread_votes(candidates: Sequence[AvailableNode], voter_records: VoterRecords, count: int) -> list[AvailableNode]:
+    """Choose one node per machine if that gives ``MIN_VOTERS``, and otherwise only nodes of the best machine."""
+    spread = _one_of_each_machine(candidates, voter_records, count or SPREAD_VOTERS)
+    if len(spread) >= MIN_VOTERS:
+        return spread
+    best = spread[0]
+    on_best_machine = [node for node in candidates if node.machine == best.machine and node.rank <= best.rank]
+    return on_best_machine[: count or MIN_VOTERS]
+
+
+def _one_of_each_machine(
+    nodes: Sequence[AvailableNode], voter_records: VoterRecords, max_count: int
+) -> list[AvailableNode]:
+    """The first node of each machine. Machines that have had a vote come first, then those in other zones."""
+    firsts: dict[str, AvailableNode] = {}
+    seniority: dict[str, int] = {}
+    for node in nodes:
+        firsts.setdefault(node.machine, node)
+        seniority[node.machine] = min(
+            seniority.get(node.machine, NEVER_VOTED), voter_records.seniority_of_machine(node.name)
+        )
+    others = list(firsts.values())
+    chosen = list[AvailableNode]()
+    while others and len(chosen) < max_count:
+        zones = [node.zone for node in chosen]
+        best = min(
+            others,
+            key=lambda node: (not voter_records.is_added(node.name), seniority[node.machine], zones.count(node.zone)),
+        )
+        others.remove(best)
+        chosen.append(best)
+    return chosen
+
+
+def _round_down_to_odd(number: int) -> int:
+    return number if number % 2 else number - 1
 
 
 def shortlist(
@@ -310,35 +352,395 @@ def _interleave_zones(ranked: Sequence[AvailableNode]) -> list[str]:
     return [name for _, _, name in sorted(sort_keys.values())]
 
 
-def _one_of_each_machine(
-    nodes: Sequence[AvailableNode], voter_records: VoterRecords, max_count: int
-) -> list[AvailableNode]:
-    """The first node of each machine. Machines that have had a vote come first, then those in other zones."""
-    firsts: dict[str, AvailableNode] = {}
-    seniority: dict[str, int] = {}
-    for node in nodes:
-        firsts.setdefault(node.machine, node)
-        seniority[node.machine] = min(
-            seniority.get(node.machine, NEVER_VOTED), voter_records.seniority_of_machine(node.name)
-        )
-    others = list(firsts.values())
-    chosen = list[AvailableNode]()
-    while others and len(chosen) < max_count:
-        zones = [node.zone for node in chosen]
-        best = min(
-            others,
-            key=lambda node: (not voter_records.is_added(node.name), seniority[node.machine], zones.count(node.zone)),
-        )
-        others.remove(best)
-        chosen.append(best)
-    return chosen
-
-
-def _round_down_to_odd(number: int) -> int:
-    return number if number % 2 else number - 1
-
-
 # -- moving the group towards the ideal, over time ---------------------------------------------------------------------
+
+
+class _Situation(Struct, frozen=True, kw_only=True):
+    """The facts that all steps of one ``plan_next`` share."""
+
+    now: float
+    present: Configuration
+    voter_records: VoterRecords
+    must_leave: Container[str]
+    # These nodes are up, and are not in ``must_leave``.
+    staying: list[AvailableNode]
+    # These present voters are in ``must_leave``.
+    leaving_voters: list[str]
+    # ``choose_voters`` gets this ``count``.
+    max_voters: int
+    is_leader_leaving: bool
+
+
+class VoterPlanner:
+    """Decides for the leader which nodes should be in the group. It plans one change at a time, as Raft requires.
+
+    Nobody configures the voters of a mesh, and its nodes range from servers to scripts that run for a second. So a node
+    first joins as a learner, and gets a vote only when it has the log and has stayed up for a probation time. A voter
+    that is down is replaced only after a delay, so that a restart moves no votes. ``choose_voters`` spreads the votes
+    over machines.
+    """
+
+    def __init__(self, settings: VoterSettings) -> None:
+        self._settings = settings
+        self._uptimes = _Uptimes(settings)
+        self._relayed = _RelayedNodes(settings)
+        self._spares = _SpareNodes(settings)
+        self.requested_counts = RequestedVoterCounts(settings)
+        # The leader first saw each of these members down at the given time.
+        self._gone_since: dict[str, float] = {}
+        # A single voter last became three at this time, on the way to more.
+        self._grew_to_three_at = -inf
+
+    # -- on every node, since it may become the leader -----------------------------------------------------------------
+
+    def update_nodes(self, now: float, available: Sequence[AvailableNode], voters: Sequence[str]) -> None:
+        """Record which nodes are up, and which vote."""
+        self._relayed.update_nodes(now, available, voters)
+        self._spares.update_nodes(now, available, voters)
+        self._uptimes.update_nodes(now, available, voters)
+        running = self._uptimes.up_since
+        self.requested_counts.update_nodes(now, available, running)
+        # A member may return while another node leads. Its next outage must not count from the previous one.
+        self._gone_since = {name: since for name, since in self._gone_since.items() if name not in running}
+
+    # -- on the leader -------------------------------------------------------------------------------------------------
+
+    def past_voters(self, stored: Sequence[str]) -> tuple[str, ...]:
+        """The stored past voters, and then the other voters that this node has seen."""
+        return self._uptimes.past_voters(stored)
+
+    def plan_next(
+        self,
+        now: float,
+        present: Configuration,
+        available: Sequence[AvailableNode],
+        is_ready: Mapping[str, bool],
+        must_leave: Container[str] = (),
+        voter_records: VoterRecords = VoterRecords(),  # noqa: B008 - it cannot be changed
+        successors: Container[str] | None = None,
+    ) -> PlannedMembers | None:
+        """The next change, or None if none is needed or possible. It gives votes only to nodes that are up.
+
+        For example, A is the only voter, and B and C start on other machines. After ``settle_s``, a call adds both as
+        learners. Later calls return None until both have passed their probation and caught up, since two voters would
+        be an even number. The next call makes all three voters.
+
+        Args:
+            present: The group's members now.
+            available: The nodes that are up.
+            is_ready: Says for each learner whether it has caught up.
+            must_leave: The members to remove at once, such as damaged ones, or a leader that is shutting down.
+            successors: None, unless the leader is leaving. Then only these nodes are chosen, without any probation.
+        """
+        self.update_nodes(now, available, present.voters)
+        gone = [name for name in present.members if name not in self._uptimes.up_since]
+        self._gone_since = {name: self._gone_since.get(name, now) for name in gone}
+        nodes = self._relayed.with_relay_status(now, available, present.voters)
+        situation = _Situation(
+            now=now,
+            present=present,
+            voter_records=voter_records._replace(past_voters=self._uptimes.past_voters(voter_records.past_voters)),
+            must_leave=must_leave,
+            staying=[node for node in nodes if node.name not in must_leave],
+            leaving_voters=[name for name in present.voters if name in must_leave],
+            max_voters=self.requested_counts.max_voters(present.voters),
+            is_leader_leaving=successors is not None,
+        )
+        if successors is not None:
+            trusted = [node for node in situation.staying if node.name in successors]
+            return self._plan(situation, settled=trusted, past_probation=trusted, is_ready=is_ready)
+
+        settled = [
+            node for node in situation.staying if node.name in present.voters or self._has_settled(situation, node)
+        ]
+        past_probation = [node for node in settled if self._has_passed_probation(situation, node, available)]
+        return self._plan(situation, settled, past_probation, is_ready)
+
+    def _has_settled(self, situation: _Situation, node: AvailableNode) -> bool:
+        if situation.voter_records.is_added(node.name):
+            return True
+        return situation.now - self._uptimes.up_since[node.name] >= self._settings.settle_s
+
+    def _has_passed_probation(
+        self, situation: _Situation, node: AvailableNode, available: Sequence[AvailableNode]
+    ) -> bool:
+        voters = situation.present.voters
+        if node.name in voters or situation.voter_records.is_added(node.name):
+            return True
+        # A node that declares that it stays needs no probation, unless its machine already has a vote.
+        if node.voter_preference == VoterPreference.STAYS:
+            machine_votes = any(other.machine == node.machine and other.name in voters for other in available)
+            if not machine_votes:
+                return True
+        return self._uptimes.probation_left_s(situation.now, node.name, situation.voter_records) <= 0
+
+    def _plan(
+        self,
+        situation: _Situation,
+        settled: Sequence[AvailableNode],
+        past_probation: Sequence[AvailableNode],
+        is_ready: Mapping[str, bool],
+    ) -> PlannedMembers | None:
+        """Add the missing learners. If none is missing, move the votes and drop the members that are not needed."""
+        present = situation.present
+
+        # Look ahead to who will vote later, because those nodes need replicas first.
+        voters_after_catch_up = choose_voters(past_probation, situation.voter_records, situation.max_voters)
+        voters_after_probation = choose_voters(settled, situation.voter_records, situation.max_voters)
+        members = self._choose_members(situation, [*voters_after_catch_up, *voters_after_probation], settled)
+        new_learners = [name for name in members if name not in present.members]
+        if new_learners:
+            return PlannedMembers(present.voters, (*present.learners, *new_learners))
+
+        best = _best_voters_now(situation, past_probation, is_ready, voters_after_catch_up)
+        if best:
+            voters = self._step_towards(situation, best, voters_after_catch_up)
+        elif situation.leaving_voters:
+            # No node qualifies, but a voter must go. Keep one other voter that is up.
+            voters = [node.name for node in situation.staying if node.name in present.voters][:1]
+            if not voters:
+                return None
+        else:
+            voters = present.voters
+
+        learners = [name for name in members if name not in voters]
+        if sorted(voters) == sorted(present.voters) and sorted(learners) == sorted(present.learners):
+            return None
+        return PlannedMembers(tuple(voters), tuple(learners))
+
+    def _step_towards(
+        self, situation: _Situation, best: Sequence[str], voters_after_catch_up: Sequence[str]
+    ) -> Sequence[str]:
+        """Return the next voters: the ``best`` ones, unless that change would be hasty."""
+        unchanged = situation.present.voters
+        if self._should_wait(situation, best, voters_after_catch_up):
+            return unchanged
+        if len(best) < MIN_VOTERS and self._expects_spare(situation) and self._spares.keep_waiting(situation.now):
+            return unchanged
+
+        # Grow from one voter to three first, and let those settle. A majority of five would depend on more nodes that
+        # have never voted, whereas a majority of three needs only one of them.
+        if len(unchanged) == 1 and len(best) > MIN_VOTERS and not situation.is_leader_leaving:
+            self._grew_to_three_at = situation.now
+            return best[:MIN_VOTERS]
+        if len(best) > len(unchanged) and situation.now < self._grew_to_three_at + self._settings.settle_s:
+            return unchanged
+        return best
+
+    def _should_wait(self, situation: _Situation, voters: Sequence[str], voters_after_catch_up: Sequence[str]) -> bool:
+        """Whether to postpone the change to ``voters``, since a voter may return or a successor is getting the log."""
+        present = situation.present
+        voter_records = situation.voter_records
+        gone = [name for name in present.voters if name in self._gone_since]
+        if situation.leaving_voters or any(map(voter_records.is_removed, gone)):
+            return False
+
+        # If no voter is down, or an operator asks for the change, only a needless reduction has to wait.
+        is_reduction = len(voters) < len(present.voters)
+        are_more_voters_coming = is_reduction and len(voters_after_catch_up) > len(voters)
+        is_operator_request = any(map(voter_records.is_removed, present.voters)) or any(
+            voter_records.is_added(name) and name not in present.voters for name in voters
+        )
+        if not gone or is_operator_request:
+            return are_more_voters_coming
+
+        # Otherwise, give the voter that went down last some time to return.
+        gone_s = situation.now - max(self._gone_since[name] for name in gone)
+        # Fewer voters can be safer: three voters that are all up survive another failure, but five voters of which two
+        # are down do not.
+        is_next_failure_fatal = 2 * (len(gone) + 1) > len(present.voters)
+        is_safer = len(voters) >= MIN_VOTERS and is_next_failure_fatal
+        if is_reduction and not is_safer:
+            return gone_s < self._settings.drop_after_s
+        return gone_s < self._settings.replace_after_s
+
+    def _expects_spare(self, situation: _Situation) -> bool:
+        """Whether a spare node may avert a reduction to one voter, which would commit each write on a single disk."""
+        voters = situation.present.voters
+        is_urgent = bool(situation.leaving_voters) or any(map(situation.voter_records.is_removed, voters))
+        if is_urgent or len(voters) < MIN_VOTERS:
+            return False
+        candidates = [node for node in situation.staying if node.name in voters]
+        candidates += [node for node in self._spares.nodes if node.name not in situation.must_leave]
+        return len(choose_voters(candidates, situation.voter_records, situation.max_voters)) >= MIN_VOTERS
+
+    def _choose_members(
+        self, situation: _Situation, future_voters: Sequence[str], settled: Sequence[AvailableNode]
+    ) -> list[str]:
+        """The nodes that should have a replica: those that will vote, those that have one, and enough others."""
+        gone_s = {name: situation.now - since for name, since in self._gone_since.items()}
+        # A member that is down is dropped after ``drop_after_s``. Another node may take its place sooner, after
+        # ``replace_after_s``.
+        remaining = []
+        for name in situation.present.members:
+            if name in situation.must_leave or gone_s.get(name, 0.0) >= self._settings.drop_after_s:
+                continue
+            # There is no reason to wait for a member that the operator has removed.
+            if name in gone_s and situation.voter_records.is_removed(name):
+                continue
+            remaining.append(name)
+        recently_up = [name for name in remaining if gone_s.get(name, 0.0) < self._settings.replace_after_s]
+        members = list(dict.fromkeys((*future_voters, *recently_up)))[:MAX_MEMBERS]
+
+        # Fill up to the minimum number of replicas, preferring machines that have none.
+        while len(members) < MIN_VOTERS:
+            others = [node for node in settled if node.name not in members]
+            if not others:
+                break
+            used = [node.machine for node in settled if node.name in members]
+            best = min(others, key=lambda node: (node.machine in used, node.is_relayed, node.rank, node.incarnation))
+            members.append(best.name)
+
+        # Members that are down keep the places for which there is no running node.
+        vacancies = max(0, MIN_VOTERS - len(members))
+        return members + [name for name in remaining if name not in members][:vacancies]
+
+    # -- on a voter that leaves ----------------------------------------------------------------------------------------
+
+    def trusted_successors(
+        self,
+        now: float,
+        own: AvailableNode,
+        others: Sequence[AvailableNode],
+        voters: Sequence[str],
+        voter_records: VoterRecords,
+    ) -> list[str]:
+        """Return the nodes to which this node, ``own``, may hand its vote when it shuts down.
+
+        Nodes that may be short-lived are left out. If one of them exited with the vote, the vote would be missing for
+        longer than if this node kept it until its next start.
+        """
+        self.update_nodes(now, [own, *others], voters)
+        voter_records = voter_records._replace(past_voters=self.past_voters(voter_records.past_voters))
+        own, *others = self._relayed.with_relay_status(now, [own, *others], voters)
+
+        def is_trusted(node: AvailableNode) -> bool:
+            if node.is_relayed and not (own.is_relayed or voter_records.is_added(node.name)):
+                return False  # It may be a laptop that is asleep when this node returns.
+            was_chosen = node.name in voter_records.past_voters or voter_records.is_added(node.name)
+            if was_chosen or node.voter_preference == VoterPreference.STAYS:
+                return True
+            is_less_likely_to_stay = node.rank > own.rank
+            is_worker = node.voter_preference == VoterPreference.WORKER
+            if is_less_likely_to_stay and (node.machine == own.machine or is_worker):
+                return False
+            return self._uptimes.probation_left_s(now, node.name, voter_records) <= self._settings.together_s
+
+        return [node.name for node in others if voter_records.may_vote(node) and is_trusted(node)]
+
+
+def _best_voters_now(
+    situation: _Situation,
+    past_probation: Sequence[AvailableNode],
+    is_ready: Mapping[str, bool],
+    voters_after_catch_up: Container[str],
+) -> list[str]:
+    """Choose among the present voters and the learners that have caught up."""
+    # A relayed learner must not get a vote merely by catching up before a better node.
+    promotable = [
+        node.name
+        for node in past_probation
+        if is_ready.get(node.name) and (node.name in voters_after_catch_up or not node.is_relayed)
+    ]
+    eligible = [node for node in past_probation if node.name in situation.present.voters or node.name in promotable]
+    return choose_voters(eligible, situation.voter_records, situation.max_voters)
+
+
+# -- what the planner remembers about nodes ----------------------------------------------------------------------------
+
+
+class _Uptimes:
+    """Tracks how long nodes have been up and how long voters were down, which determines their probations."""
+
+    def __init__(self, settings: VoterSettings) -> None:
+        self._settings = settings
+        # ``update_nodes`` was first called at this time.
+        self._began_at: float | None = None
+        # Exactly these nodes were up at its last call.
+        self.up_since: dict[str, float] = {}
+        # These are the voters that this node has seen, in order. Each maps to the time when it was last up.
+        self._voter_last_up_at: dict[str, float] = {}
+        # Each of them was away for this long before it came back.
+        self._downtime_s: dict[str, float] = {}
+
+    def update_nodes(self, now: float, available: Sequence[AvailableNode], voters: Sequence[str]) -> None:
+        if self._began_at is None:
+            self._began_at = now
+        was_up = self.up_since
+        self.up_since = {node.name: was_up.get(node.name, now) for node in available}
+
+        for name in voters:
+            self._voter_last_up_at.setdefault(name, self._began_at)
+        for name, last_up_at in self._voter_last_up_at.items():
+            if name in was_up:
+                # The previous call may have been long ago, so a voter that it saw counts as up until now.
+                self._voter_last_up_at[name] = now
+            elif name in self.up_since:
+                # The voter has returned.
+                self._downtime_s[name] = now - last_up_at
+                self._voter_last_up_at[name] = now
+        if len(self._voter_last_up_at) > MAX_PAST_VOTERS:
+            self._forget_longest_absent_voter()
+
+    def _forget_longest_absent_voter(self) -> None:
+        name = min(self._voter_last_up_at, key=self._voter_last_up_at.__getitem__)
+        del self._voter_last_up_at[name]
+        self._downtime_s.pop(name, None)
+
+    def probation_left_s(self, now: float, name: str, voter_records: VoterRecords) -> float:
+        """Return the rest of a node's probation.
+
+        Nodes that start together probably belong to one deployment, whereas a latecomer may be a script. So a node that
+        appears 3 s after this one has a probation of 3 s, and one that appears an hour later has the maximum,
+        ``stay_s``. For a former voter, the probation is a fraction of its downtime.
+        """
+        since = self.up_since[name]
+        needed_s = since - (self._began_at or 0.0)
+        if name in voter_records.past_voters:
+            needed_s = self._downtime_s.get(name, needed_s) / PROBATION_DIVISOR
+        return min(self._settings.stay_s, needed_s) - (now - since)
+
+    def past_voters(self, stored: Sequence[str]) -> tuple[str, ...]:
+        past_voters = list(dict.fromkeys((*stored, *self._voter_last_up_at)))
+        excess = len(past_voters) - MAX_PAST_VOTERS
+        if excess <= 0:
+            return tuple(past_voters)
+        forgotten = [name for name in past_voters if name not in self.up_since][:excess]
+        return tuple(name for name in past_voters if name not in forgotten)[:MAX_PAST_VOTERS]
+
+
+class RequestedVoterCounts:
+    """The numbers of voters that nodes ask for. A request still applies for ``drop_after_s`` after its node is gone."""
+
+    def __init__(self, settings: VoterSettings) -> None:
+        self._settings = settings
+        self._counts: dict[str, int] = {}
+        # These nodes of ``_counts`` are down.
+        self._gone_since: dict[str, float] = {}
+        # The largest count is paired with the node that asks for it. Without any request, the pair is (0, "").
+        self.largest = (0, "")
+
+    def update_nodes(self, now: float, available: Sequence[AvailableNode], running: Container[str]) -> None:
+        counts = {node.name: node.voter_count for node in available if node.voter_count}
+        gone_since = {}
+        for name, count in self._counts.items():
+            since = self._gone_since.get(name, now)
+            if name not in running and since > now - self._settings.drop_after_s:
+                counts[name] = count
+                gone_since[name] = since
+        self._counts = counts
+        self._gone_since = gone_since
+        self.largest = max([(count, name) for name, count in counts.items()], default=(0, ""))
+
+    def max_voters(self, voters: Sequence[str]) -> int:
+        """Return the number of voters that nodes are configured for, or 0 if none has that setting.
+
+        Any node can raise the number. It falls below the present number only if one of the voters has the setting.
+        """
+        count, _ = self.largest
+        if not count or any(name in self._counts for name in voters):
+            return count
+        return max(count, len(voters))
 
 
 class _RelayedNodes:
@@ -424,362 +826,6 @@ class _SpareNodes:
             self._waiting_since = now
         self._last_waited_at = now
         return now - self._waiting_since < self._settings.await_spare_s
-
-
-class _CountRequest(Struct, frozen=True):
-    """The number of voters that a node asks for, and when that node was last up."""
-
-    count: int
-    seen_at: float
-
-
-class VoterPlanner:
-    """Decides for the leader which nodes should be in the group. It plans one change at a time, as Raft requires.
-
-    Nobody configures the voters of a mesh, and its nodes range from servers to scripts that run for a second. So a node
-    first joins as a learner, and gets a vote only when it has the log and has stayed up for a probation time. A voter
-    that is down is replaced only after a delay, so that a restart moves no votes. ``choose_voters`` spreads the votes
-    over machines.
-    """
-
-    def __init__(self, settings: VoterSettings) -> None:
-        self._settings = settings
-        # ``update_nodes`` was first called at this time.
-        self._began_at: float | None = None
-        # A single voter last became three at this time, on the way to more.
-        self._grew_to_three_at = -inf
-        self._up_since: dict[str, float] = {}
-        # Only members are tracked while they are gone.
-        self._gone_since: dict[str, float] = {}
-        # These are the voters that this node has seen, in order. Each maps to the time when it was last up.
-        self._voter_last_up_at: dict[str, float] = {}
-        # Each of them was away for this long before it came back.
-        self._downtime_s: dict[str, float] = {}
-        self._requested_counts: dict[str, _CountRequest] = {}
-        self._relayed = _RelayedNodes(settings)
-        self._spares = _SpareNodes(settings)
-
-    # -- on every node, since it may become the leader -----------------------------------------------------------------
-
-    def update_nodes(self, now: float, available: Sequence[AvailableNode], voters: Sequence[str]) -> None:
-        """Record which nodes are up, and which vote."""
-        if self._began_at is None:
-            self._began_at = now
-        began_at = self._began_at
-        self._relayed.update_nodes(now, available, voters)
-        self._spares.update_nodes(now, available, voters)
-        for name in voters:
-            self._voter_last_up_at.setdefault(name, began_at)
-
-        # The previous call may have been long ago. The nodes that it saw, which ``_up_since`` still lists, count as
-        # having been up until now.
-        self._voter_last_up_at |= {name: now for name in self._voter_last_up_at if name in self._up_since}
-        self._requested_counts |= {
-            name: _CountRequest(request.count, now)
-            for name, request in self._requested_counts.items()
-            if name in self._up_since
-        }
-
-        # Note how long each returning voter was down, because that determines its probation.
-        for node in available:
-            if node.name in self._voter_last_up_at:
-                if node.name not in self._up_since:
-                    self._downtime_s[node.name] = now - self._voter_last_up_at[node.name]
-                self._voter_last_up_at[node.name] = now
-        if len(self._voter_last_up_at) > MAX_PAST_VOTERS:
-            self._forget_longest_absent_voter()
-
-        self._up_since = {node.name: self._up_since.get(node.name, now) for node in available}
-        running = self._up_since
-        # A member may return while another node leads. Its next outage must not count from the previous one.
-        self._gone_since = {name: since for name, since in self._gone_since.items() if name not in running}
-
-        # A node's voter count still applies for ``drop_after_s`` after the node has gone down.
-        cutoff = now - self._settings.drop_after_s
-        self._requested_counts = {
-            name: request
-            for name, request in self._requested_counts.items()
-            if request.seen_at > cutoff and name not in running
-        }
-        self._requested_counts |= {
-            node.name: _CountRequest(node.voter_count, now) for node in available if node.voter_count
-        }
-
-    def _forget_longest_absent_voter(self) -> None:
-        name = min(self._voter_last_up_at, key=self._voter_last_up_at.__getitem__)
-        del self._voter_last_up_at[name]
-        self._downtime_s.pop(name, None)
-
-    @property
-    def requested_count(self) -> tuple[int, str]:
-        """The largest number of voters that a node asks for, and that node; (0, "") if none has the setting."""
-        return max(((request.count, name) for name, request in self._requested_counts.items()), default=(0, ""))
-
-    def _max_voters(self, voters: Sequence[str]) -> int:
-        """Return the number of voters that nodes are configured for, or 0 if none has that setting.
-
-        Any node can raise the number. It falls below the present number only if one of the voters has the setting.
-        """
-        count, _ = self.requested_count
-        if not count or any(name in self._requested_counts for name in voters):
-            return count
-        return max(count, len(voters))
-
-    # -- on the leader -------------------------------------------------------------------------------------------------
-
-    def past_voters(self, stored: Sequence[str]) -> tuple[str, ...]:
-        """The stored past voters, and then the other voters that this node has seen."""
-        past_voters = list(dict.fromkeys((*stored, *self._voter_last_up_at)))
-        excess = len(past_voters) - MAX_PAST_VOTERS
-        if excess <= 0:
-            return tuple(past_voters)
-        forgotten = [name for name in past_voters if name not in self._up_since][:excess]
-        return tuple(name for name in past_voters if name not in forgotten)[:MAX_PAST_VOTERS]
-
-    def plan_next(
-        self,
-        now: float,
-        present: Configuration,
-        available: Sequence[AvailableNode],
-        is_ready: Mapping[str, bool],
-        must_leave: Container[str] = (),
-        voter_records: VoterRecords = VoterRecords(),  # noqa: B008 - it cannot be changed
-        successors: Container[str] | None = None,
-    ) -> PlannedMembers | None:
-        """The next change, or None if none is needed or possible. It gives votes only to nodes that are up.
-
-        Args:
-            present: The group's members now.
-            available: The nodes that are up.
-            is_ready: Says for each learner whether it has caught up.
-            must_leave: The members to remove at once, such as damaged ones, or a leader that is shutting down.
-            successors: None, unless the leader is leaving. Then only these nodes are chosen, without any probation.
-        """
-        self.update_nodes(now, available, present.voters)
-        voter_records = voter_records._replace(past_voters=self.past_voters(voter_records.past_voters))
-        gone = [name for name in present.members if name not in self._up_since]
-        self._gone_since = {name: self._gone_since.get(name, now) for name in gone}
-
-        # Step 1: find the nodes that have been up for long enough to get a replica, and to get a vote.
-        nodes = self._relayed.with_relay_status(now, available, present.voters)
-        staying = [node for node in nodes if node.name not in must_leave]
-        if successors is None:
-            possible_learners = [
-                node
-                for node in staying
-                if node.name in present.voters or self._may_become_learner(now, node, voter_records)
-            ]
-            past_probation = [
-                node
-                for node in possible_learners
-                if self._has_passed_probation(now, node, present, available, voter_records)
-            ]
-        else:
-            possible_learners = [node for node in staying if node.name in successors]
-            past_probation = possible_learners
-
-        # Step 2: look ahead to who will vote once all have caught up, and once all probations have ended. Those nodes
-        # need replicas first, so adding them as learners comes before any other change.
-        count = self._max_voters(present.voters)
-        voters_after_catch_up = choose_voters(past_probation, voter_records, count)
-        voters_after_probation = choose_voters(possible_learners, voter_records, count)
-        desired = list(dict.fromkeys((*voters_after_catch_up, *voters_after_probation)))
-        members = self._choose_members(now, present, desired, possible_learners, must_leave, voter_records)
-        new_learners = [name for name in members if name not in present.members]
-        if new_learners:
-            return PlannedMembers(present.voters, (*present.learners, *new_learners))
-
-        # Step 3: choose the voters among the present ones and the learners that have caught up. A relayed learner
-        # counts only if step 2 chose it, or it could get a vote merely by catching up before a better node.
-        promotable = [
-            node.name
-            for node in past_probation
-            if is_ready.get(node.name) and (node.name in voters_after_catch_up or not node.is_relayed)
-        ]
-        eligible = [node for node in past_probation if node.name in present.voters or node.name in promotable]
-        voters = choose_voters(eligible, voter_records, count)
-
-        # Step 4: postpone or limit that change if it would be hasty.
-        grows_from_one_to_many = len(present.voters) == 1 and len(voters) > MIN_VOTERS
-        has_just_grown = now < self._grew_to_three_at + self._settings.settle_s
-        if not voters and any(name in must_leave for name in present.voters):
-            # No node qualifies, but a voter must go. Keep one other voter that is up.
-            voters = [node.name for node in staying if node.name in present.voters][:1]
-            if not voters:
-                return None
-        elif not voters or self._should_wait(now, present, voters, voters_after_catch_up, must_leave, voter_records):
-            # No node qualifies, or a better choice may soon be possible.
-            voters = list(present.voters)
-        elif len(voters) < MIN_VOTERS and self._awaits_spare(now, present, staying, must_leave, voter_records):
-            # A spare node may soon make it unnecessary to shrink to one voter.
-            voters = list(present.voters)
-        elif grows_from_one_to_many and successors is None:
-            # Grow from one voter to three first. A majority of five would depend on more nodes that have never voted,
-            # whereas a majority of three needs only one of them.
-            voters = voters[:MIN_VOTERS]
-            self._grew_to_three_at = now
-        elif len(voters) > len(present.voters) and has_just_grown:
-            # Let the three voters settle before adding more.
-            voters = list(present.voters)
-
-        learners = tuple(name for name in members if name not in voters)
-        if sorted(voters) == sorted(present.voters) and sorted(learners) == sorted(present.learners):
-            return None
-        return PlannedMembers(tuple(voters), learners)
-
-    def _should_wait(
-        self,
-        now: float,
-        present: Configuration,
-        voters: Sequence[str],
-        voters_after_catch_up: Sequence[str],
-        must_leave: Container[str],
-        voter_records: VoterRecords,
-    ) -> bool:
-        """Whether the votes stay where they are, since a voter may come back or a successor is getting the log."""
-        gone = [name for name in present.voters if name in self._gone_since]
-        if any(name in must_leave for name in present.voters) or any(map(voter_records.is_removed, gone)):
-            return False
-
-        # If no voter is down, or an operator asks for the change, only a needless reduction has to wait.
-        is_reduction = len(voters) < len(present.voters)
-        are_more_voters_coming = is_reduction and len(voters_after_catch_up) > len(voters)
-        is_operator_request = any(map(voter_records.is_removed, present.voters)) or any(
-            voter_records.is_added(name) and name not in present.voters for name in voters
-        )
-        if not gone or is_operator_request:
-            return are_more_voters_coming
-
-        # Otherwise, give the voter that went down last some time to return.
-        gone_s = now - max(self._gone_since[name] for name in gone)
-        # Fewer voters can be safer: three voters that are all up survive another failure, but five voters of which two
-        # are down do not.
-        is_next_failure_fatal = 2 * (len(gone) + 1) > len(present.voters)
-        is_safer = len(voters) >= MIN_VOTERS and is_next_failure_fatal
-        if is_reduction and not is_safer:
-            return gone_s < self._settings.drop_after_s
-        return gone_s < self._settings.replace_after_s
-
-    def _awaits_spare(
-        self,
-        now: float,
-        present: Configuration,
-        staying: Sequence[AvailableNode],
-        must_leave: Container[str],
-        voter_records: VoterRecords,
-    ) -> bool:
-        """Whether to postpone a reduction to one voter, which would commit each write on a single disk."""
-        is_urgent = any(name in must_leave or voter_records.is_removed(name) for name in present.voters)
-        if is_urgent or len(present.voters) < MIN_VOTERS:
-            return False
-        candidates = [node for node in staying if node.name in present.voters]
-        candidates += [node for node in self._spares.nodes if node.name not in must_leave]
-        expected = choose_voters(candidates, voter_records, self._max_voters(present.voters))
-        return len(expected) >= MIN_VOTERS and self._spares.keep_waiting(now)
-
-    def _choose_members(
-        self,
-        now: float,
-        present: Configuration,
-        desired: Sequence[str],
-        possible_learners: Sequence[AvailableNode],
-        must_leave: Container[str],
-        voter_records: VoterRecords,
-    ) -> list[str]:
-        """The nodes that should have a copy: those that will vote, those that have one, and enough others."""
-        gone_s = {name: now - since for name, since in self._gone_since.items()}
-        # A member that is down is dropped after ``drop_after_s``. Another node may take its place sooner, after
-        # ``replace_after_s``.
-        remaining = []
-        for name in present.members:
-            if name in must_leave or gone_s.get(name, 0.0) >= self._settings.drop_after_s:
-                continue
-            # There is no reason to wait for a member that the operator has removed.
-            if name in gone_s and voter_records.is_removed(name):
-                continue
-            remaining.append(name)
-        members = [name for name in remaining if gone_s.get(name, 0.0) < self._settings.replace_after_s]
-        members = list(dict.fromkeys((*desired, *members)))[:MAX_MEMBERS]
-
-        # Fill up to the minimum number of replicas, preferring machines that have none.
-        while len(members) < MIN_VOTERS:
-            others = [node for node in possible_learners if node.name not in members]
-            if not others:
-                break
-            used = [node.machine for node in possible_learners if node.name in members]
-            best = min(others, key=lambda node: (node.machine in used, node.is_relayed, node.rank, node.incarnation))
-            members.append(best.name)
-
-        # Members that are down keep the places for which there is no running node.
-        vacancies = max(0, MIN_VOTERS - len(members))
-        return members + [name for name in remaining if name not in members][:vacancies]
-
-    def _may_become_learner(self, now: float, node: AvailableNode, voter_records: VoterRecords) -> bool:
-        return voter_records.is_added(node.name) or now - self._up_since[node.name] >= self._settings.settle_s
-
-    def _has_passed_probation(
-        self,
-        now: float,
-        node: AvailableNode,
-        present: Configuration,
-        available: Sequence[AvailableNode],
-        voter_records: VoterRecords,
-    ) -> bool:
-        """Whether a node has passed its probation. Two short-lived voters would take the majority with them."""
-        if node.name in present.voters or voter_records.is_added(node.name):
-            return True
-        # A node that declares that it stays needs no probation, unless its machine already has a vote.
-        if node.voter_preference == VoterPreference.STAYS:
-            machine_votes = any(other.machine == node.machine and other.name in present.voters for other in available)
-            if not machine_votes:
-                return True
-        return self._probation_left_s(now, node.name, voter_records) <= 0
-
-    def _probation_left_s(self, now: float, name: str, voter_records: VoterRecords) -> float:
-        """Return the rest of a node's probation.
-
-        Nodes that start together probably belong to one deployment, whereas a latecomer may be a script. So a node that
-        appears 3 s after this one has a probation of 3 s, and one that appears an hour later has the maximum,
-        ``stay_s``. For a former voter, the probation is a fraction of its downtime.
-        """
-        since = self._up_since[name]
-        needed_s = since - (self._began_at or 0.0)
-        if name in voter_records.past_voters:
-            needed_s = self._downtime_s.get(name, needed_s) / PROBATION_DIVISOR
-        return min(self._settings.stay_s, needed_s) - (now - since)
-
-    # -- on a voter that leaves ----------------------------------------------------------------------------------------
-
-    def trusted_successors(
-        self,
-        now: float,
-        own: AvailableNode,
-        others: Sequence[AvailableNode],
-        voters: Sequence[str],
-        voter_records: VoterRecords,
-    ) -> list[str]:
-        """Return the nodes to which this node, ``own``, may hand its vote when it shuts down.
-
-        Nodes that may be short-lived are left out. If one of them exited with the vote, the vote would be missing for
-        longer than if this node kept it until its next start.
-        """
-        self.update_nodes(now, [own, *others], voters)
-        voter_records = voter_records._replace(past_voters=self.past_voters(voter_records.past_voters))
-        own, *others = self._relayed.with_relay_status(now, [own, *others], voters)
-
-        def is_trusted(node: AvailableNode) -> bool:
-            if node.is_relayed and not (own.is_relayed or voter_records.is_added(node.name)):
-                return False  # It may be a laptop that is asleep when this node returns.
-            was_chosen = node.name in voter_records.past_voters or voter_records.is_added(node.name)
-            if was_chosen or node.voter_preference == VoterPreference.STAYS:
-                return True
-            is_less_likely_to_stay = node.rank > own.rank
-            is_worker = node.voter_preference == VoterPreference.WORKER
-            if is_less_likely_to_stay and (node.machine == own.machine or is_worker):
-                return False
-            return self._probation_left_s(now, node.name, voter_records) <= self._settings.together_s
-
-        return [node.name for node in others if voter_records.may_vote(node) and is_trusted(node)]
 
 
 # -- checking an operator's choice -------------------------------------------------------------------------------------

@@ -8,13 +8,11 @@ simply lacks the values, like any copy that is behind.
 An unreadable value that is already on the disk, or that this node writes, may exist nowhere else. So it stays on the
 disk until a *full replica*, a node that may store every key, reports that it has the value. Then the value is deleted,
 and the file is *scrubbed*: the bytes of the deleted rows are overwritten.
-
-From the first scrub on, SQLite overwrites each row that it deletes. Rows that it deleted earlier are erased only if the
-scrub also *rewrites* the whole file (``VACUUM``).
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from typing import Final
@@ -37,8 +35,23 @@ _RowId = tuple[str, int, bytes]
 _DotsByRow = dict[_RowId, tuple[Dot, ...]]
 
 
+class Scrub(enum.Enum):
+    """What it takes to erase the remains of unreadable values from the file."""
+
+    NONE = enum.auto()
+    # From the first scrub on, SQLite overwrites each row that it deletes.
+    OVERWRITE = enum.auto()
+    # Rows that it deleted earlier are erased only if the scrub also rewrites the whole file (``VACUUM``).
+    REWRITE = enum.auto()
+
+
 class _ShardOnDisk:
-    """How a shard on the disk differs from the copy in memory."""
+    """How a shard on the disk differs from the copy in memory.
+
+    Each unreadable item that has been filtered is either ``omitted`` or ``kept_on_disk``. For example, a new policy
+    forbids a key whose item A is on the disk, so A is kept. Another node's item B arrives, and is omitted at once. When
+    a full replica reports A, the next commit deletes A from the disk, and A is omitted too.
+    """
 
     def __init__(self) -> None:
         # These unreadable items are only in memory.
@@ -59,8 +72,7 @@ class UnreadableValues:
 
     def __init__(self, may_read: Callable[[str], bool]) -> None:
         self.is_restricted = False  # There are keys that this node may not read.
-        self.needs_scrub = False  # The file may have remains of unreadable values.
-        self.needs_vacuum = False  # The next scrub must rewrite the whole file.
+        self.due_scrub = Scrub.NONE
         self._may_read = may_read
         self._shards: dict[int, _ShardOnDisk] = {}
 
@@ -68,8 +80,7 @@ class UnreadableValues:
         """Make the next commit rewrite every key that has become readable or unreadable."""
         self.is_restricted = is_restricted
         # Rows that were deleted long ago may have left remains that this node may no longer read.
-        self.needs_scrub = is_restricted
-        self.needs_vacuum = is_restricted
+        self.due_scrub = Scrub.REWRITE if is_restricted else Scrub.NONE
         for number, copy in copies.items():
             state = self._shards.get(number)
             if state is None and not is_restricted:
@@ -96,11 +107,11 @@ class UnreadableValues:
     def _row_to_store(self, state: _ShardOnDisk, shard: Shard, row: ItemRow) -> ItemRow:
         """Return ``row`` without the items that must stay off the disk, and record the decision in ``state``."""
         row_id = row.key, row.kind, row.name
-        omitted = set(state.omitted.pop(row_id, ()))
+        omitted_before = set(state.omitted.pop(row_id, ()))
         # When a shard is split, a counter's one unnamed row becomes a row per writer. The new rows are committed before
         # the old one is deleted, and inherit its omitted items.
         if row.kind == ItemKind.COUNTER:
-            omitted.update(state.omitted.get((row.key, row.kind, b""), ()))
+            omitted_before.update(state.omitted.get((row.key, row.kind, b""), ()))
         kept_before = state.kept_on_disk.pop(row_id, ())
         if self._may_read(row.key):
             return row
@@ -108,15 +119,15 @@ class UnreadableValues:
         # The key is unreadable. Keep only items that are on the disk already or were written by this node, and only
         # until a full replica has them.
         dots = [item.dot for item in row.items]
-        on_disk = {dot for dot in dots if dot not in omitted and shard.committed_context.covers(dot)}
-        written_here = {dot for dot in dots if dot not in omitted and dot.replica_id == shard.replica_id}
+        on_disk = {dot for dot in dots if dot not in omitted_before and shard.committed_context.covers(dot)}
+        written_here = {dot for dot in dots if dot not in omitted_before and dot.replica_id == shard.replica_id}
         to_keep = {dot for dot in on_disk | written_here if not state.stored_elsewhere.covers(dot)}
 
         # Items that leave the disk must be scrubbed. For other writers' items, the file is rewritten too.
         deleted = {*on_disk, *kept_before} - to_keep
-        if deleted:
-            self.needs_scrub = True
-            self.needs_vacuum = self.needs_vacuum or any(dot.replica_id != shard.replica_id for dot in deleted)
+        if deleted and self.due_scrub is not Scrub.REWRITE:
+            has_other_writers = any(dot.replica_id != shard.replica_id for dot in deleted)
+            self.due_scrub = Scrub.REWRITE if has_other_writers else Scrub.OVERWRITE
 
         if to_keep:
             state.kept_on_disk[row_id] = tuple(dot for dot in dots if dot in to_keep)
@@ -140,13 +151,11 @@ class UnreadableValues:
             state = self._shards.pop(number, None)
             # A shard without a state has never been filtered, so it may have had unreadable values too.
             if self.is_restricted and (state is None or state.kept_on_disk):
-                self.needs_scrub = True
-                self.needs_vacuum = True
+                self.due_scrub = Scrub.REWRITE
 
     def failed(self) -> None:
         """Record that a commit or a scrub has failed: what it should have removed is still there."""
-        self.needs_scrub = self.is_restricted
-        self.needs_vacuum = self.is_restricted
+        self.due_scrub = Scrub.REWRITE if self.is_restricted else Scrub.NONE
 
     def keys_on_disk(self) -> set[str]:
         """The keys that this node may not read, and that are still on its disk."""
@@ -189,7 +198,7 @@ class DiskRedactor:
     @property
     def needs_checks(self) -> bool:
         """Whether ``scrub`` and ``report_leftovers`` must be called periodically."""
-        return self._access.enforced is not None or self._unreadable.needs_scrub
+        return self._access.enforced is not None or self._unreadable.due_scrub is not Scrub.NONE
 
     @property
     def is_restricted(self) -> bool:
@@ -225,12 +234,10 @@ class DiskRedactor:
 
     def scrub(self, disk: ShardsDisk) -> None:
         """Overwrite the remains of unreadable values in the background, if any were deleted since the last call."""
-        unreadable = self._unreadable
-        if unreadable.needs_scrub:
-            rewrites = unreadable.needs_vacuum
-            unreadable.needs_scrub = False
-            unreadable.needs_vacuum = False
-            disk.scrub(self._scrubbed, rewrites=rewrites)
+        due = self._unreadable.due_scrub
+        if due is not Scrub.NONE:
+            self._unreadable.due_scrub = Scrub.NONE
+            disk.scrub(self._scrubbed, rewrites=due is Scrub.REWRITE)
 
     def _scrubbed(self, error: Exception | None) -> None:
         if error is None:
