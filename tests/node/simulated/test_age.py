@@ -40,7 +40,7 @@ RESIDUES = {
     ),
     "recent nodes": (
         "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"
-        " NodeRecord IncompleteShards PlacementCandidate AvailableNode _SpareNodes"
+        " DirectoryKeepers NodeRecord IncompleteShards PlacementCandidate AvailableNode _SpareNodes"
         " Link.controls TopicControl LoopThread Origin AckWaiters TicketQueue PriorityQueue"
     ),
     "former writers": "CausalContext BucketHashes KeyItems CrdtItem Dot",

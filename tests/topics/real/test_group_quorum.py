@@ -22,7 +22,7 @@ async def subscribe(node):
 
 
 def is_cut_off(node):
-    return node_of(node).group_directory.is_cut_off
+    return node_of(node).group_directory.keepers.is_cut_off
 
 
 @pytest.mark.parametrize("removal", ["forget", pytest.param("revoke", marks=pytest.mark.slow)])

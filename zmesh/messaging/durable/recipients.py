@@ -119,7 +119,7 @@ class Recipients:
         """Continue with what the journal has, if it is open. If reading fails, the first use tries again."""
         if self._durable.outbox is not None:
             with suppress(JournalError):
-                await self._directory.load()
+                await self._directory.stored.load()
             if self._durable.work_of(HELD):
                 self._held.release_later()
 
@@ -133,12 +133,12 @@ class Recipients:
 
     async def _learn_groups(self) -> None:
         await self._load()
-        await self._directory.learn()
+        await self._directory.keepers.learn()
 
     async def _load(self) -> None:
         """Read the directory and the known members from the journal, once, and add this node's own members."""
         if not self._known_members.is_loaded:
-            await self._directory.load()
+            await self._directory.stored.load()
             await self._known_members.load()
             self._known_members.update(self.reporter.full_report())
 
@@ -241,7 +241,7 @@ class Recipients:
         """Find the receivers of a topic. Waits for other nodes' answers."""
         await self._load()
         await self._known_members.learn_group(group, nodes)
-        await self._directory.learn()
+        await self._directory.keepers.learn()
         keys = self._known_members.keys_matching(group)
         choices = [*self._choices_for_members(from_agent, keys), *self._choices_for_queues(from_agent, group, keys)]
         if len(self._plans) >= MAX_PLANS:
@@ -252,7 +252,7 @@ class Recipients:
             forbidden={
                 copy for copy in candidates if not self.may_receive_from_group(copy.to_agent, group, copy.target)
             },
-            older_nodes=[node_id for node_id in nodes if not self._known_members.can_report(node_id)],
+            older_nodes=[node_id for node_id in nodes if not self._known_members.queries.can_report(node_id)],
             nodes=nodes,
             members_version=self._known_members.version,
             directory_version=self._directory.table.version,
@@ -479,7 +479,7 @@ class Recipients:
         await self._load()
         version = self._registry.table.version
         records = self._registry.records_up()
-        await self._known_members.wait_for_reports(
+        await self._known_members.queries.wait_for_reports(
             record.node_id for record in records if not (record.client or record.is_revision_7)
         )
         self._asked_at_version = version

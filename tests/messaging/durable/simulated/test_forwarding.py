@@ -433,7 +433,7 @@ async def test_node_that_stops_without_a_server_says_how_many_events_it_has(mesh
     web = await ephemeral(mesh)
     await create_group(server)
     mesh.power_off("server")
-    await mesh.until(lambda: node_of(web.network).group_directory.is_cut_off, 10)
+    await mesh.until(lambda: node_of(web.network).group_directory.keepers.is_cut_off, 10)
     await publish(web, range(7))
     await web.leave()
     assert "stops with 7 undelivered durable messages" in caplog.text
@@ -446,7 +446,7 @@ async def test_count_is_logged_before_the_grace_period_and_again_if_it_changes(m
     web = await ephemeral(mesh)
     await create_group(server)
     mesh.power_off("server")
-    await mesh.until(lambda: node_of(web.network).group_directory.is_cut_off, 10)
+    await mesh.until(lambda: node_of(web.network).group_directory.keepers.is_cut_off, 10)
     await publish(web, range(7))
     await web.call(node_of(web.network).finish_running_work)
     assert "stops with 7 undelivered" in caplog.text

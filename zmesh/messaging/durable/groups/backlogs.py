@@ -8,9 +8,6 @@ This module uses these terms:
 - A member's *prefetch* is how many unfinished events it may have. Below that number, the member *has room*.
 - A group is *eligible* for a backlog if it is the original group, or has taken its place after a deploy changed the
   topic pattern.
-- A *provisional* copy of an event is stored for a group that may have been replaced. The copy is dropped once the
-  replacement is certain.
-- A row's *head* is its metadata, without the payloads.
 
 For example, 1,000 events are published to a queue whose only member has a prefetch of 10. About ten go directly to that
 member, and the others are stored under the queue's address. Whenever the member has room again, ``choose`` picks the
@@ -103,6 +100,10 @@ class QueueBacklogs:
     deploy, the groups of several patterns may share a backlog. Each has its own cursor, so none holds up another, and
     no group has to skip the same event twice.
 
+    Newer events must not overtake a backlog. So ``choose`` *claims* the members that the backlog waits for, by adding
+    them to ``claimed_members``. A claimed member gets nothing from the backlogs that come later in the step, nor any
+    new event (``must_wait``). The claim lasts until the backlog is empty, or ``Assigner`` begins its next step.
+
     The events for groups that are not known yet (``held.py``) wait in a backlog under the address ``HELD``.
 
     ``DurableOutbox`` and ``Assigner`` commit the rows, and call ``add`` and ``remove`` afterwards.
@@ -114,8 +115,7 @@ class QueueBacklogs:
         self._table = spans.table
         # The shipper sends the outbox's rows. It must be told of those that are dropped or damaged.
         self._shipper = shipper
-        # The workload counts the unfinished events of each member, and of each queue's address. The next free room
-        # of its ``claimed_members`` is promised to older events.
+        # The workload counts the unfinished events of each member, and of each queue's address.
         self._workload = shipper.workload
         # The locator knows each queue's eligible groups and members, and what the policy lets them receive.
         self._locator = locator
@@ -213,7 +213,9 @@ class QueueBacklogs:
             return []
 
         cursor = backlog.cursors.setdefault(group.pattern, BacklogCursor())
-        ahead = await self._read_ahead(backlog, cursor)
+        if not cursor.ahead:
+            await self._read_page_and_drop_obsolete(backlog, cursor)
+        ahead = cursor.ahead
         chosen: list[tuple[StoredSpan, int]] = []
         size = 0
         while ahead and size < PAGE_BYTES and len(chosen) < self._max_assigned_rows:
@@ -237,23 +239,24 @@ class QueueBacklogs:
             ahead.popleft()
         return await self._copy_for_members(backlog, chosen) if chosen else []
 
-    async def _read_ahead(self, backlog: QueueBacklog, cursor: BacklogCursor) -> deque[StoredSpan]:
-        """Return the cursor's next rows. If it has none, read a page, and drop its obsolete provisional copies."""
-        if not cursor.ahead:
-            # Rows may be added during the read. An empty page must not move the cursor past those.
-            last = backlog.last
-            limit = MAX_STEP_ROWS if self._workload.is_draining else PAGE_ROWS
-            page = await self.heads(backlog, cursor.after, limit)
-            cursor.after = page[-1].last if page else last
-            unwanted: list[StoredSpan] = []
-            for stored in page:
-                is_provisional = backlog.queue.unless_replaced_by != ""
-                if is_provisional and self._locator.end_state_of(backlog.queue, stored.group):
-                    unwanted.append(stored)
-                else:
-                    cursor.ahead.append(stored)
-            await self.drop(backlog, unwanted, GroupState.REPLACED)
-        return cursor.ahead
+    async def _read_page_and_drop_obsolete(self, backlog: QueueBacklog, cursor: BacklogCursor) -> None:
+        """Read the next page into ``cursor.ahead``, except for obsolete provisional copies.
+
+        A *provisional* copy was stored for a group that may have been replaced. It is obsolete once that is certain.
+        """
+        # Rows may be added during the read. An empty page must not move the cursor past those.
+        last = backlog.last
+        limit = MAX_STEP_ROWS if self._workload.is_draining else PAGE_ROWS
+        page = await self.heads(backlog, cursor.after, limit)
+        cursor.after = page[-1].last if page else last
+        unwanted: list[StoredSpan] = []
+        for stored in page:
+            is_provisional = backlog.queue.unless_replaced_by != ""
+            if is_provisional and self._locator.end_state_of(backlog.queue, stored.group):
+                unwanted.append(stored)
+            else:
+                cursor.ahead.append(stored)
+        await self.drop(backlog, unwanted, GroupState.REPLACED)
 
     async def heads(self, backlog: QueueBacklog, after: int, limit: int) -> list[StoredSpan]:
         """Read rows without payloads. Those that ``add`` has not counted yet are left out."""
@@ -320,7 +323,7 @@ class QueueBacklogs:
         self._max_assigned_rows = 1
         backlog.cursors.clear()
 
-    async def find_oldest(self, backlog: QueueBacklog) -> None:
+    async def refresh_from_journal(self, backlog: QueueBacklog) -> None:
         """Update ``backlog.oldest`` from the journal.
 
         If rows are counted but none is found, the journal has set them aside as damaged, and the backlog ends.
@@ -346,16 +349,34 @@ class QueueBacklogs:
     async def holds(self, message_id: str) -> bool:
         """Whether a message waits here. ``message_id`` must be the id of a durable message."""
         for backlog in list(self.all.values()):
-            after = 0
             if backlog.ids_match_numbers:
-                # The id ends with the message's number, so only one page needs to be read.
-                _, _, number = message_id.rpartition(":")
-                after = int(number, 16) - 1
-            while 0 <= after < backlog.last:
-                page = await self.heads(backlog, after, PAGE_ROWS)
-                if not page:
-                    break
-                if any(message_id in stored.ids() for stored in page):
-                    return True
-                after = backlog.last if backlog.ids_match_numbers else page[-1].last
+                is_found = await self._holds_at_its_number(backlog, message_id)
+            else:
+                is_found = await self._holds_anywhere(backlog, message_id)
+            if is_found:
+                return True
+        return False
+
+    async def _holds_at_its_number(self, backlog: QueueBacklog, message_id: str) -> bool:
+        _, _, hex_number = message_id.rpartition(":")
+        number = int(hex_number, 16)
+        if not 1 <= number <= backlog.last:
+            return False
+        page = await self.heads(backlog, number - 1, PAGE_ROWS)
+        if any(message_id in stored.ids() for stored in page):
+            return True
+        if page and not backlog.ids_match_numbers:
+            # A row with another kind of id was added during the read.
+            return await self._holds_anywhere(backlog, message_id, after=page[-1].last)
+        return False
+
+    async def _holds_anywhere(self, backlog: QueueBacklog, message_id: str, after: int = 0) -> bool:
+        searched_to = after
+        while searched_to < backlog.last:
+            page = await self.heads(backlog, searched_to, PAGE_ROWS)
+            if not page:
+                break
+            if any(message_id in stored.ids() for stored in page):
+                return True
+            searched_to = page[-1].last
         return False

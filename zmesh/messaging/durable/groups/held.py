@@ -54,7 +54,7 @@ class HeldEvents:
 
         ``copies`` are the event's copies for the known receivers, and ``size`` is its size in bytes.
         """
-        if not (self._is_holding or self._directory.is_cut_off):
+        if not (self._is_holding or self._directory.keepers.is_cut_off):
             return None
         self._is_holding = True
         self.release_later()
@@ -86,11 +86,11 @@ class HeldEvents:
 
     async def _release(self) -> None:
         while self._is_holding or self._durable.work_of(HELD):
-            await self._directory.wait_until_connected()
+            await self._directory.keepers.wait_until_connected()
             await asyncio.sleep(SETTLING_S)
             # Wait until this node receives the directory from the nodes that pass it on.
-            await self._directory.learn()
-            if self._durable.outbox is not None and not self._directory.is_cut_off:
+            await self._directory.keepers.learn()
+            if self._durable.outbox is not None and not self._directory.keepers.is_cut_off:
                 self._is_holding = False
                 self._record_losses()
                 await self._durable.outbox.assigner.distribute_held(self._missed_targets)

@@ -63,7 +63,7 @@ class GroupListing:
         if not nodes:
             return []
         # Bring this node's copy of the directory up to date.
-        await self._directory.learn()
+        await self._directory.keepers.learn()
         backlogs: dict[Key, list[GroupBacklog]] = {}
         answers: Iterable[list[GroupBacklog]]
         # If many nodes time out, ``query_each`` skips some others. The lambda gives their empty answers.

@@ -4,7 +4,7 @@ An ordinary message to a group reaches only the members that are present. A dura
 that is restarting, so its publisher keeps a list of members in its journal. It asks each node once (``AskMembers``),
 and the node then reports its members and every later change (``MembersReport``).
 
-``KnownMembers`` is the publisher's side, and ``MembershipReporter`` is the members' side.
+``KnownMembers`` and its ``MemberQueries`` are the publisher's side, and ``MembershipReporter`` is the members' side.
 
 Durable subscriptions to typed topics (``zmesh.Topic``) normally need no such list, because their queue groups are in
 the mesh-wide ``GroupDirectory``.
@@ -52,13 +52,6 @@ class LocalMember(Protocol):
     is_lasting: bool  # The agent's id survives a restart. Reports carry this as ``has_fixed_id``.
 
 
-class _MembersQuery(NamedTuple):
-    """A node was asked for its members over ``link``. It reports changes for as long as that link is open."""
-
-    link: Outbox
-    answered: asyncio.Event
-
-
 class KnownMembers:
     """A publisher's list of group members. An absent member stays on it for up to ``absence_s``."""
 
@@ -72,7 +65,6 @@ class KnownMembers:
         absence_s: float,
     ) -> None:
         self._runtime = plane.runtime
-        self._links = plane.links
         self._registry = registry
         self._durable = durable
         self._directory = directory
@@ -86,10 +78,8 @@ class KnownMembers:
         self._awaiting_gossip: dict[int, tuple[str, float]] = {}
         self.is_loaded = False
         self.version = 0  # It grows with each ``update``.
-        self._asked: dict[str, _MembersQuery] = {}  # The key is a node id.
-        self._outdated: dict[str, None] = {}  # These nodes must be asked again, because the policy has changed.
+        self.queries = MemberQueries(plane, registry)
 
-        self._runtime.access.on_policy.append(lambda: self._outdated.update(dict.fromkeys(self._asked)))
         plane.dispatcher.register_control(MembersReport, self._receive_members)
 
     async def load(self) -> None:
@@ -100,20 +90,17 @@ class KnownMembers:
 
     async def learn_group(self, group: str, subscribed_nodes: Iterable[str]) -> None:
         """Wait for the reports of all nodes that may have members of a group."""
-        nodes = (*subscribed_nodes, *self._nodes_of_queues(group), *self._nodes_of_stored_members(group))
-        await self.wait_for_reports(dict.fromkeys(nodes))
-
-    def _nodes_of_queues(self, group: str) -> Iterator[str]:
-        """The nodes with members of the group's queues. Also records the members on nodes of older versions."""
+        nodes = list(subscribed_nodes)
         for pattern, queue in self._registry.queues_of(group):
             for agent_id, node_id, _ in self._registry.members((pattern, queue)):
-                yield node_id
-                if not self.can_report(node_id):
+                nodes.append(node_id)
+                # A node of an older version sends no reports, so take its members from the registry.
+                if not self.queries.can_report(node_id):
                     self.update([ReportedMember(pattern, agent_id, queue)])
-
-    def _nodes_of_stored_members(self, group: str) -> Iterator[str]:
-        """The nodes of the stored members, which may have left the group while this node was down."""
-        return filter(None, (self._home_of(member) for key in self.keys_matching(group) for member in self.by_key[key]))
+        # The stored members may have left the group while this node was down, so ask their nodes too.
+        for key in self.keys_matching(group):
+            nodes.extend(filter(None, map(self._home_of, self.by_key[key])))
+        await self.queries.wait_for_reports(dict.fromkeys(nodes))
 
     def keys_matching(self, group: str) -> list[tuple[str, str]]:
         """Return the (pattern, queue) keys of ``by_key`` that match a group."""
@@ -162,9 +149,13 @@ class KnownMembers:
 
     def node_of(self, agent_id: int) -> str | None:
         """Return a member's node, even if the report over the link has arrived before the gossip about the agent."""
-        node_id, until = self._awaiting_gossip.get(agent_id, (None, 0.0))
-        is_awaited = node_id is not None and self._runtime.clock() < until and self._is_up(node_id)
-        return self._home_of(agent_id) or (node_id if is_awaited else None)
+        home = self._home_of(agent_id)
+        if home:
+            return home
+        if agent_id not in self._awaiting_gossip:
+            return None
+        reporter, until = self._awaiting_gossip[agent_id]
+        return reporter if self._runtime.clock() < until and _is_up(self._registry, reporter) else None
 
     def update(self, reported: Iterable[ReportedMember]) -> None:
         """Apply reports of agents that have joined or left groups to the stored lists of members."""
@@ -216,6 +207,61 @@ class KnownMembers:
 
     # -- members on other nodes ----------------------------------------------------------------------------------------
 
+    def _receive_members(self, outbox: Outbox, report: MembersReport) -> None:
+        node_id = outbox.origin.node_id
+        if not self.queries.was_asked(node_id):
+            return
+        self._expect_gossip(node_id, report.members)
+        self.update(member for member in report.members if self._is_acceptable(node_id, member))
+        if report.is_last:
+            self.queries.mark_answered(node_id)
+
+    def _expect_gossip(self, node_id: str, reported: Iterable[ReportedMember]) -> None:
+        """Remember the node of the members that the registry does not list yet, for ``node_of``."""
+        now = self._runtime.clock()
+        self._awaiting_gossip = {
+            agent_id: (home, until) for agent_id, (home, until) in self._awaiting_gossip.items() if now < until
+        }
+        for member in reported:
+            is_unlisted = member.is_present and self._registry.home_of(member.agent_id) is None
+            if is_unlisted and len(self._awaiting_gossip) < MAX_MEMBERS:
+                self._awaiting_gossip.setdefault(member.agent_id, (node_id, now + GOSSIP_WAIT_S))
+
+    def _is_acceptable(self, node_id: str, member: ReportedMember) -> bool:
+        if self._registry.home_of(member.agent_id) not in (node_id, None):
+            return False  # A node cannot speak for the agents of another.
+        if not member.is_present:
+            return True
+        return self._runtime.access.may(node_id, subscription_act(member.queue), member.group) is not False
+
+    # -- lookups in the registry ---------------------------------------------------------------------------------------
+
+    def _home_of(self, agent_id: int) -> str | None:
+        return self._runtime.node_id if agent_id in self._local_agents else self._registry.home_of(agent_id)
+
+    def _is_present(self, agent_id: int) -> bool:
+        node_id = self._home_of(agent_id)
+        return node_id is not None and self._registry.is_alive(node_id)
+
+
+class _MembersQuery(NamedTuple):
+    """A node was asked for its members over ``link``. It reports changes for as long as that link is open."""
+
+    link: Outbox
+    answered: asyncio.Event
+
+
+class MemberQueries:
+    """Asks other nodes for their members: once per link, and again after the policy has changed."""
+
+    def __init__(self, plane: DataPlane, registry: Registry) -> None:
+        self._runtime = plane.runtime
+        self._links = plane.links
+        self._registry = registry
+        self._asked: dict[str, _MembersQuery] = {}  # The key is a node id.
+        self._outdated: dict[str, None] = {}  # These nodes were asked under an earlier policy.
+        self._runtime.access.on_policy.append(lambda: self._outdated.update(dict.fromkeys(self._asked)))
+
     async def wait_for_reports(self, nodes: Iterable[str]) -> None:
         """Wait until these nodes have reported which of their agents are in groups. They then report each change."""
         answers = [self._ask(node_id) for node_id in nodes]
@@ -232,7 +278,7 @@ class KnownMembers:
 
     def _ask(self, node_id: str) -> asyncio.Event | None:
         """An event that is set when the node has answered. None if it cannot be asked now."""
-        if node_id == self._runtime.node_id or not self.can_report(node_id) or not self._is_up(node_id):
+        if node_id == self._runtime.node_id or not self.can_report(node_id) or not _is_up(self._registry, node_id):
             return None
         link = self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
         asked = self._asked.get(node_id)
@@ -243,44 +289,19 @@ class KnownMembers:
             link.append_control(AskMembers())
         return asked.answered
 
-    def _receive_members(self, outbox: Outbox, report: MembersReport) -> None:
-        node_id = outbox.origin.node_id
-        if node_id not in self._asked:
-            return
-        now = self._runtime.clock()
-        may = self._runtime.access.may
-        self._awaiting_gossip = {
-            agent_id: (home, until) for agent_id, (home, until) in self._awaiting_gossip.items() if now < until
-        }
-        for member in report.members:
-            is_unlisted = member.is_present and self._registry.home_of(member.agent_id) is None
-            if is_unlisted and len(self._awaiting_gossip) < MAX_MEMBERS:
-                self._awaiting_gossip.setdefault(member.agent_id, (node_id, now + GOSSIP_WAIT_S))
-
-        def is_acceptable(member: ReportedMember) -> bool:
-            if self._registry.home_of(member.agent_id) not in (node_id, None):
-                return False  # A node cannot speak for the agents of another.
-            return not member.is_present or may(node_id, subscription_act(member.queue), member.group) is not False
-
-        self.update(filter(is_acceptable, report.members))
-        if report.is_last:
-            self._asked[node_id].answered.set()
-
-    # -- lookups in the registry ---------------------------------------------------------------------------------------
-
     def can_report(self, node_id: str) -> bool:
         """Whether a node's version can report which of its agents are in groups."""
         return node_id == self._runtime.node_id or self._registry.table.supports_policies(node_id)
 
-    def _home_of(self, agent_id: int) -> str | None:
-        return self._runtime.node_id if agent_id in self._local_agents else self._registry.home_of(agent_id)
+    def was_asked(self, node_id: str) -> bool:
+        return node_id in self._asked
 
-    def _is_present(self, agent_id: int) -> bool:
-        node_id = self._home_of(agent_id)
-        return node_id is not None and self._registry.is_alive(node_id)
+    def mark_answered(self, node_id: str) -> None:
+        self._asked[node_id].answered.set()
 
-    def _is_up(self, node_id: str) -> bool:
-        return bool(self._registry.incarnation_of(node_id)) and self._registry.is_alive(node_id)
+
+def _is_up(registry: Registry, node_id: str) -> bool:
+    return bool(registry.incarnation_of(node_id)) and registry.is_alive(node_id)
 
 
 class MembershipReporter:
@@ -349,14 +370,13 @@ class MembershipReporter:
             group, agent.agent_id, queue or "", has_fixed_id=agent.is_lasting, is_present=is_present
         )
         typed = self.typed_subscribers.get(agent.agent_id)
-        is_own_group = typed is not None and (typed.group, typed.queue) == (member.group, member.queue)
-        joins_other_group = is_present and not is_own_group
-        leaves_own_group = is_own_group and not is_present
-        if joins_other_group or leaves_own_group:
-            # The program manages this agent's groups by hand, so it does not count as a typed subscriber any more.
-            self.typed_subscribers.pop(agent.agent_id, None)
-        elif typed is not None and is_present:
-            member = typed
+        if typed is not None:
+            is_own_group = (typed.group, typed.queue) == (member.group, member.queue)
+            if is_own_group and is_present:
+                member = typed
+            elif is_own_group or is_present:
+                # The program makes the agent leave its own group or join another, so it is no typed subscriber now.
+                del self.typed_subscribers[agent.agent_id]
 
         self._left_groups.get(agent.agent_id, {}).pop(group, None)
         if not is_present and self._agents.get(agent.agent_id) is agent:

@@ -76,7 +76,7 @@ class GroupTable:
         # These groups have, or once had, a successor.
         self._ever_succeeded: dict[Key, None] = {}
         self._absence_ms = absence_ms
-        self._has_running_member = is_served
+        self.has_running_member = is_served
         self._skipped_ms = skipped_ms
 
     def merge(self, group: DurableGroup) -> bool:
@@ -114,10 +114,14 @@ class GroupTable:
         unseen_ms = now_ms - group.seen_ms - self._skipped_ms(self._absence_ms)
         # ``seen_ms`` is refreshed only every ``SEEN_MS``, so a member may have been present that much longer.
         is_recent = unseen_ms <= self._absence_ms + SEEN_MS
-        return not group.has_ended and (is_recent or self._has_running_member(group.key))
+        return not group.has_ended and (is_recent or self.has_running_member(group.key))
 
     def targets(self, topic: str, others: Iterable[Key], now_ms: int) -> list[GroupQueue]:
-        """The queues that get a copy of an event. ``others`` are matching queues that are known to have members."""
+        """The queues that get a copy of an event. ``others`` are matching queues that are known to have members.
+
+        Suppose that the event matches both the group Old and its successor New. If Old is ROLLING, the result is [Old].
+        If it is PRESUMED_REPLACED, the result has New, and a provisional Old. Once it is REPLACED, the result is [New].
+        """
         live = (key for key in self._index.match(topic) if self.is_live(self.records[key], now_ms))
         # Each key is a group that needs the event, and its value is the queue for which that copy is stored.
         chosen: dict[Key, GroupQueue] = {}
@@ -131,8 +135,8 @@ class GroupTable:
                 # The two groups share one copy. Store it for the old group, because a copy can pass from there to the
                 # successor, but not the other way.
                 chosen[successor] = GroupQueue(*key)
-            else:
-                chosen.setdefault(key, GroupQueue(*key))
+            elif key not in chosen:
+                chosen[key] = GroupQueue(*key)
         return list(chosen.values())
 
     def missed(self, topic: str, copied_to: Iterable[Key], published_ms: int) -> list[GroupQueue]:
@@ -152,6 +156,8 @@ class GroupTable:
             if lacks_copy and self.records[target.pattern, target.name].since_ms <= published_ms:
                 missed.append(target)
         return missed
+
+    # -- who may handle a stored copy ----------------------------------------------------------------------------------
 
     def successor_of(self, key: Key) -> Key | None:
         """The group whose members handle this group's events if it has no member itself."""
@@ -198,11 +204,14 @@ class GroupTable:
             group = self.records.get(key)
             if group is None or not group.has_ended:
                 break
-            # A provisional copy is obsolete if the presumed successor has taken over, or has a copy of its own.
+            if group.state is GroupState.DELETED:
+                return GroupState.DELETED
+            # The group was replaced. An ordinary copy, whose ``unless_replaced_by`` is "", passes to the successor. A
+            # provisional copy is obsolete if the presumed successor has taken over, or has a copy of its own.
             is_replaced_as_presumed = group.successor == target.unless_replaced_by
             has_own_copy = bool(topic) and matches(target.unless_replaced_by, topic)
-            if group.state is GroupState.DELETED or is_replaced_as_presumed or has_own_copy:
-                return group.state
+            if is_replaced_as_presumed or has_own_copy:
+                return GroupState.REPLACED
         return None
 
     # -- subscribing ---------------------------------------------------------------------------------------------------
@@ -221,26 +230,30 @@ class GroupTable:
 
         # The group is new, or begins again. Find the groups that it replaces, certainly or presumably.
         overlapping = [old for old in self._overlapping(own) if old.key not in served_here]
-        earlier_versions = _earlier_versions(own, overlapping, former_pattern)
-        replaced = []
+        earlier_versions = [old for old in overlapping if _is_earlier_version(old, own, former_pattern)]
         if earlier_versions:
-            for old in earlier_versions:
-                state = GroupState.ROLLING if self._has_running_member(old.key) else GroupState.REPLACED
-                replaced.append(changed(old, now_ms, state=state, successor=own.pattern))
+            replaced = [self._certainly_replaced(old, own) for old in earlier_versions]
         else:
-            for old in self._unserved_of_same_program(own, overlapping):
-                replaced.append(changed(old, now_ms, state=GroupState.PRESUMED_REPLACED, successor=own.pattern))
+            replaced = [
+                changed(old, now_ms, state=GroupState.PRESUMED_REPLACED, successor=own.pattern)
+                for old in self._unserved_of_same_program(own, overlapping)
+            ]
 
         # The group counts as having existed since its earliest version.
         since_ms = min(group.since_ms for group in (own, *earlier_versions))
-        own = replace(own, changed_ms=max(now_ms, _next_changed_ms(known)), since_ms=since_ms)
-        return [own, *replaced]
+        begun = replace(own, changed_ms=max(now_ms, _next_changed_ms(known)), since_ms=since_ms)
+        return [begun, *replaced]
+
+    def _certainly_replaced(self, old: DurableGroup, new: DurableGroup) -> DurableGroup:
+        """The next record of ``old``. It takes the function of ``new``, so ``confirm`` knows the two as versions."""
+        state = GroupState.ROLLING if self.has_running_member(old.key) else GroupState.REPLACED
+        return changed(old, new.changed_ms, state=state, successor=new.pattern, function=new.function)
 
     def _is_rollback(self, group: DurableGroup, former_pattern: str | None) -> bool:
         """Whether a new member of an old group undoes a deploy: the new version is being replaced, or runs nowhere."""
         if group.state is not GroupState.ROLLING:
             return False
-        return group.successor == former_pattern or not self._has_running_member((group.successor, group.queue))
+        return group.successor == former_pattern or not self.has_running_member((group.successor, group.queue))
 
     def _unserved_of_same_program(self, own: DurableGroup, candidates: list[DurableGroup]) -> Iterator[DurableGroup]:
         """Yield the candidates that belong to the same program and machine as ``own``, and have no member."""
@@ -248,7 +261,7 @@ class GroupTable:
         program, _, _ = own.function.partition(":")
         for old in candidates:
             is_same_program = old.machine == own.machine and old.function.startswith(f"{program}:")
-            if is_same_program and not self._has_running_member(old.key):
+            if is_same_program and not self.has_running_member(old.key):
                 yield old
 
     def _overlapping(self, group: DurableGroup) -> Iterator[DurableGroup]:
@@ -284,20 +297,11 @@ class GroupTable:
         return [group for group in groups if (group.successor, group.queue) in keys]
 
 
-def _earlier_versions(
-    new: DurableGroup, candidates: list[DurableGroup], former_pattern: str | None
-) -> list[DurableGroup]:
-    """Return the candidates that certainly belong to the same subscriber as ``new``.
-
-    The results carry the new function's name, by which ``GroupTable.confirm`` later recognizes them as versions.
-    """
-    versions = []
-    for old in candidates:
-        has_same_function = new.function and old.function == new.function
-        is_named_by_supervisor = former_pattern in (old.pattern, old.successor)
-        if has_same_function or is_named_by_supervisor:
-            versions.append(replace(old, function=new.function))
-    return versions
+def _is_earlier_version(old: DurableGroup, new: DurableGroup, former_pattern: str | None) -> bool:
+    """Whether ``old`` certainly belongs to the same subscriber as ``new``."""
+    has_same_function = new.function != "" and old.function == new.function
+    is_named_by_supervisor = former_pattern in (old.pattern, old.successor)
+    return has_same_function or is_named_by_supervisor
 
 
 def _is_renamed(group: DurableGroup, function: str) -> bool:

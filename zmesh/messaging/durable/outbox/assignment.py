@@ -103,7 +103,7 @@ class Assigner:
         # This is set whenever an ack arrives, and when the task of ``_assign`` ends.
         self._progress_made = asyncio.Event()
         self._is_assigning = False  # The task of ``_assign`` is running.
-        self._is_assignment_due = False  # That task must run one more step.
+        self._is_step_due = False  # That task must run one more step.
         # If true, ``_assign`` must look at all backlogs, and not only at those that had eligible groups.
         self._has_mesh_changed = False
 
@@ -137,15 +137,20 @@ class Assigner:
 
     def assign_soon(self) -> None:
         """Start the task if there is any work, or have the running task take one more step."""
-        self._is_assignment_due = True
+        self._is_step_due = True
         if not self._is_assigning and (self._workload.spans or self.backlogs.all):
             self._is_assigning = True
             self._runtime.tasks.spawn(self._assign())
 
     async def _assign(self) -> None:
-        """Give agents the work of lost agents, and then that of backlogs, in steps of limited size."""
+        """Give agents the work of lost agents, and then that of backlogs, in steps of limited size.
+
+        A step is followed by another if it has made progress, or if ``assign_soon`` was called while it waited. For
+        example, an ack makes room at a member. The first step fills that room from the backlog. The second finds no
+        room, and the task ends. The member stays in ``claimed_members``, so the next ack starts the task again.
+        """
         try:
-            while self._is_assignment_due and not (self.is_closed or self._pause_lock.locked()):
+            while self._is_step_due and not (self.is_closed or self._pause_lock.locked()):
                 # Each step decides afresh which members must keep their room for older events.
                 self._workload.claimed_members.clear()
 
@@ -155,11 +160,12 @@ class Assigner:
                 plan = self._work_queue.plan_for_lost_agents()
                 has_dropped_spans = len(self._spans.stored) < spans_before
                 # This also clears the request that has started the current step.
-                self._is_assignment_due = has_dropped_spans
+                self._is_step_due = has_dropped_spans
                 if plan is not None:
                     await self.store_again(plan)
-                    if any(span not in self._spans.stored for span, _ in plan.moves):
-                        self._is_assignment_due = True
+                    has_moved_spans = any(span not in self._spans.stored for span, _ in plan.moves)
+                    if has_moved_spans:
+                        self._is_step_due = True
 
                 # Then fill the members' remaining room from the backlogs.
                 everywhere = self._has_mesh_changed
@@ -191,8 +197,9 @@ class Assigner:
 
         if backlog.count and (backlog.end_state or backlog.progress != progress_before):
             self._writer.store()
-            await self.backlogs.find_oldest(backlog)
-        self._is_assignment_due = self._is_assignment_due or backlog.progress != progress_before
+            await self.backlogs.refresh_from_journal(backlog)
+        if not self._is_step_due and backlog.progress != progress_before:
+            self._is_step_due = True
 
     async def _move(self, backlog: QueueBacklog, moves: list[tuple[StoredSpan, StoredSpan]]) -> None:
         """Replace rows of a backlog in one transaction, and ship the new ones.
@@ -268,7 +275,7 @@ class Assigner:
                 await asyncio.gather(*commits)
                 # Unlike DELETED, REPLACED drops the rows without reporting them as lost.
                 await self.backlogs.drop(backlog, rows, GroupState.REPLACED)
-            await self.backlogs.find_oldest(backlog)
+            await self.backlogs.refresh_from_journal(backlog)
 
     # -- messages that another node delivers (``forwarding/``) ---------------------------------------------------------
 
@@ -345,4 +352,4 @@ class Assigner:
 
     def _is_delivery_stopped(self, agent_id: int) -> bool:
         """Whether nothing is being delivered to an agent, because it is absent or its node's batches are withheld."""
-        return self.is_away(agent_id) or self._locator.home_of(agent_id) in self._shipper.withheld
+        return self.is_away(agent_id) or self._locator.home_of(agent_id) in self._shipper.recall_delay.withheld

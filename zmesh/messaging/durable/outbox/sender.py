@@ -111,7 +111,7 @@ class DurableOutbox:
         self.machine = self._shipper.machine
         # The workload counts the unfinished work items of each agent. It is unrelated to the queues' ``backlogs``.
         self._workload = self._shipper.workload
-        self._receipts = self.receipts = self._shipper.receipts
+        self.receipts = self._shipper.receipts
         self.acks = acks
         # On an ephemeral machine, this is offered each new span, and returns whether it will store the span elsewhere.
         self.divert: Callable[[SubmittedSpan], bool] | None = None
@@ -123,6 +123,9 @@ class DurableOutbox:
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self.producer_id)
 
         self._submitted: list[SubmittedSpan] = []  # These spans were submitted in this tick.
+        # These submitted events go to their queue's backlog if their member has no room at the commit. All other spans
+        # must go to the agent that was chosen for them.
+        self._new_events: list[SubmittedSpan] = []
         self._open_spans: dict[OutboxKey, SubmittedSpan] = {}  # Maps a sequence to its last span in ``_submitted``.
         self._extendable: dict[int, SubmittedSpan] = {}  # Maps an agent to the span that ``append`` may extend.
         self._published_ms = 0  # All publications in ``_submitted`` have this timestamp.
@@ -154,7 +157,7 @@ class DurableOutbox:
     def close(self, error: NetworkError) -> None:
         """End the receipts, because the node leaves. Its next process sends what is in the journal."""
         self.assigner.is_closed = True
-        self._receipts.close(error)
+        self.receipts.close(error)
 
     def flush(self) -> None:
         """Submit all waiting deletions, because the journal will be closed."""
@@ -230,6 +233,8 @@ class DurableOutbox:
                 stored.message_id = f"{event_id.producer_id:012x}:{receiver:x}:{priority}:{event_id.number:x}"
             span = self._open_spans[to_agent, priority] = SubmittedSpan(stored, options)
             self._add_to_next_commit(span)
+            if is_queue(target):
+                self._new_events.append(span)
             rules_out_append = target or group or trace is not None or options.is_sealed
             if rules_out_append:
                 self._extendable.pop(to_agent, None)
@@ -310,12 +315,14 @@ class DurableOutbox:
         if is_queue(stored.target) and stored.to_agent != HELD:
             members = self._locator.allowed_members(stored, self._locator.workers(stored))
             stored.to_agent = min(members, key=self.work_of, default=address_of(stored.target))
-        # A submission with options counts as new, so ``_commit`` may still redirect it to its queue's backlog.
-        submitted = SubmittedSpan(stored, SendOptions())
+        submitted = SubmittedSpan(stored)
         submitted.is_adopted = True
         submitted.on_outcome = on_outcome
         submitted.former_numbers = sent_span(span) if has_receipts else None
-        return self.submit_and_reserve(stored, submitted)
+        future = self.submit_and_reserve(stored, submitted)
+        if is_queue(stored.target):
+            self._new_events.append(submitted)
+        return future
 
     def submit_and_reserve(self, stored: StoredSpan, submitted: SubmittedSpan | None = None) -> asyncio.Future[Receipt]:
         """Like ``submit_span``, and count work items against their agent's prefetch limit."""
@@ -352,13 +359,12 @@ class DurableOutbox:
             self._renumberer.call_when_done(partial(self.store, may_wait=False))
             return
         submitted = self._submitted
-        # Only spans from ``submit`` and ``adopt`` have ``options``, and only their events may still be redirected to a
-        # backlog. All other spans must go to the agent that was chosen for them.
-        new_events = [span.stored for span in submitted if span.options and is_queue(span.stored.target)]
-        if may_wait and any(map(self.backlogs.is_catching_up, new_events)):
+        new_events = {span: span.stored for span in self._new_events}
+        if may_wait and any(map(self.backlogs.is_catching_up, new_events.values())):
             self._runtime.loop.call_later(CATCH_UP_S, partial(self.store, may_wait=False))
             return
         self._submitted = []
+        self._new_events = []
         self._open_spans.clear()
         self._extendable.clear()
         self._published_ms = 0
@@ -369,17 +375,18 @@ class DurableOutbox:
             for span in submitted:
                 must_stay = span.is_adopted or span.replaces
                 was_diverted = not must_stay and self.divert(span)
-                if not was_diverted:
+                if was_diverted:
+                    new_events.pop(span, None)
+                else:
                     staying.append(span)
             submitted = staying
         if submitted:
-            self._commit(submitted)
+            self._commit(submitted, new_events.values())
 
-    def _commit(self, submitted: list[SubmittedSpan]) -> None:
+    def _commit(self, submitted: list[SubmittedSpan], new_events: Collection[StoredSpan]) -> None:
         """Number the spans, and begin their transaction. Events whose member cannot take them go to the backlog."""
-        # As in ``store``, having ``options`` marks a span as new.
-        new_events = [span.stored for span in submitted if span.options and is_queue(span.stored.target)]
-        # Release all reservations first, so that each span is checked only against the spans before it.
+        # Release all reservations first, so that each span is checked only against the spans before it. If a member
+        # has room for 10 and two spans of 10 are reserved, the first goes to the member, and the second to the backlog.
         for stored in new_events:
             self._workload.unreserve(stored.to_agent, len(stored.senders))
         for stored in new_events:
@@ -429,11 +436,11 @@ class DurableOutbox:
             self._fail(submitted, error)
             return
         now = self._runtime.clock()
-        new, accepted = self._track(submitted, now)
-        self._shipper.locate_new(span.to_agent for span, _, _ in new)
-        self._shipper.apply(self.machine.append(now, new), sends_now=True)
+        to_ship, awaiting_receipts = self._track(submitted, now)
+        self._shipper.locate_new(span.to_agent for span, _, _ in to_ship)
+        self._shipper.apply(self.machine.append(now, to_ship), sends_now=True)
         # Give out the receipts last, so that the batches leave before the senders continue.
-        for submission, progress in accepted:
+        for submission, progress in awaiting_receipts:
             progress.give_receipts(submission.futures)
 
         # Work needs an agent if it has gone to a backlog, or if its agent was lost during the commit.
@@ -449,8 +456,8 @@ class DurableOutbox:
         The first has (span, size in bytes, expiry time) for the state machine. The second has the submissions whose
         senders wait for receipts, with the progress that those receipts show.
         """
-        new = []
-        accepted = []
+        to_ship = []
+        awaiting_receipts = []
         # Maps each reassigned span to its parts that are now stored for other agents.
         replaced: dict[SentSpan, list[SentSpan]] = {}
         for submission in committed:
@@ -458,17 +465,17 @@ class DurableOutbox:
             span = sent_span(stored)
             if submission.former_numbers is None:
                 # The messages are new, so they need receipts.
-                progress = self._receipts.add(span, submission.id_prefix)
-                accepted.append((submission, progress))
+                progress = self.receipts.add(span, submission.id_prefix)
+                awaiting_receipts.append((submission, progress))
                 if submission.on_outcome is not None:
                     progress.on_outcome = submission.on_outcome
                     submission.on_outcome(progress, span.first, span.last, STORED, "")
             elif submission.replaces is None:
                 # The messages are back from forwarding, and their receipts follow them to their new numbers.
-                self._receipts.move(submission.former_numbers, span)
-                self._receipts.forget(submission.former_numbers)
+                self.receipts.move(submission.former_numbers, span)
+                self.receipts.forget(submission.former_numbers)
                 submission.futures[0].set_result(
-                    Receipt(SpanProgress(self._receipts, span, submission.id_prefix), span.first)
+                    Receipt(SpanProgress(self.receipts, span, submission.id_prefix), span.first)
                 )
             else:
                 # The messages were reassigned, so nobody waits for a new receipt.
@@ -477,17 +484,17 @@ class DurableOutbox:
                     self._spans.held_bytes -= stored.payload_bytes
                     self._spans.delete_soon(stored)
                     continue
-                self._receipts.move(submission.former_numbers, span)
+                self.receipts.move(submission.former_numbers, span)
                 replaced.setdefault(submission.replaces, []).append(submission.former_numbers)
             if is_in_backlog(stored):
                 self.backlogs.add(stored)
             else:
                 self._shipper.add(stored)
-                new.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
+                to_ship.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
             self._runtime.statistics.durable_stored += span.length
         for before, parts in replaced.items():
             self._work_queue.reassigned(before, parts)
-        return new, accepted
+        return to_ship, awaiting_receipts
 
     def _fail(self, submitted: Iterable[SubmittedSpan], error: Exception) -> None:
         for span in submitted:
@@ -507,7 +514,7 @@ class DurableOutbox:
         if stored.target:
             self._workload.unreserve(stored.to_agent, len(stored.senders))
         prefix = self.number(stored)
-        return self._receipts.add(sent_span(stored), prefix)
+        return self.receipts.add(sent_span(stored), prefix)
 
     def count_bytes(self, change: int) -> None:
         self._spans.held_bytes += change
@@ -517,7 +524,7 @@ class DurableOutbox:
 
         Such a node would mistake this node for their sender. The delay lets the real sender take them back first.
         """
-        self._shipper.recalled_at = self._runtime.clock()
+        self._shipper.recall_delay.recalled_at = self._runtime.clock()
 
     def forwarded_batch(self, tickets: list[str]) -> ForwardedBatch:
         """Return a batch without spans, for the node that stores this node's forwarded messages.
@@ -557,7 +564,7 @@ class DurableOutbox:
         # Only messages of this process have receipts. Others under the same numbers are from before a rollback.
         # ``UNKNOWN`` is the producer id in the reports of older nodes, which do not record one.
         for span, outcome, error in _outcomes_as_spans(ack.handled, (self.producer_id, UNKNOWN)):
-            self._receipts.ended(span, outcome, error)
+            self.receipts.ended(span, outcome, error)
         self._work_queue.receive_progress(node_id, ack)
         # A node *releases* work that waits behind a slow item, so that idle agents can have it (``work_queue.py``).
         for released in ack.released:

@@ -56,14 +56,16 @@ from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 
-# This node may deliver messages on behalf of an ephemeral node, their ``origin`` (see ``forwarding/``). They carry a
-# signed *proof* of who has sent them. A receiver before version 0.8 ignores proofs, and would take this node for the
-# sender. So its batches are withheld for this long, during which the origin can *recall* (take back) its messages.
+# The origin of forwarded messages gets this long to recall them (see ``RecallDelay``).
 RECALL_S: Final = 5.0
 
 
 class DurableBatchQueue:
-    """The batches for one node that have not left yet."""
+    """The batches for one node that have not left yet.
+
+    Only one sender works on a queue at a time, which keeps the batches in order. ``Shipper.apply`` sets ``is_busy`` and
+    starts ``_send_ready``, which hands over to ``_send_in_task`` if it must wait. The last of them clears ``is_busy``.
+    """
 
     def __init__(self) -> None:
         self.waiting: deque[SendDurableBatch] = deque()
@@ -73,7 +75,6 @@ class DurableBatchQueue:
         self.link: Outbox | None = None
         # A link counts how often its peer has given up the session. This was the count when the last batch was sent.
         self.peer_session_resets = 0
-        # A callback or a task is sending this queue's batches, or is about to.
         self.is_busy = False
 
     @property
@@ -121,13 +122,9 @@ class Shipper:
         # Maps the (agent, priority, last number) of each damaged span to the number before that span.
         self._damaged: dict[tuple[int, int, int], int] = {}
 
-        # The next four fields serve only receivers before version 0.8 (see ``RECALL_S``).
         # This is set once the outbox has had a span that another node originally sent.
         self._has_forwarded_spans = False
-        self.withheld: set[str] = set()  # These nodes get no batch until ``RECALL_S`` has passed without a recall.
-        self.recalled_at = 0.0  # The latest recall happened at this time.
-        # Batches are withheld only once for each (original sender's node, receiving agent).
-        self._already_withheld: set[tuple[str, int]] = set()
+        self.recall_delay = RecallDelay(runtime, spans, locator)
 
         # Idle agents are pruned when the machine knows more agents than this. Up to ``SPARE`` are not worth the work.
         self._prune_at = SPARE
@@ -162,9 +159,7 @@ class Shipper:
     def mesh_changed(self) -> None:
         """Find agents that are on other nodes now, and connections that are lost."""
         self.machine.forget_idle()
-        self._already_withheld = {
-            (node, agent) for node, agent in sorted(self._already_withheld) if self._locator.is_up(node)
-        }
+        self.recall_delay.forget_absent_origins()
         for agent_id in list(self.machine.agents):
             self.locate(agent_id)
         self.check_links()
@@ -212,14 +207,31 @@ class Shipper:
             if not isinstance(effect, SendDurableBatch):
                 self._remove_messages(effect, assignee)
                 continue
-            idle_queue = self._enqueue(effect)
-            if idle_queue is not None:
-                queues_to_start[effect.node_id] = idle_queue
+            node_id = effect.node_id
+            if self._has_forwarded_spans:
+                has_delay_begun = self.recall_delay.begin_if_needed(effect)
+                if has_delay_begun:
+                    self._runtime.tasks.spawn(self._resume_later(node_id))
+                if node_id in self.recall_delay.withheld:
+                    continue
+            if node_id not in self._queues:
+                self._queues[node_id] = DurableBatchQueue()
+            queue = self._queues[node_id]
+            queue.waiting.append(effect)
+            if not queue.is_busy:
+                queue.is_busy = True
+                queues_to_start[node_id] = queue
+
         for node_id, queue in queues_to_start.items():
             if sends_now:
                 self._send_ready(node_id, queue)
             else:
                 self._runtime.loop.call_soon(self._send_ready, node_id, queue)
+
+    async def _resume_later(self, node_id: str) -> None:
+        await self.recall_delay.wait_and_end(node_id)
+        # The withheld batches were discarded. Reporting the link as lost makes the machine produce them again.
+        self._link_lost(node_id, self._queues.get(node_id) or DurableBatchQueue())
 
     def _remove_messages(self, effect: ForgetMessages, assignee: str) -> None:
         """Remove messages that the receiving node has acknowledged, or that have expired."""
@@ -292,63 +304,16 @@ class Shipper:
 
     # -- sending batches -----------------------------------------------------------------------------------------------
 
-    def _enqueue(self, effect: SendDurableBatch) -> DurableBatchQueue | None:
-        """Queue a batch. Returns the node's queue if it was idle, in which case ``_send_ready`` must be called."""
-        if self._has_forwarded_spans:
-            self._withhold_if_needed(effect)
-            if effect.node_id in self.withheld:
-                return None
-        queue = self._queues.get(effect.node_id)
-        if queue is None:
-            queue = self._queues[effect.node_id] = DurableBatchQueue()
-        queue.waiting.append(effect)
-        if queue.is_busy:
-            return None
-        queue.is_busy = True
-        return queue
-
-    def _withhold_if_needed(self, effect: SendDurableBatch) -> None:
-        """Begin to withhold a node's batches if it runs an earlier version, and this batch has forwarded messages.
-
-        That node would take this one for the sender of forwarded messages, so their real sender gets time to recall
-        them.
-        """
-        node_id = effect.node_id
-        if node_id in self.withheld or self._locator.supports_proofs(node_id):
-            return
-        recallable: set[tuple[str, int]] = set()
-        for span in effect.spans:
-            stored = self._spans.stored.get(span)
-            if stored is not None and has_proof(stored) and self._locator.is_up(stored.origin):
-                recallable.add((stored.origin, stored.to_agent))
-        if not recallable.issubset(self._already_withheld):
-            self._already_withheld |= recallable
-            self.withheld.add(node_id)
-            self._runtime.tasks.spawn(self._resume_later(node_id))
-
-    async def _resume_later(self, node_id: str) -> None:
-        """Send the withheld batches once ``RECALL_S`` has passed without a recall."""
-        # Sleep once, and again whenever a recall has changed ``self.recalled_at`` during the sleep.
-        recalled_at = None
-        while recalled_at != self.recalled_at:
-            recalled_at = self.recalled_at
-            await asyncio.sleep(self._runtime.with_min_wait(RECALL_S))
-        self.withheld.remove(node_id)
-        # The withheld batches were discarded. Reporting the link as lost makes the machine produce them again.
-        self._link_lost(node_id, self._queues.get(node_id) or DurableBatchQueue())
-
     def _send_ready(self, node_id: str, queue: DurableBatchQueue) -> None:
         """Send the batches that need not wait for the journal or the link. A task, which costs more, sends the rest."""
-        unsent = None
         try:
-            while queue.waiting and unsent is None:
+            while queue.waiting and queue.unsent is None:
                 payloads = self._spans.cached_payloads(queue.waiting[0].spans)
                 if payloads is None:
                     break
-                unsent = self._send_next(node_id, queue, payloads)
+                self._send_next(node_id, queue, payloads)
         finally:
-            queue.unsent = unsent
-            queue.is_busy = bool(queue.waiting or unsent)
+            queue.is_busy = bool(queue.waiting or queue.unsent)
             if queue.is_busy:
                 self._runtime.tasks.supervise("sending durable messages", partial(self._send_in_task, node_id, queue))
 
@@ -365,22 +330,22 @@ class Shipper:
             payloads = await self._spans.read(effect.spans, islice(ahead, READ_AHEAD))
             # The queue was cleared if the connection was lost during the read.
             if queue.waiting and queue.waiting[0] is effect:
-                queue.unsent = self._send_next(node_id, queue, payloads)
+                self._send_next(node_id, queue, payloads)
         queue.is_busy = False
 
-    def _send_next(self, node_id: str, queue: DurableBatchQueue, payloads: Payloads) -> tuple[Route, bytes] | None:
-        """Send the first batch. If it is large, or the link has no room, return it with its route instead."""
+    def _send_next(self, node_id: str, queue: DurableBatchQueue, payloads: Payloads) -> None:
+        """Send the first batch. If it is large, or the link has no room, move it to ``queue.unsent`` instead."""
         batch = self._build_batch(queue.waiting.popleft(), payloads)
         if batch is None:
-            return None
+            return
         if node_id == self._runtime.node_id:
             self._loopback(batch)
-            return None
+            return
         link = self._link_to(node_id)
         has_link_changed = queue.link is not None and queue.link is not link
         if queue.is_lost or has_link_changed:
             self._link_lost(node_id, queue)  # This resends everything from the old link, and this batch.
-            return None
+            return
         queue.link = link
         queue.peer_session_resets = link.peer_session_resets
 
@@ -389,11 +354,11 @@ class Shipper:
         payload = encode_durable(batch if self._locator.supports_spans(node_id) else as_records(batch))
         is_link_ready = link.budget > 0 and link.closed is None
         if len(payload) > INLINE_BYTES or not is_link_ready:
-            return route, payload
+            queue.unsent = route, payload
+            return
         link.append(route, payload)
         if not queue.waiting:
             link.flush_soonest()
-        return None
 
     async def _send_when_possible(self, node_id: str, queue: DurableBatchQueue, route: Route, payload: bytes) -> None:
         link = route.outbox
@@ -426,6 +391,7 @@ class Shipper:
             self.receipts.sent(span)
 
             # Damaged spans are never sent, so name the message before them, or the receiver would see a gap.
+            # For example, if 4 to 6 are damaged, the span that begins with 7 comes after 3.
             while (span.to_agent, span.priority, after) in self._damaged:
                 after = self._damaged[span.to_agent, span.priority, after]
             ttl_ms = ttl_ms_of(stored, self._runtime) if stored.expires_ms else 0
@@ -474,6 +440,53 @@ class Shipper:
         self.lose_damaged(span, stored)
         self.remove(span)
         self.apply(self.machine.withdraw(self._runtime.clock(), span))
+
+
+class RecallDelay:
+    """Withholds the batches for a receiver before version 0.8, while forwarded messages may still be recalled.
+
+    This node may deliver messages on behalf of an ephemeral node, their ``origin`` (see ``forwarding/``). They carry a
+    signed *proof* of who has sent them. An older receiver ignores proofs, and would take this node for the sender. So
+    the origin first gets time to *recall* (take back) its messages, and to send them itself.
+    """
+
+    def __init__(self, runtime: NodeRuntime, spans: OutboxSpans, locator: AgentLocator) -> None:
+        self._runtime = runtime
+        self._spans = spans
+        self._locator = locator
+        self.withheld: set[str] = set()  # These nodes get no batches now.
+        self.recalled_at = 0.0  # The latest recall happened at this time.
+        # Batches are withheld only once for each (origin, receiving agent).
+        self._already_withheld: set[tuple[str, int]] = set()
+
+    def begin_if_needed(self, effect: SendDurableBatch) -> bool:
+        """Return whether this batch has begun a delay for its node. The caller must then run ``wait_and_end``."""
+        if effect.node_id in self.withheld or self._locator.supports_proofs(effect.node_id):
+            return False
+        recallable: set[tuple[str, int]] = set()
+        for span in effect.spans:
+            stored = self._spans.stored.get(span)
+            if stored is not None and has_proof(stored) and self._locator.is_up(stored.origin):
+                recallable.add((stored.origin, stored.to_agent))
+        is_needed = not recallable.issubset(self._already_withheld)
+        if is_needed:
+            self._already_withheld |= recallable
+            self.withheld.add(effect.node_id)
+        return is_needed
+
+    async def wait_and_end(self, node_id: str) -> None:
+        """End a node's delay once ``RECALL_S`` has passed without a recall."""
+        while True:
+            before_sleep = self.recalled_at
+            await asyncio.sleep(self._runtime.with_min_wait(RECALL_S))
+            if self.recalled_at == before_sleep:
+                break
+        self.withheld.remove(node_id)
+
+    def forget_absent_origins(self) -> None:
+        self._already_withheld = {
+            (node, agent) for node, agent in sorted(self._already_withheld) if self._locator.is_up(node)
+        }
 
 
 def _parts_to_resend(stored: StoredSpan, payloads: list[bytes]) -> Iterator[StoredSpan]:
