@@ -204,7 +204,7 @@ class SimulatedClient(ClientPublisher):
         return await self._channel.perform(request, TimeLimits.of(request, WINDOW_S), None)
 
     def _start_burst(self, topic: str, options: PublishOptions) -> None:
-        self._bursts.by_topic[topic] = Burst(topic, options, MAX_BATCH_BYTES)
+        self._bursts.by_name[topic] = Burst(topic, options, MAX_BATCH_BYTES)
 
     async def _wait(self, burst: BaseBurst[Any]) -> Exception | None:
         requests: list[Request] = []

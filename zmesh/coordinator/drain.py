@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final
@@ -60,6 +60,27 @@ class Unfinished(Struct, frozen=True, kw_only=True):
 
     def __bool__(self) -> bool:
         return bool(self.handlers or self.queued or self.unacknowledged or self.work)
+
+
+class _AckBarrier:
+    """Marks what each link has sent up to one moment, and tells when the peers have acknowledged that much.
+
+    A drain cannot wait until nothing at all is unacknowledged, because shared state keeps sending. So it places this
+    barrier when the node's work has ended, and clears it if more work appears.
+    """
+
+    def __init__(self) -> None:
+        self._next_records: dict[Link, int] = {}
+
+    def place_once(self, links: Iterable[Link]) -> None:
+        if not self._next_records:
+            self._next_records = {link: link.next_record for link in links}
+
+    def clear(self) -> None:
+        self._next_records.clear()
+
+    def is_passed(self) -> bool:
+        return all(link.sending.acked >= number or not link.is_reachable for link, number in self._next_records.items())
 
 
 class Drainer:
@@ -133,24 +154,15 @@ class Drainer:
         # assigned ``_maintenance_since``, so the test for None only narrows the type.
         settled_at = loop.time() if self._maintenance_since is None else self._maintenance_since + self._settling_s
         done: asyncio.Future[None] = loop.create_future()
-        # For each link, the number up to which the peer must acknowledge records.
-        awaited_acks: dict[Link, int] = {}
+        barrier = _AckBarrier()
 
         def check(now: float) -> float:
             """Resolve ``done`` if the node is drained. Returning ``now`` asks the timers to keep polling."""
-            left = self.unfinished()
-            has_unsent_answers = any(link.answers.deferred and link.is_reachable for link in self._links.all())
-            is_working = left.handlers or left.queued or left.work
-            if loop.time() < settled_at or has_unsent_answers or is_working:
-                awaited_acks.clear()
+            if self._is_working() or loop.time() < settled_at:
+                barrier.clear()
                 return now
-            # Wait only for the records sent so far. Shared state keeps sending, so some are always unacknowledged.
-            if not awaited_acks:
-                awaited_acks.update((link, link.next_record) for link in self._links.all())
-            is_acknowledged = all(
-                link.sending.acked >= number or not link.is_reachable for link, number in awaited_acks.items()
-            )
-            if is_acknowledged and not done.done():
+            barrier.place_once(self._links.all())
+            if barrier.is_passed() and not done.done():
                 done.set_result(None)
             return now
 
@@ -166,6 +178,30 @@ class Drainer:
             self._runtime.timers.remove(check)
             self._drain_waiters.pop(done, None)
         return Unfinished(handlers=0, queued=0, unacknowledged=0)
+
+    def _is_working(self) -> bool:
+        """Whether the node has more to do than to wait for acknowledgements."""
+        left = self.unfinished()
+        has_unsent_answers = any(link.answers.deferred and link.is_reachable for link in self._links.all())
+        has_work = left.handlers or left.queued or left.work
+        return has_unsent_answers or bool(has_work)
+
+    def unfinished(self) -> Unfinished:
+        """The present unfinished work."""
+        mailboxes = self._mailboxes.values()
+        links = self._links.all()
+        return Unfinished(
+            handlers=sum(mailbox.running for mailbox in mailboxes),
+            queued=sum(mailbox.queued for mailbox in mailboxes) + self._local.unacknowledged,
+            unacknowledged=sum(link.unacknowledged for link in links if link.is_reachable),
+            work=self._unfinished_work(),
+        )
+
+    def close(self) -> None:
+        """Fail all running ``drain`` calls, because the node leaves."""
+        for done in self._drain_waiters:
+            if not done.done():
+                done.set_exception(NotJoined("this node left the mesh while it was being drained"))
 
     # -- other nodes ---------------------------------------------------------------------------------------------------
 
@@ -217,22 +253,21 @@ class Drainer:
         if outbox.closed is None:
             outbox.append_control(DrainReport(request.ticket, left, refusal))
 
-    def close(self) -> None:
-        """Fail all running ``drain`` calls, because the node leaves."""
-        for done in self._drain_waiters:
-            if not done.done():
-                done.set_exception(NotJoined("this node left the mesh while it was being drained"))
 
-    def unfinished(self) -> Unfinished:
-        """The present unfinished work."""
-        mailboxes = self._mailboxes.values()
-        links = self._links.all()
-        return Unfinished(
-            handlers=sum(mailbox.running for mailbox in mailboxes),
-            queued=sum(mailbox.queued for mailbox in mailboxes) + self._local.unacknowledged,
-            unacknowledged=sum(link.unacknowledged for link in links if link.is_reachable),
-            work=self._unfinished_work(),
-        )
+async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) -> int:
+    """Send everything, and wait until peers have it. Returns how many records were left after ``timeout_s``."""
+    links = plane.links.all()
+    try:
+        async with asyncio.timeout(timeout_s):
+            for link in links:
+                link.flush()
+            await _wait_for_connections(plane, registry)
+            await _wait_for_acks(plane, registry, links)
+    except TimeoutError:
+        # The remaining records are counted below, and the links report them when they close.
+        pass
+    await _send_last_acks(plane, registry, links, timeout_s)
+    return sum(link.unacknowledged for link in links)
 
 
 async def _wait_for_connections(plane: DataPlane, registry: Registry) -> None:
@@ -244,29 +279,22 @@ async def _wait_for_connections(plane: DataPlane, registry: Registry) -> None:
             await asyncio.sleep(CONNECTING_STEP_S)
 
 
-async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) -> int:
-    """Send everything, and wait until peers have it. Returns how many records were left after ``timeout_s``."""
-    links = plane.links.all()
-    try:
-        async with asyncio.timeout(timeout_s):
-            for link in links:
-                link.flush()
-            await _wait_for_connections(plane, registry)
-            for link in links:
-                if link.unacknowledged and link.is_reachable and not registry.table.is_gone(link.node_id):
-                    # If one peer is lost, the others are still waited for.
-                    with suppress(NetworkError):
-                        await plane.requests.unless_dead(link, link.answers.wait_until_sent())
-                        await plane.requests.unless_dead(link, link.acknowledged(link.next_record - 1))
-    except TimeoutError:
-        # The remaining records are counted below, and the links report them when they close.
-        pass
+async def _wait_for_acks(plane: DataPlane, registry: Registry, links: Iterable[Link]) -> None:
+    """Wait until each reachable peer has acknowledged all records, including the answers that were deferred."""
+    for link in links:
+        if link.unacknowledged and link.is_reachable and not registry.table.is_gone(link.node_id):
+            # If one peer is lost, the others are still waited for.
+            with suppress(NetworkError):
+                await plane.requests.unless_dead(link, link.answers.wait_until_sent())
+                await plane.requests.unless_dead(link, link.acknowledged(link.next_record - 1))
+
+
+async def _send_last_acks(plane: DataPlane, registry: Registry, links: Iterable[Link], timeout_s: float) -> None:
+    """Connect to the peers that are owed an acknowledgement. Otherwise they would report received messages as lost."""
     deadline = plane.runtime.clock() + min(timeout_s, plane.runtime.with_min_wait(CONNECTING_S))
-    # Send the last acknowledgements too. Otherwise a peer would report received messages as lost.
     for link in links:
         while (
             link.owes_acknowledgement and not registry.table.is_gone(link.node_id) and plane.runtime.clock() < deadline
         ):
             link.connection.open()
             await asyncio.sleep(CONNECTING_STEP_S)
-    return sum(link.unacknowledged for link in links)

@@ -57,6 +57,44 @@ class AttachedLocks:
         return AttachedLock(self._sender, settings)
 
 
+class _Lease(Struct):
+    """One acquisition of a lock, which its holder and the tracker share."""
+
+    fence: Fence
+    ends_at: float
+    pid: int
+    # The lock was released or lost. This is final, so it is a separate flag that no late renewal can overwrite.
+    is_over: bool = False
+    # The node has stopped, and the next node has not confirmed a renewal yet.
+    is_resuming: bool = False
+
+    async def read_renewals(self, stream: ReplyStream, clock: Callable[[], float]) -> bool:
+        """Extend the lease with each report of one node.
+
+        Returns True if the stream ends while the lease is valid, so that another node can take over. Returns False if
+        the lease is over.
+        """
+        while not self.is_over:
+            # Read once more after the expiry, because a renewal may have arrived while this process was busy.
+            is_last_read = clock() >= self.ends_at
+            try:
+                item = await stream.receive(CHECK_S)
+            except TimeoutError:
+                if is_last_read:
+                    return False
+                continue
+            except PeerLost:
+                item = None
+            if item is None:
+                return clock() < self.ends_at
+            fence, ends_at = decode(item, type=tuple[Fence, float])
+            if fence != self.fence:
+                return False
+            self.ends_at = ends_at
+            self.is_resuming = False
+        return False
+
+
 class AttachedLock:
     """A client's ``LockBackend``.
 
@@ -82,6 +120,7 @@ class AttachedLock:
         self._denial = ""
         # This local lock is held from ``acquire`` to ``release``, so that the object cannot be entered twice.
         self._in_use = threading.Lock()
+        # This is set from the grant until ``release``, even if the lock is lost in between.
         self._lease: _Lease | None = None
         # This function waits until the tracker has ended, for ``CHECK_S`` at most.
         self._wait_for_tracker: Callable[[], Awaitable[object]] | None = None
@@ -93,9 +132,9 @@ class AttachedLock:
         if lease is None:
             return 0.0
         if lease.is_resuming and self.clock() >= lease.ends_at:
-            lease.is_lost = True  # ``_track_lease`` cannot notice this while it waits for a node.
+            lease.is_over = True  # ``_track_lease`` cannot notice this while it waits for a node.
         # A forked child inherits this object, but not the lock.
-        if lease.is_lost or lease.pid != os.getpid():
+        if lease.is_over or lease.pid != os.getpid():
             return 0.0
         return lease.ends_at
 
@@ -164,7 +203,7 @@ class AttachedLock:
         try:
             try:
                 while True:
-                    can_resume = await self._read_renewals(stream, lease)
+                    can_resume = await lease.read_renewals(stream, self.clock)
                     is_released = self._lease is not lease
                     if not can_resume or is_released:
                         break
@@ -180,34 +219,8 @@ class AttachedLock:
                 lost_fences.add(lease.fence)
                 logger.warning("the lock %r is lost: %s", self._name, self._denial or NOT_RENEWED)
         finally:
-            lease.is_lost = True
+            lease.is_over = True
             await stream.aclose()
-
-    async def _read_renewals(self, stream: ReplyStream, lease: _Lease) -> bool:
-        """Extend the lease with each report of one node.
-
-        Returns True if the stream ends while the lease is valid, so that another node can take over. Returns False if
-        the lease is over.
-        """
-        while not lease.is_lost:
-            # A renewal that has already arrived counts, even if this process was too busy to read it.
-            has_expired = self.clock() >= lease.ends_at
-            try:
-                item = await stream.receive(CHECK_S)
-            except TimeoutError:
-                if has_expired:
-                    break
-                continue
-            except PeerLost:
-                item = None
-            if item is None:
-                return self.clock() < lease.ends_at
-            fence, ends_at = decode(item, type=tuple[Fence, float])
-            if fence != lease.fence:
-                break
-            lease.ends_at = ends_at
-            lease.is_resuming = False
-        return False
 
     def _resume(self, lease: _Lease) -> ReplyStream:
         """Ask the next node to continue renewing this lease.
@@ -228,7 +241,7 @@ class AttachedLock:
             return True
         is_lost = self.is_lost
         self._lease = None
-        is_intact = not is_lost and self.clock() < lease.ends_at
+        is_unexpired = not is_lost and self.clock() < lease.ends_at
         try:
             # A forked child must not release its parent's lock.
             if lease.pid != os.getpid():
@@ -237,24 +250,14 @@ class AttachedLock:
                 arguments = {"fence": lease.fence, "pid": lease.pid, "is_lost": is_lost}
                 answer = await self._sender.perform(state_request(Op.LOCK_RELEASE, self._name, LATE_S, **arguments))
                 # A lease may seem expired only because this process was too busy to read the renewals, so the node's
-                # answer counts too. A node of version 0.6 sends an empty answer.
-                if answer and not is_lost:
-                    is_intact = is_intact or decode(answer, type=bool)
+                # answer decides. A node of version 0.6 sends an empty answer.
+                seems_expired = not is_lost and not is_unexpired
+                if seems_expired and answer:
+                    return decode(answer, type=bool)
+            return is_unexpired
         finally:
-            lease.is_lost = True
+            lease.is_over = True
             self._in_use.release()
-        return is_intact
-
-
-class _Lease(Struct):
-    """One acquisition of a lock."""
-
-    fence: Fence
-    ends_at: float
-    pid: int
-    is_lost: bool = False
-    # The node has stopped, and the next node has not confirmed a renewal yet.
-    is_resuming: bool = False
 
 
 def _start_thread(work: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[object]]:

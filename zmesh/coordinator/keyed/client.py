@@ -4,13 +4,8 @@ This module sends requests to those agents. Keys are hashed into *slots*, and ea
 a node that runs the agents. ``table.py`` tracks the owners, ``host.py`` takes and hands over this node's slots, and
 ``runner.py`` runs this node's agents.
 
-On each host, one ordinary agent receives the requests for all keys, so the keys share its buffer. To keep a busy key
-from filling that buffer, a sender limits its unanswered requests for each key to ``KEY_WINDOW_BYTES``. This limit is
-the key's *window*. Further requests wait on the sending node.
-
 Slots move between hosts, so a request may reach a host that no longer serves its key. That host answers ``NOT_HERE``,
-and the sender tries again until it finds the next owner. Slots cannot move while the Raft store is unavailable. During
-such an outage, ``store.absence`` holds the reason; otherwise it is empty.
+and the sender tries again until it finds the next owner.
 """
 
 from __future__ import annotations
@@ -87,6 +82,85 @@ def _encode_key(key: object) -> bytes:
     return data
 
 
+class KeyWindows:
+    """Limits the bytes of this node's unanswered requests for each key, which is that key's *window*.
+
+    On each host, one ordinary agent receives the requests for all keys, so one busy key could fill the buffer of all.
+    Instead, a request waits here while ``KEY_WINDOW_BYTES`` of its window are in use.
+
+    Requests wait only while their window is full, so a new request that finds room overtakes none.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        # By key: the bytes in use. An empty window has no entry.
+        self.used: dict[str, int] = {}
+        # By key: the requests that wait for room, with their sizes.
+        self.queued: dict[str, OrderedDict[asyncio.Future[None], int]] = {}
+
+    async def acquire(self, key: str, size: int, deadline: float) -> bool:
+        """Take room in the window of a key, in the order of the calls. Returns False if the deadline comes first."""
+        if (used := self.used.get(key, 0)) < KEY_WINDOW_BYTES:
+            self.used[key] = used + size
+            return True
+        admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        queue = self.queued.setdefault(key, OrderedDict())
+        queue[admitted] = size
+        try:
+            async with asyncio.timeout(deadline - self._clock()):
+                await admitted
+        except (TimeoutError, asyncio.CancelledError) as error:
+            queue.pop(admitted, None)
+            # If the request was admitted just before it was interrupted, give its room back.
+            if admitted.done() and not admitted.cancelled():
+                self.release(key, size)
+            if isinstance(error, TimeoutError):
+                return False
+            raise
+        return True
+
+    def release(self, key: str, size: int) -> None:
+        self.admit_queued(key, self.used.pop(key) - size)
+
+    def admit_queued(self, key: str, used: int) -> None:
+        """Admit queued requests to a key's window, after the caller has popped its entry from ``self.used``.
+
+        ``used`` bytes are still in use. The entry is put back unless the window ends up empty.
+        """
+        if (queue := self.queued.get(key)) is not None:
+            while queue and used < KEY_WINDOW_BYTES:
+                admitted, size = queue.popitem(last=False)
+                if not admitted.done():
+                    admitted.set_result(None)
+                    used += size
+            if not queue:
+                del self.queued[key]
+        if used:
+            self.used[key] = used
+
+
+class StoreOutage:
+    """Times an outage of the Raft store, during which slots cannot move.
+
+    ``store.absence`` holds the reason for an outage, and is empty while the store is available.
+    """
+
+    def __init__(self, store: StrongStore, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._began_at = clock()
+        self._is_ongoing = bool(store.absence)
+
+    def update(self, absence: str) -> None:
+        """Record a change of ``store.absence``. A new reason does not restart an ongoing outage."""
+        if not self._is_ongoing:
+            self._began_at = self._clock()
+        self._is_ongoing = bool(absence)
+
+    def duration_s(self) -> float:
+        """How long the ongoing outage has lasted."""
+        return self._clock() - self._began_at
+
+
 @exported_from("zmesh")
 class KeyedAgents:
     """Agents with a key each: ``await accounts.request("alice", b"pay 5")``. ``Coordination.keyed`` returns them."""
@@ -130,14 +204,9 @@ class KeyedAgents:
         self.answer = (lambda _message: NOT_HERE) if self._runner is None else self._runner.answer
         self._host: KeyedHost | None = None
         self._agent: Agent | None = None
-        # This maps each key to the bytes of its window that are in use.
-        self._window_used: dict[str, int] = {}
-        # This maps each key to the requests that wait for room in its window, with their sizes.
-        self._queued: dict[str, OrderedDict[asyncio.Future[None], int]] = {}
-        # While the Raft store is unavailable, this holds the time at which the outage began.
-        self._outage_began_at = self._clock()
-        self._is_in_outage = bool(store.absence)
-        # A shutdown sets these flags in order: in ``leave_within``, at the start of ``close``, and at its end.
+        self._windows = KeyWindows(self._clock)
+        self._outage = StoreOutage(store, self._clock)
+        # The section "draining and leaving" explains these stages of a shutdown.
         self._is_leaving = False
         self._is_closing = False
         self._is_closed = False
@@ -174,10 +243,6 @@ class KeyedAgents:
         except TypeError:
             raise UsageError(f"the payload must be bytes, not {type(payload).__name__}: encode it first") from None
         began = self._clock()
-        used = self._window_used.get(key, 0)
-        # ``slot.owner`` is the id of the owning host's agent. ``slot.target`` is the same id, or 0 while the slot has
-        # no live owner.
-        target = slot.target
 
         # If the caller is itself a keyed agent, it is in a *turn*: it handles no other message until this one is done.
         # Its request could therefore deadlock, and runs under deadlock detection.
@@ -186,29 +251,29 @@ class KeyedAgents:
             ask = partial(self._request_with_retries, key, slot, request, began, timeout_s, idempotent=idempotent)
             return await unless_deadlocked(turn, key, ask, self._send_probe, self._tasks, self._incidents)
 
-        # The hot path inlines the first attempt of ``_request_with_retries``.
+        # The hot path inlines the first attempt of ``_request_with_retries``, for a request that need not wait.
+        used = self._windows.used.get(key, 0)
+        target = slot.target  # The agent of the slot's host, or 0 while the slot has no live owner.
         agent = self._agent
         if target and used < KEY_WINDOW_BYTES and not idempotent and agent is not None:
             size = len(request) + REQUEST_OVERHEAD_BYTES
-            self._window_used[key] = used + size
+            self._windows.used[key] = used + size
             try:
                 answer = await agent.request(target, request, timeout_s=timeout_s)
             except UnknownAgent:
-                # The host has just ended, so ``_request_with_retries`` must find the next owner.
-                pass
+                answer = None  # The host has just ended.
             except NetworkError as error:
                 raise self._reword_error(error, key, target, self._limit_timeout(began, timeout_s)) from None
-            else:
-                reply = answer.payload
-                if reply[0] == SERVED_BYTE:
-                    answer.payload = reply[1:]
-                    return answer
             finally:
-                # This inlines ``_release_window``, to save a call in the usual case.
-                used = self._window_used.pop(key) - size
-                if used or self._queued:
-                    self._admit_queued(key, used)
+                # This inlines ``KeyWindows.release``, to save a call in the usual case.
+                used = self._windows.used.pop(key) - size
+                if used or self._windows.queued:
+                    self._windows.admit_queued(key, used)
+            if answer is not None and answer.payload[0] == SERVED_BYTE:
+                answer.payload = answer.payload[1:]
+                return answer
 
+        # No agent has seen the request: the hot path was skipped, or the host has ended or answered ``NOT_HERE``.
         # If the store is unavailable, the error records whether the user chose the timeout.
         with marking_user_timeout(user_timeout_s):
             return await self._request_with_retries(key, slot, request, began, timeout_s, idempotent=idempotent)
@@ -220,7 +285,7 @@ class KeyedAgents:
         timeout_s = self._limit_timeout(began, timeout_s)
         deadline = began + timeout_s
         size = len(request) + REQUEST_OVERHEAD_BYTES
-        if not await self._acquire_window(key, size, deadline):
+        if not await self._windows.acquire(key, size, deadline):
             raise self._timeout_error(key, timeout_s)
         try:
             while (left_s := deadline - self._clock()) > 0:
@@ -241,12 +306,17 @@ class KeyedAgents:
                         if answer.payload[0] == SERVED_BYTE:
                             answer.payload = answer.payload[1:]
                             return answer
-                self._fail_if_unservable(key, slot)
+
+                # No host has served the request. Wait for the slot's next owner, if there can be one.
+                self._fail_after_long_outage(key)
+                is_owned_here = slot.owner == self._own_agent.agent_id
+                self._claim_free_slots()
+                self._fail_if_stranded(key, is_owned_here=is_owned_here)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(WAIT_S, left_s)):
                         await changed.wait()
         finally:
-            self._release_window(key, size)
+            self._windows.release(key, size)
         raise self._timeout_error(key, timeout_s)
 
     def _limit_timeout(self, began: float, timeout_s: float) -> float:
@@ -254,28 +324,38 @@ class KeyedAgents:
         inherited = DEADLINE.get()
         return timeout_s if inherited is None else max(0.0, min(timeout_s, inherited - began))
 
-    def _fail_if_unservable(self, key: str, slot: Slot) -> None:
-        """Raise an error if it is pointless for an undelivered request to keep waiting for the key's next owner."""
-        if self._store.absence and self._clock() - self._outage_began_at >= ABSENT_S:
+    @property
+    def _own_agent(self) -> Agent:
+        if self._agent is None:
+            raise UsageError(f"the keyed agents (virtual actors) {self.name!r} have not started yet")
+        return self._agent
+
+    # -- a request that no host has accepted ---------------------------------------------------------------------------
+
+    def _fail_after_long_outage(self, key: str) -> None:
+        if self._store.absence and self._outage.duration_s() >= ABSENT_S:
             raise MinorityPartition(
                 f"the request was not delivered to {AgentKey(self.name, key)}: {self._store.absence}"
             )
-        is_owned_here = slot.owner == self._own_agent.agent_id
-        self._claim_free_slots()
-        if (self._is_closing and is_owned_here) or (self._would_block_drain() and not self._has_available_host):
+
+    def _fail_if_stranded(self, key: str, *, is_owned_here: bool) -> None:
+        """Raise ``PeerLost`` if this node is going out of service, and nobody takes over the key."""
+        turn = TURN.get()
+        is_from_keyed_agent = turn is not None and not turn.is_over
+        if self._is_closing and is_owned_here:
+            may_wait = False
+        elif self._is_leaving:
+            may_wait = self._has_available_host
+        elif self._refuses_slots and is_from_keyed_agent:
+            # A drain waits for this node's keyed agents, so those must not wait for a host that may never come.
+            may_wait = self._has_available_host
+        else:
+            may_wait = True
+        if not may_wait:
             raise PeerLost(
                 f"the request was not delivered to {AgentKey(self.name, key)}: this node is draining or shutting "
                 "down, and no other node has taken over the key"
             )
-
-    def _would_block_drain(self) -> bool:
-        """Whether a request that keeps waiting would hold up this node's draining or shutdown.
-
-        A draining node waits for its keyed agents to finish, including one that is making this request.
-        """
-        turn = TURN.get()
-        is_from_keyed_agent = turn is not None and not turn.is_over
-        return self._is_leaving or (self._refuses_slots and is_from_keyed_agent)
 
     def _claim_free_slots(self) -> None:
         """Let this node take ownerless slots for a waiting request, while it finishes its work before a shutdown."""
@@ -285,58 +365,13 @@ class KeyedAgents:
     @property
     def _refuses_slots(self) -> bool:
         """Whether this node is a host that gives up all its slots, even if no other host takes them."""
-        return self._host is not None and self._host.is_draining and not self._host.keeps_last_slots
+        return self._host is not None and self._host.refuses_slots
 
     @property
     def _has_available_host(self) -> bool:
         """Whether any host is alive and not draining, and so can take over slots."""
         entries = (host.entry for host in self._table.hosts.values())
         return any(not entry.is_draining and not self._table.is_gone(entry.process) for entry in entries)
-
-    @property
-    def _own_agent(self) -> Agent:
-        if self._agent is None:
-            raise UsageError(f"the keyed agents (virtual actors) {self.name!r} have not started yet")
-        return self._agent
-
-    # -- the window of a key -------------------------------------------------------------------------------------------
-
-    async def _acquire_window(self, key: str, size: int, deadline: float) -> bool:
-        """Take room in the window of a key, in the order of the calls. Returns False if the deadline comes first."""
-        if (used := self._window_used.get(key, 0)) < KEY_WINDOW_BYTES:
-            self._window_used[key] = used + size
-            return True
-        admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        queue = self._queued.setdefault(key, OrderedDict())
-        queue[admitted] = size
-        try:
-            async with asyncio.timeout(deadline - self._clock()):
-                await admitted
-        except (TimeoutError, asyncio.CancelledError) as error:
-            queue.pop(admitted, None)
-            # If the request was admitted just before it was interrupted, give its room back.
-            if admitted.done() and not admitted.cancelled():
-                self._release_window(key, size)
-            if isinstance(error, TimeoutError):
-                return False
-            raise
-        return True
-
-    def _release_window(self, key: str, size: int) -> None:
-        self._admit_queued(key, self._window_used.pop(key) - size)
-
-    def _admit_queued(self, key: str, used: int) -> None:
-        """Admit queued requests to a key's window, of which ``used`` bytes are still in use."""
-        if (queue := self._queued.get(key)) is not None:
-            while queue and used < KEY_WINDOW_BYTES:
-                admitted, size = queue.popitem(last=False)
-                if not admitted.done():
-                    admitted.set_result(None)
-                    used += size
-            if not queue:
-                del self._queued[key]
-        if used:
-            self._window_used[key] = used
 
     # -- deadlocks -----------------------------------------------------------------------------------------------------
 
@@ -383,7 +418,7 @@ class KeyedAgents:
                 f"no node that hosts the keyed agents {self.name!r} took ownership of the key {key!r} {within}"
             )
         others = ""
-        if self._window_used.get(key, 0) >= KEY_WINDOW_BYTES:
+        if self._windows.used.get(key, 0) >= KEY_WINDOW_BYTES:
             others = "; other requests from this node are also queued for that agent"
         return RequestTimeout(f"{agent} on {node} did not answer {within}{others}")
 
@@ -408,7 +443,7 @@ class KeyedAgents:
         no slots. Raises ``Refused``.
         """
         self._agent = agent
-        self._store.on_absence.append(self._track_outage)
+        self._store.on_absence.append(self._outage.update)
         first_read: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tasks.supervise(f"routing table of {self.name}", lambda: self._table.follow(first_read, self._reconcile))
         if self._runner is not None:
@@ -428,12 +463,6 @@ class KeyedAgents:
             self._tasks.supervise(f"registration of {self.name}", self._host.offer)
         await first_read
 
-    def _track_outage(self, absence: str) -> None:
-        """Track outages of the Raft store. ``absence`` says why the store is unavailable, or is "" if it is back."""
-        if not self._is_in_outage:
-            self._outage_began_at = self._clock()
-        self._is_in_outage = bool(absence)
-
     def _reconcile(self) -> None:
         if self._host is not None:
             self._host.reconcile()
@@ -451,6 +480,14 @@ class KeyedAgents:
             self._host.nodes_changed()
 
     # -- draining and leaving ------------------------------------------------------------------------------------------
+
+    # A node goes out of service in up to three stages:
+    #
+    # 1. Draining (``rest``), which can be undone. The node hands its slots over. It frees those that no other host
+    #    takes, unless ``keep_last_slots`` is on.
+    # 2. Leaving (``leave_within``). Its own requests wait for a next owner only if some host is available.
+    # 3. Closing (``close``). Its remaining agents stop, so requests for their keys fail. Once it is closed, no request
+    #    is retried.
 
     @property
     def owned(self) -> int:
@@ -492,7 +529,7 @@ class KeyedAgents:
         await self._tasks.close()
         # The callback is not registered if ``begin`` was never called.
         with suppress(ValueError):
-            self._store.on_absence.remove(self._track_outage)
+            self._store.on_absence.remove(self._outage.update)
         self._is_closed = True
         self._table.notify()
 

@@ -22,6 +22,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 
@@ -47,11 +48,33 @@ logger = logging.getLogger("zmesh.work")
 MAX_SLOTS_PER_CLAIM: Final = 64
 
 
+class LastSlots(Enum):
+    """What a draining host does when no other host takes slots.
+
+    A node that shuts down gets a *grace period* to finish its calls and jobs, which may still use keyed agents.
+    """
+
+    FREE = auto()  # Outside a grace period, the host frees its slots.
+    KEEP = auto()  # During one, it keeps them.
+    KEEP_AND_CLAIM = auto()  # Once a request has had to wait during one, it also claims all free slots.
+
+
+class _HostLease(msgspec.Struct, frozen=True):
+    """The lease under which this node is registered as a host."""
+
+    term: Lock
+    # This adjusts how long each renewal is valid.
+    adaptive: AdaptiveLease
+
+
 class KeyedHost:
     """Registers this node as a host, and takes or hands over slots until they are divided as ``plan`` prescribes.
 
     After each change of the table, ``reconcile`` compares the slots that this node has with those that it should have,
     and starts a task for each difference: a claim or a hand-over. Each such task reconciles again when it ends.
+
+    A free slot thus takes three passes. The first starts ``_claim``. When the table shows this node as the owner, the
+    second starts ``_wait_until_usable``. After that wait, the third lets the runner serve the slot.
     """
 
     def __init__(
@@ -75,20 +98,16 @@ class KeyedHost:
         self._has_ended = has_ended
         self._name = table.name
         self._agent_id = entry.agent_id
-        self._term: Lock | None = None
-        self._adaptive_lease: AdaptiveLease | None = None
+        self._lease: _HostLease | None = None
         self._validities = LeaseValidityTable(table.name, store)
         # The latest plan: the next owner of each slot that must move.
-        self._moves: dict[int, int] = {}
-        # The slots that this node is taking, or handing over.
-        self._moving: set[int] = set()
+        self._next_owners: dict[int, int] = {}
+        # A slot has at most one task at a time: ``_claim``, ``_wait_until_usable`` or ``_hand_over``.
+        self._slots_with_task: set[int] = set()
         # The leases of other nodes that this node is revoking.
         self._revoking: set[int] = set()
         self._is_updating_entry = False
-        # A node that shuts down gets a *grace period* to finish its calls and jobs, which may use keyed agents. If no
-        # other host takes slots, this node keeps its own meanwhile, and claims the free ones once a request needs one.
-        self.keeps_last_slots = False
-        self._request_needs_slot = False
+        self._last_slots = LastSlots.FREE
         # These tasks are cancelled when the lease ends.
         self._lease_tasks = Tasks(incidents)
 
@@ -97,6 +116,11 @@ class KeyedHost:
         """Whether this node hands over all its slots."""
         return self._entry.is_draining
 
+    @property
+    def refuses_slots(self) -> bool:
+        """Whether this node gives up all its slots, even if no other host takes them."""
+        return self._entry.is_draining and self._last_slots is LastSlots.FREE
+
     def set_draining(self, *, is_on: bool) -> None:
         """Begin to hand over all slots, or to take some again."""
         self._entry = msgspec.structs.replace(self._entry, is_draining=is_on)
@@ -104,14 +128,13 @@ class KeyedHost:
 
     def keep_last_slots(self, *, is_on: bool) -> None:
         """While no other host takes slots, continue to serve those of this node, although it is draining."""
-        self.keeps_last_slots = is_on
-        self._request_needs_slot = False
+        self._last_slots = LastSlots.KEEP if is_on else LastSlots.FREE
         self.reconcile()
 
     def claim_free_slots(self) -> None:
-        """Claim the slots that no other host takes, because a request needs one. Requires ``keeps_last_slots``."""
-        if self.keeps_last_slots and not self._request_needs_slot:
-            self._request_needs_slot = True
+        """During a grace period, claim the slots that no other host takes, because a request needs one."""
+        if self._last_slots is LastSlots.KEEP:
+            self._last_slots = LastSlots.KEEP_AND_CLAIM
             self.reconcile()
 
     def rename(self, process: str) -> None:
@@ -133,13 +156,7 @@ class KeyedHost:
             )
             try:
                 await term.acquire()
-                validity_writes = partial(self._validity_writes, term)
-                self._term = term
-                self._adaptive_lease = AdaptiveLease(
-                    self._name, self._store, term, term.fence.key, validity_writes, self._incidents
-                )
-                self._lease_tasks.supervise(f"lease of {self._name}", self._adaptive_lease.adapt)
-                self.reconcile()
+                self._begin_lease(term)
                 await term.lost()
                 logger.warning(
                     "this node has lost its lease, so it has stopped its keyed agents (virtual actors) of %r",
@@ -148,17 +165,23 @@ class KeyedHost:
             except NetworkError as error:
                 await retry.pause(error)
             finally:
-                self._term = None
-                self._adaptive_lease = None
+                self._lease = None
                 # Without the lease, all agents must stop, because other nodes may run them now.
                 for number in range(SLOTS):
                     self._runner.drop(number)
                 await finished(self._release_lease(term))
 
+    def _begin_lease(self, term: Lock) -> None:
+        validity_writes = partial(self._validity_writes, term)
+        adaptive = AdaptiveLease(self._name, self._store, term, term.fence.key, validity_writes, self._incidents)
+        self._lease = _HostLease(term, adaptive)
+        self._lease_tasks.supervise(f"lease of {self._name}", adaptive.adapt)
+        self.reconcile()
+
     async def _release_lease(self, term: Lock) -> None:
         """Cancel the tasks that depend on the lease, forget their progress, and give the lease up."""
         await self._lease_tasks.close()
-        self._moving.clear()
+        self._slots_with_task.clear()
         self._revoking.clear()
         self._is_updating_entry = False
         await term.release()
@@ -173,40 +196,33 @@ class KeyedHost:
 
         The value goes into the ``LeaseValidityTable``, and also into the host's entry, where earlier versions read it.
         """
-        return self._entry_write(term, validity_s), self._validities.change(
-            term, validity_s, self._entry.min_validity_s
-        )
+        entry_write = self._entry_write(term, validity_s)
+        table_write = self._validities.change(term, validity_s, self._entry.min_validity_s)
+        return entry_write, table_write
 
-    async def _update_entry(self, term: Lock, adaptive_lease: AdaptiveLease) -> None:
+    async def _update_entry(self, lease: _HostLease) -> None:
         """Update this node's entry in the table. If the entry is still outdated afterwards, ``reconcile`` retries."""
         with suppress(NetworkError):
-            await self._store.transact(
-                Txn((), (self._entry_write(term, adaptive_lease.validity_to_store_s),)), ANSWER_S
-            )
+            write = self._entry_write(lease.term, lease.adaptive.validity_to_store_s)
+            await self._store.transact(Txn((), (write,)), ANSWER_S)
         # Give this node's copy of the table time to show the change, or ``reconcile`` would write it again at once.
         await asyncio.sleep(LEASE_CHECK_S)
         self._is_updating_entry = False
-
-    async def _wait_for_last_owner(self) -> None:
-        """Wait until no former host can still believe that its lease is valid."""
-        await self._validities.wait_for_expiry(max(self._table.min_validity_s, self._entry.min_validity_s))
 
     # -- the plan ------------------------------------------------------------------------------------------------------
 
     def reconcile(self) -> None:
         """Compare the table with what this node should own and announce, and start tasks for the differences."""
         table = self._table
-        term = self._term
-        adaptive_lease = self._adaptive_lease
-        own = self._agent_id
+        lease = self._lease
         for number, slot in enumerate(table.slots):
-            if slot.owner != own:
+            if slot.owner != self._agent_id:
                 self._runner.drop(number)
 
         # All further steps need a lease, and a table that already shows this host.
-        if term is None or adaptive_lease is None or term.is_lost:
+        if lease is None or lease.term.is_lost:
             return
-        own_host = table.hosts.get(term.fence.key)
+        own_host = table.hosts.get(lease.term.fence.key)
         if own_host is None:
             return
 
@@ -214,8 +230,8 @@ class KeyedHost:
         has_entry_changed = stored.is_draining != self.is_draining or stored.process != self._entry.process
         if has_entry_changed and not self._is_updating_entry:
             self._is_updating_entry = True
-            self._spawn(partial(self._update_entry, term, adaptive_lease))
-        self._follow_plan(term, own_host)
+            self._spawn_then_reconcile(partial(self._update_entry, lease))
+        self._follow_plan(lease.term, own_host)
         self._evict_outdated_hosts()
         # A host may have died before its entry arrived, or before this node became responsible for removing it.
         self.nodes_changed()
@@ -223,27 +239,24 @@ class KeyedHost:
     def _plan_moves(self) -> dict[int, int]:
         """Return the next owner of each slot that must move."""
         table = self._table
-        moves = plan(table.hosts.values(), [slot.owner for slot in table.slots])
-        # If all hosts are draining, the plan frees every slot. During its grace period, this node keeps its slots
-        # instead, and also claims the free ones if a request needs them.
-        if self.keeps_last_slots and all(host.entry.is_draining for host in table.hosts.values()):
-            if not self._request_needs_slot:
-                return {}
-            return {number: self._agent_id for number, slot in enumerate(table.slots) if not slot.owner}
-        return moves
+        if self._last_slots is LastSlots.FREE or any(not host.entry.is_draining for host in table.hosts.values()):
+            return plan(table.hosts.values(), [slot.owner for slot in table.slots])
+        # All hosts are draining, so ``plan`` would free every slot.
+        if self._last_slots is LastSlots.KEEP:
+            return {}
+        return {number: self._agent_id for number, slot in enumerate(table.slots) if not slot.owner}
 
     def _follow_plan(self, term: Lock, own_host: RegisteredHost) -> None:
         """Claim the free slots that the plan assigns to this node, serve its own slots, and hand over the surplus."""
         table = self._table
         to_claim = []
         not_yet_usable = []
-        moves = self._plan_moves()
-        self._moves = moves
+        self._next_owners = self._plan_moves()
         for number, slot in enumerate(table.slots):
-            if number in self._moving:
+            if number in self._slots_with_task:
                 continue
             if slot.owner != self._agent_id:
-                if not slot.owner and moves.get(number) == self._agent_id:
+                if not slot.owner and self._next_owners.get(number) == self._agent_id:
                     to_claim.append(number)
             elif slot.lease != own_host.lease:
                 # A slot that is attached to an earlier lease of this node may belong to another node by now.
@@ -251,26 +264,26 @@ class KeyedHost:
             elif slot.was_free:
                 # The slot was claimed instead of handed over, so its last owner may still rely on its lease.
                 not_yet_usable.append(number)
-            elif number in moves:
-                self._spawn(partial(self._hand_over, number), [number])
+            elif number in self._next_owners:
+                self._spawn_then_reconcile(partial(self._hand_over, number), [number])
             else:
                 self._runner.serve(number, Fence(table.key_of(number), slot.revision), term)
 
         if not_yet_usable:
-            self._spawn(partial(self._wait_until_usable, not_yet_usable), not_yet_usable)
+            self._spawn_then_reconcile(partial(self._wait_until_usable, not_yet_usable), not_yet_usable)
         for start in range(0, len(to_claim), MAX_SLOTS_PER_CLAIM):
             numbers = to_claim[start : start + MAX_SLOTS_PER_CLAIM]
-            self._spawn(partial(self._claim, numbers, own_host.lease), numbers)
+            self._spawn_then_reconcile(partial(self._claim, numbers, own_host.lease), numbers)
 
-    def _spawn(self, work: Callable[[], Awaitable[None]], numbers: Sequence[int] = ()) -> None:
+    def _spawn_then_reconcile(self, work: Callable[[], Awaitable[None]], numbers: Sequence[int] = ()) -> None:
         """Run ``work`` in a task. ``_follow_plan`` skips the slots in ``numbers`` until that task is done."""
 
         async def step() -> None:
             await work()
-            self._moving.difference_update(numbers)
+            self._slots_with_task.difference_update(numbers)
             self.reconcile()
 
-        self._moving.update(numbers)
+        self._slots_with_task.update(numbers)
         self._lease_tasks.supervise(f"slots of {self._name}", step)
 
     # -- moving slots --------------------------------------------------------------------------------------------------
@@ -288,7 +301,7 @@ class KeyedHost:
 
     async def _wait_until_usable(self, numbers: Sequence[int]) -> None:
         """Mark newly claimed slots as usable, once their last owner no longer relies on its lease."""
-        await self._wait_for_last_owner()
+        await self._validities.wait_for_expiry(max(self._table.min_validity_s, self._entry.min_validity_s))
         for number in numbers:
             self._table.slots[number].was_free = False
         self._table.notify()
@@ -299,12 +312,12 @@ class KeyedHost:
         key = self._table.key_of(number)
         revision = slot.revision
         is_vacant = await self._runner.vacate(
-            number, is_wanted=lambda: number in self._moves, is_urgent=lambda: self.is_draining
+            number, is_wanted=lambda: number in self._next_owners, is_urgent=lambda: self.is_draining
         )
-        if not is_vacant or number not in self._moves:
+        if not is_vacant or number not in self._next_owners:
             return
 
-        next_owner = self._moves[number]
+        next_owner = self._next_owners[number]
         host = self._table.host_of(next_owner)
         is_own = Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, revision)
         operation: Operation = Delete(key) if host is None else Put(key, b"%d" % next_owner, host.lease)
@@ -330,31 +343,16 @@ class KeyedHost:
     def nodes_changed(self) -> None:
         """Revoke the leases of hosts that have died or restarted. Only the oldest living host does this."""
         hosts = self._table.hosts.values()
-        term = self._term
+        lease = self._lease
         living = [host for host in hosts if not self._table.is_gone(host.entry.process)]
         oldest = min(living, key=lambda host: host.since, default=None)
         is_oldest = oldest is not None and oldest.entry.process == self._entry.process
-        if term is None or not is_oldest:
+        if lease is None or not is_oldest:
             return
         for host in hosts:
             if self._table.is_gone(host.entry.process) and host.lease not in self._revoking:
                 self._revoking.add(host.lease)
-                self._lease_tasks.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
-
-    def _evict_outdated_hosts(self) -> None:
-        """Take the slots away from hosts whose version of zmesh cannot read large states (see ``VERSION_BARRIER``)."""
-        for host in self._table.outdated_hosts.values():
-            has_slots = any(slot.owner and slot.lease == host.lease for slot in self._table.slots)
-            if has_slots and not self.is_draining and host.lease not in self._revoking:
-                self._revoking.add(host.lease)
-                self._spawn(partial(self._evict, host))
-
-    async def _evict(self, host: RegisteredHost) -> None:
-        """Revoke an outdated host's lease, to free the slots that it has claimed and will never serve."""
-        with suppress(NetworkError):
-            await self._store.revoke(host.lease, ANSWER_S)
-        await asyncio.sleep(RETRY_S)
-        self._revoking.discard(host.lease)
+                self._lease_tasks.spawn(self._revoke(host, lease.term), f"dead hosts of {self._name}")
 
     async def _revoke(self, host: RegisteredHost, term: Lock) -> None:
         try:
@@ -370,3 +368,18 @@ class KeyedHost:
             await asyncio.sleep(LEASE_CHECK_S / 5)
         if self._has_ended(host.entry.process):
             await self._store.revoke(host.lease, ANSWER_S)
+
+    def _evict_outdated_hosts(self) -> None:
+        """Take the slots away from hosts whose version of zmesh cannot read large states (see ``VERSION_BARRIER``)."""
+        for host in self._table.outdated_hosts.values():
+            has_slots = any(slot.owner and slot.lease == host.lease for slot in self._table.slots)
+            if has_slots and not self.is_draining and host.lease not in self._revoking:
+                self._revoking.add(host.lease)
+                self._spawn_then_reconcile(partial(self._evict, host))
+
+    async def _evict(self, host: RegisteredHost) -> None:
+        """Revoke an outdated host's lease, to free the slots that it has claimed and will never serve."""
+        with suppress(NetworkError):
+            await self._store.revoke(host.lease, ANSWER_S)
+        await asyncio.sleep(RETRY_S)
+        self._revoking.discard(host.lease)

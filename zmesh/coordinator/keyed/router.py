@@ -57,7 +57,7 @@ class KeyRouter(KeyedAgents):
         """
         # During an outage of the Raft store, ``absence`` holds the reason. An outage shorter than ``ABSENT_S`` is
         # tolerated, because the store's node may be restarting.
-        if self._store.absence and self._clock() - self._outage_began_at >= ABSENT_S:
+        if self._store.absence and self._outage.duration_s() >= ABSENT_S:
             raise MinorityPartition(self._store.absence)
         # The key's slot may have no owner. A host takes such slots even during its grace period, if a request needs
         # one.

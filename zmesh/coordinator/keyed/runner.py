@@ -1,8 +1,8 @@
 """The keyed agents of one name that run on this node: it starts them, gives them their turns, and stops them.
 
 An agent does one thing at a time. A *turn* is one such activity: handling a message, or running ``stop()``. Keys are
-hashed into *slots*, which move between nodes as a whole. A move is *urgent* if this node is draining. The node may
-serve its slots only during its *term*, as in "term of office": while it holds the lease of the lock ``term``.
+hashed into *slots*, which move between nodes as a whole. The node may serve its slots only while it holds the lease of
+the lock ``term``.
 
 Each key has its own queue of requests. Every agent gets exactly one ``stop()``, and the key's next agent is created
 only after that turn. So a key never has two agents here, and code that hangs blocks only its own key, until the runner
@@ -70,8 +70,7 @@ HAND_OVER_S: Final = 300.0
 MAX_IDLE_STOPS: Final = 128
 # At most this many requests wait for one key. The senders of further requests must retry.
 MAX_WAITING: Final = 4096
-# While more keys than this are busy, only a few turns start in each iteration of the event loop. Thousands of turns
-# that advance together would make each iteration so long that the lease could not be renewed in time.
+# While more keys than this are busy, ``StartPacer`` lets only a few turns start in each iteration of the event loop.
 BURST_KEYS: Final = 256
 STARTS_PER_ITERATION: Final = 32
 # If other code makes the iterations long, more turns start in each, to keep up this rate.
@@ -105,20 +104,50 @@ class ServedSlot:
     - Paused for a move (neither): running turns continue, and new requests wait.
     """
 
-    __slots__ = ("awaited", "awaited_ended", "fence", "is_open", "keys")
+    __slots__ = ("blockers", "blockers_ended", "fence", "is_open", "keys")
 
     def __init__(self) -> None:
         # The agents' writes carry this fence, so that the store rejects them once the slot has another owner.
         self.fence: Fence | None = None
         self.is_open = False
         self.keys: dict[bytes, RunningKey] = {}
-        # A move waits for these turns. When the last of them ends, the slot pauses and ``awaited_ended`` is set.
-        self.awaited: dict[Turn, None] = {}
-        self.awaited_ended = asyncio.Event()
+        # These running turns keep the slot from moving to another node.
+        self.blockers: dict[Turn, None] = {}
+        self.blockers_ended = asyncio.Event()
+
+    def turns(self) -> list[Turn]:
+        return [running.turn for running in self.keys.values() if running.turn is not None]
+
+    async def wait_until_idle(self, timeout_s: float, clock: Callable[[], float]) -> bool:
+        """Wait until this paused slot has no turn. After a timeout, return False with its turns in ``blockers``."""
+        until = clock() + timeout_s
+        while turns := self.turns():
+            self.blockers = dict.fromkeys(turns)
+            if (left_s := until - clock()) <= 0:
+                return False
+            await self.wait_for_blockers(left_s)
+        return True
+
+    async def wait_for_blockers(self, timeout_s: float) -> None:
+        self.blockers_ended.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self.blockers_ended.wait()
+
+    def remove_blocker(self, turn: Turn) -> None:
+        """After the last blocker, pause at once: the move wakes too late to keep the next request from its turn."""
+        del self.blockers[turn]
+        if not self.blockers:
+            self.is_open = False
+            self.blockers_ended.set()
 
 
 class RunningKey:
-    """A key that has an agent on this node, or requests that wait for one."""
+    """A key that has an agent on this node, or requests that wait for one.
+
+    In an open slot, requests wait only while the key has a turn: ``KeyedRunner._advance`` begins the next turn as soon
+    as one ends. So a new request that finds no turn overtakes none.
+    """
 
     __slots__ = ("agent", "encoded_key", "is_ending", "name", "slot", "turn", "used_at", "waiting")
 
@@ -134,6 +163,73 @@ class RunningKey:
         self.is_ending = False
         # The queued requests. Each future gets its turn, or None if the sender must retry.
         self.waiting: OrderedDict[asyncio.Future[Turn | None], AgentMessage] | None = None
+
+    def reject_waiting(self) -> None:
+        """Make all queued requests answer ``NOT_HERE``."""
+        while self.waiting:
+            granted, _ = self.waiting.popitem(last=False)
+            if not granted.done():
+                granted.set_result(None)
+
+
+class StartPacer:
+    """Spreads the starts of many turns over iterations of the event loop.
+
+    Thousands of turns that advance together would make each iteration so long that the lease could not be renewed in
+    time. A semaphore would not do, because the running turns may be waiting for one that has yet to start.
+
+    ``_start_turns`` is scheduled exactly while ``_starting`` is not empty.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._starting: deque[asyncio.Future[None]] = deque()
+
+    def wait(self) -> asyncio.Future[None]:
+        loop = asyncio.get_running_loop()
+        if not self._starting:
+            loop.call_soon(self._start_turns, self._clock())
+        self._starting.append(loop.create_future())
+        return self._starting[-1]
+
+    def _start_turns(self, scheduled_at: float) -> None:
+        now = self._clock()
+        starts = max(STARTS_PER_ITERATION, int((now - scheduled_at) * MIN_STARTS_PER_S))
+        for _ in range(min(starts, len(self._starting))):
+            started = self._starting.popleft()
+            if not started.cancelled():
+                started.set_result(None)
+        if self._starting:
+            asyncio.get_running_loop().call_soon(self._start_turns, now)
+
+
+class RenewalWatch:
+    """Polls an overdue lease for all turns. If thousands polled it themselves, they would delay its renewal."""
+
+    def __init__(self, name: str, store: StrongStore, tasks: Tasks) -> None:
+        self._name = name
+        self._store = store
+        self._tasks = tasks
+        # While this event is clear, a task is polling, and will set it.
+        self._wakeup = asyncio.Event()
+        self._wakeup.set()
+
+    async def wait(self, term: Lock) -> None:
+        """Wait until the lease is renewed or lost, the Raft store is unavailable, or ``wake_all`` is called."""
+        if self._wakeup.is_set():
+            self._wakeup = asyncio.Event()
+            self._tasks.spawn(self._poll(term, self._wakeup), f"lease of {self._name}")
+        await self._wakeup.wait()
+
+    def wake_all(self) -> None:
+        self._wakeup.set()
+
+    async def _poll(self, term: Lock, wakeup: asyncio.Event) -> None:
+        try:
+            while not (term.is_held or term.is_lost or self._store.absence):  # noqa: ASYNC110  # no event marks these
+                await asyncio.sleep(LEASE_CHECK_S / 5)
+        finally:
+            wakeup.set()
 
 
 def _encode_answer(answer: object) -> bytes:
@@ -176,20 +272,17 @@ class KeyedRunner:
         self._request_clock = runtime.clock
         self._slots = [ServedSlot() for _ in range(SLOTS)]
         self._busy: dict[RunningKey, Turn] = {}
-        # During a burst, these futures hold back the turns that are ready to start.
-        self._starting: deque[asyncio.Future[None]] = deque()
+        self._start_pacer = StartPacer(self._clock)
         # This counts the turns that are running ``stop()``.
         self._running_stops = 0
         self._term: Lock | None = None
         # The lease is known to be valid at least until this time.
         self._held_until = 0.0
-        # Turns wait for this event while the renewal of the lease is overdue.
-        self._lease_renewed = asyncio.Event()
-        self._lease_renewed.set()
         # During a shutdown, all turns must end by this time.
         self._ends_at = inf
         self._is_closing = False
         self._tasks = Tasks(runtime.incidents)
+        self._renewal = RenewalWatch(self._name, store, self._tasks)
 
     def begin(self) -> None:
         """Begin to check for idle and hung agents, and for stored chunks of large states that are no longer used."""
@@ -240,6 +333,65 @@ class KeyedRunner:
         work = result if inspect.iscoroutine(result) else _await_if_needed(result)
         return self._run_handler_turn(running, self._begin_turn(running, message, now), work, term)
 
+    async def answer_with(self, message: AgentMessage, key: bytes, handle: Handle | None) -> bytes:
+        """Answer a request whose agent may have to start, be busy, or wait for a move or the renewal of the lease.
+
+        If ``handle`` is given, it is called with the agent instead of the agent's own method.
+        """
+        slot = self._slots[slot_of(key)]
+        if slot.fence is None:
+            return NOT_HERE
+        running = slot.keys.get(key) or self._add_key(key, slot)
+        if running.turn is None and slot.is_open:
+            turn: Turn | None = self._begin_turn(running, message, self._clock())
+        else:
+            turn = await self._wait_for_turn(running, message)
+        if turn is None:
+            return NOT_HERE
+
+        try:
+            if len(self._busy) > BURST_KEYS:
+                await self._start_pacer.wait()
+            # Run the handler as soon as the lease is valid. If the lease is lost, tell the sender to retry.
+            while self._term is not None and not turn.is_interrupted:
+                term = self._term
+                held_until = term.held_until
+                if self._clock() < held_until:
+                    self._held_until = held_until
+                    work: Coroutine[Any, Any, object]
+                    if handle is None:
+                        work = self._call_handler(running, message)
+                    else:
+                        work = handle(self._get_or_create_agent(running))
+                    return await self._run_handler_turn(running, turn, work, term)
+
+                # ``absence`` is set during an outage of the Raft store, when no renewal can be expected.
+                if term.is_lost or self._store.absence:
+                    break
+                await self._renewal.wait(term)
+            return NOT_HERE
+        finally:
+            self._end_turn(running, turn)
+
+    async def _wait_for_turn(self, running: RunningKey, message: AgentMessage) -> Turn | None:
+        """Queue a request. Returns None if it must be sent again."""
+        if running.waiting is None:
+            running.waiting = OrderedDict()
+        if len(running.waiting) >= MAX_WAITING:
+            return None
+        granted: asyncio.Future[Turn | None] = asyncio.get_running_loop().create_future()
+        running.waiting[granted] = message
+        try:
+            return await granted
+        except asyncio.CancelledError:
+            if granted.cancelled():
+                running.waiting.pop(granted, None)
+                self._advance(running)
+            elif (turn := granted.result()) is not None:
+                # The turn was granted just before the cancellation, so pass it on.
+                self._end_turn(running, turn)
+            raise
+
     def agent_of(self, key: bytes) -> KeyedAgent | None:
         """The agent of a key, for reading it without a turn. Returns None unless this node surely owns the key now."""
         slot = self._slots[crc32(key) % SLOTS]
@@ -260,101 +412,15 @@ class KeyedRunner:
         running = slot.keys[key] = RunningKey(AgentKey(self._name, key.decode()), key, slot)
         return running
 
-    async def answer_with(self, message: AgentMessage, key: bytes, handle: Handle | None) -> bytes:
-        """Answer a request whose agent may have to start, be busy, or wait for a move or the renewal of the lease.
-
-        If ``handle`` is given, it is called with the agent instead of the agent's own method.
-        """
-        slot = self._slots[slot_of(key)]
-        if slot.fence is None:
-            return NOT_HERE
-        running = slot.keys.get(key) or self._add_key(key, slot)
-        if running.turn is None and slot.is_open:
-            turn: Turn | None = self._begin_turn(running, message, self._clock())
-        else:
-            turn = await self._wait_for_turn(running, message)
-        if turn is None:
-            return NOT_HERE
-
-        try:
-            if len(self._busy) > BURST_KEYS:
-                await self._wait_to_start()
-            # Run the handler as soon as the lease is valid. If the lease is lost, tell the sender to retry.
-            while self._term is not None and not turn.is_interrupted:
-                term = self._term
-                held_until = term.held_until
-                if self._clock() < held_until:
-                    self._held_until = held_until
-                    work: Coroutine[Any, Any, object]
-                    if handle is None:
-                        work = self._call_handler(running, message)
-                    else:
-                        work = handle(self._get_or_create_agent(running))
-                    return await self._run_handler_turn(running, turn, work, term)
-
-                # ``absence`` is set during an outage of the Raft store, when no renewal can be expected.
-                if term.is_lost or self._store.absence:
-                    break
-                await self._wait_for_renewal(term)
-            return NOT_HERE
-        finally:
-            self._end_turn(running, turn)
-
-    # -- what a request may wait for -----------------------------------------------------------------------------------
-
-    def _wait_to_start(self) -> asyncio.Future[None]:
-        """Return a future that lets a turn start in a later iteration of the event loop (see ``BURST_KEYS``).
-
-        The future does not depend on other turns ending, because those may be waiting for this one.
-        """
-        loop = asyncio.get_running_loop()
-        if not self._starting:
-            loop.call_soon(self._start_turns, self._clock())
-        self._starting.append(loop.create_future())
-        return self._starting[-1]
-
-    def _start_turns(self, scheduled_at: float) -> None:
-        now = self._clock()
-        starts = max(STARTS_PER_ITERATION, int((now - scheduled_at) * MIN_STARTS_PER_S))
-        for _ in range(min(starts, len(self._starting))):
-            started = self._starting.popleft()
-            if not started.cancelled():
-                started.set_result(None)
-        if self._starting:
-            asyncio.get_running_loop().call_soon(self._start_turns, now)
-
-    async def _wait_for_renewal(self, term: Lock) -> None:
-        """Wait for news about an overdue lease. The first turn that waits starts the one task that watches it."""
-        if self._lease_renewed.is_set():
-            self._lease_renewed = asyncio.Event()
-            self._tasks.spawn(self._watch_lease(term, self._lease_renewed), f"lease of {self._name}")
-        await self._lease_renewed.wait()
-
-    async def _watch_lease(self, term: Lock, renewed: asyncio.Event) -> None:
-        """Wait for a renewal on behalf of all keys. If thousands polled for it themselves, they would delay it."""
-        try:
-            while not (term.is_held or term.is_lost or self._store.absence):  # noqa: ASYNC110  # no event marks these
-                await asyncio.sleep(LEASE_CHECK_S / 5)
-        finally:
-            renewed.set()
-
-    async def _wait_for_turn(self, running: RunningKey, message: AgentMessage) -> Turn | None:
-        """Queue a request. Returns None if it must be sent again."""
-        if running.waiting is None:
-            running.waiting = OrderedDict()
-        if len(running.waiting) >= MAX_WAITING:
-            return None
-        granted: asyncio.Future[Turn | None] = asyncio.get_running_loop().create_future()
-        running.waiting[granted] = message
-        try:
-            return await granted
-        except asyncio.CancelledError:
-            if granted.cancelled():
-                running.waiting.pop(granted, None)
-                self._advance(running)
-            elif (turn := granted.result()) is not None:
-                self._end_turn(running, turn)
-            raise
+    async def _answer_probe(self, data: bytes) -> bytes:
+        """Pass a deadlock probe on to the agents that the key's turn waits for, and answer with any cycle found."""
+        probe = msgspec.msgpack.decode(data, type=DeadlockProbe)
+        key = probe.key.encode()
+        running = self._slots[slot_of(key)].keys.get(key)
+        cycle: Cycle = []
+        if running is not None and running.turn is not None and probe.path:
+            cycle = await running.turn.follow(probe)
+        return SERVED + msgspec.msgpack.encode(cycle)
 
     # -- running a handler ---------------------------------------------------------------------------------------------
 
@@ -396,9 +462,11 @@ class KeyedRunner:
             if not was_ended_by_runner:
                 self._report_cancelled(running, turn, error)
                 raise
-            if not self._is_closing:
-                if is_cut_off:
-                    raise MinorityPartition(CUT_OFF).with_case("cut_off") from None
+            if self._is_closing:
+                pass  # The request gets no reply: see the end of this method.
+            elif is_cut_off:
+                raise MinorityPartition(CUT_OFF).with_case("cut_off") from None
+            else:
                 # There is no partition, but the caller gets the same error class: the outcome is equally unknown.
                 raise MinorityPartition(HUNG) from None
         except Exception as error:
@@ -433,16 +501,6 @@ class KeyedRunner:
             )
             self._report(IncidentKind.KEYED_HUNG, running, what)
 
-    async def _answer_probe(self, data: bytes) -> bytes:
-        """Pass a deadlock probe on to the agents that the key's turn waits for, and answer with any cycle found."""
-        probe = msgspec.msgpack.decode(data, type=DeadlockProbe)
-        key = probe.key.encode()
-        running = self._slots[slot_of(key)].keys.get(key)
-        cycle: Cycle = []
-        if running is not None and running.turn is not None and probe.path:
-            cycle = await running.turn.follow(probe)
-        return SERVED + msgspec.msgpack.encode(cycle)
-
     # -- turns ---------------------------------------------------------------------------------------------------------
 
     def _begin_turn(self, running: RunningKey, message: AgentMessage | None, now: float) -> Turn:
@@ -463,12 +521,8 @@ class KeyedRunner:
         running.turn = None
         slot = running.slot
         del self._busy[running]
-        if turn in slot.awaited:
-            del slot.awaited[turn]
-            if not slot.awaited:
-                # Pause the slot now, before the next request can begin its turn.
-                slot.is_open = False
-                slot.awaited_ended.set()
+        if turn in slot.blockers:
+            slot.remove_blocker(turn)
         if running.waiting or running.is_ending or running.agent is None:
             self._advance(running)
 
@@ -542,6 +596,8 @@ class KeyedRunner:
                     if running.used_at <= before and running.turn is None:
                         self._end_agent(running)
 
+    # -- cutting turns short -------------------------------------------------------------------------------------------
+
     async def _abandon_hung_turns(self) -> None:
         """Abandon turns that are past their deadline. Time in which this process was suspended does not count."""
         while True:
@@ -553,7 +609,7 @@ class KeyedRunner:
             for running, turn in list(self._busy.items()):
                 if is_stalled_by_outage:
                     # Reject the queued requests, so that their senders can report why the store is unavailable.
-                    self._reject_waiting(running)
+                    running.reject_waiting()
                 if turn.ends_at is None:
                     # A handler gets a deadline only once its caller has given up.
                     if turn.message is not None and turn.message.is_cancelled:
@@ -589,7 +645,7 @@ class KeyedRunner:
                 turn.end_by(self._clock() + INTERRUPT_S)
                 turn.interrupt()
                 # A turn that still waits for the lease has no code to cancel. Wake it, so that it gives up.
-                self._lease_renewed.set()
+                self._renewal.wake_all()
 
     # -- slots ---------------------------------------------------------------------------------------------------------
 
@@ -611,27 +667,25 @@ class KeyedRunner:
             return
         slot.fence = None
         slot.is_open = False
-        self._interrupt(self._turns_of(slot))
+        self._interrupt(slot.turns())
         for running in list(slot.keys.values()):
-            self._reject_waiting(running)
+            running.reject_waiting()
             self._end_agent(running)
 
-    def _reject_waiting(self, running: RunningKey) -> None:
-        """Make all queued requests of a key answer ``NOT_HERE``."""
-        while running.waiting:
-            granted, _ = running.waiting.popitem(last=False)
-            if not granted.done():
-                granted.set_result(None)
-
-    def _turns_of(self, slot: ServedSlot) -> list[Turn]:
-        return [running.turn for running in slot.keys.values() if running.turn is not None]
+    # -- vacating a slot for a move ------------------------------------------------------------------------------------
 
     async def vacate(self, number: int, is_wanted: Callable[[], bool], is_urgent: Callable[[], bool]) -> bool:
         """End all agents of a slot, and stop serving it. Returns False if that is no longer wanted.
 
-        The slot pauses, so that no new turn begins. If its running turns do not end soon, the slot serves its other
-        keys again, and pauses once more when those turns have ended. Keys that are busy alternately could prevent the
-        move forever, so the pauses grow longer.
+        A slot can move only when all its keys are idle at once, but one slow key must not stall the others. Suppose
+        that "alice" and "bob" share the slot, and that alice's handler needs another 5 s:
+
+        1. The slot pauses, so bob's requests wait. After ``PAUSE_S``, alice's turn is still running, and is a blocker.
+        2. The slot reopens, and bob is served until that turn ends.
+        3. The slot pauses again. If bob's handler ends within the pause, both agents stop, and the slot is vacant.
+
+        Otherwise bob's turn is the next blocker. The two could alternate forever, so the pause doubles with each round
+        if the move is *urgent* (this node is draining), has taken ``REBALANCE_S``, or was blocked only by ``stop()``.
         """
         slot = self._slots[number]
         began = self._clock()
@@ -639,13 +693,13 @@ class KeyedRunner:
         try:
             while is_wanted():
                 slot.is_open = False
-                have_handlers_ended = await self._wait_until_idle(slot, pause_s)
+                have_handlers_ended = await slot.wait_until_idle(pause_s, self._clock)
                 if have_handlers_ended:
                     # No handler is running. Stop the agents, and wait for their ``stop()`` turns.
                     pause_s = max(pause_s, STOPS_PAUSE_S)
                     for running in list(slot.keys.values()):
                         self._end_agent(running)
-                    if await self._wait_until_idle(slot, pause_s):
+                    if await slot.wait_until_idle(pause_s, self._clock):
                         self.drop(number)
                         return True
                 self._reopen(slot)
@@ -654,24 +708,8 @@ class KeyedRunner:
                     pause_s *= 2
             return False
         finally:
-            slot.awaited.clear()
+            slot.blockers.clear()
             self._reopen(slot)
-
-    async def _wait_until_idle(self, slot: ServedSlot, timeout_s: float) -> bool:
-        """Wait until a paused slot has no turn. Returns whether it has none."""
-        until = self._clock() + timeout_s
-        while turns := self._turns_of(slot):
-            slot.awaited = dict.fromkeys(turns)
-            if (left_s := until - self._clock()) <= 0:
-                return False
-            await self._wait_for_turns(slot, left_s)
-        return True
-
-    async def _wait_for_turns(self, slot: ServedSlot, timeout_s: float) -> None:
-        slot.awaited_ended.clear()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await slot.awaited_ended.wait()
 
     def _reopen(self, slot: ServedSlot) -> None:
         slot.is_open = slot.fence is not None
@@ -681,26 +719,22 @@ class KeyedRunner:
     async def _wait_for_busy_keys(
         self, slot: ServedSlot, is_wanted: Callable[[], bool], is_urgent: Callable[[], bool]
     ) -> None:
-        """Wait for the turns that have kept a slot from moving.
-
-        A move is *urgent* if this node is draining. Turns that block such a move are first reported, and later
-        cancelled.
-        """
+        """Wait for a slot's blockers. If the move is urgent, they are first reported, and later cancelled."""
         urgent_since = inf
-        source = f"{self._name}/{next(iter(slot.awaited)).agent.key}"
+        source = f"{self._name}/{next(iter(slot.blockers)).agent.key}"
         try:
-            while slot.awaited and is_wanted():
+            while slot.blockers and is_wanted():
                 now = self._clock()
                 urgent_since = min(urgent_since, now) if is_urgent() else inf
                 if now - urgent_since >= HAND_OVER_S:
-                    self._interrupt(slot.awaited)
+                    self._interrupt(slot.blockers)
                 elif now - urgent_since >= HELD_UP_S:
                     reason = (
-                        f"{next(iter(slot.awaited)).agent} cannot move to another node while it is busy: its handler "
+                        f"{next(iter(slot.blockers)).agent} cannot move to another node while it is busy: its handler "
                         f"will be cancelled after {HAND_OVER_S:g} s, or when this node shuts down"
                     )
                     self._incidents.begin(IncidentKind.KEYED_HELD_UP, source=source, reason=reason)
-                await self._wait_for_turns(slot, STOPS_PAUSE_S)
+                await slot.wait_for_blockers(STOPS_PAUSE_S)
         finally:
             self._incidents.end(IncidentKind.KEYED_HELD_UP, source=source)
 
