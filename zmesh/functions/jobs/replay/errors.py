@@ -42,16 +42,8 @@ MAX_ARGS: Final = 64
 MAX_PRINTED_MEMBERS: Final = 15
 # The attribute names of an unserializable value are recorded only if there are at most this many.
 MAX_NAMES: Final = 256
-
-# ``Placeholder`` defines these special methods in order to detect when it is used. Its ``__getattribute__`` is not
-# enough, because Python looks up special methods directly on the class.
-_OPERATORS: Final = ("add", "sub", "mul", "truediv", "floordiv", "mod", "and", "or")
-_SPECIAL_METHODS: Final = (
-    *("bool", "len", "iter", "contains", "getitem", "call", "enter", "hash", "eq", "ne", "lt", "le", "gt", "ge"),
-    *("int", "float", "index", "bytes", "fspath"),
-    *_OPERATORS,
-    *(f"r{name}" for name in _OPERATORS),
-)
+# In ``RecordedError.attributes``, this prefix marks an attribute of the exception's class.
+CLASS_ATTRIBUTE: Final = "."
 
 
 class RecordedPart(msgspec.Struct, array_like=True):
@@ -66,6 +58,10 @@ class RecordedPart(msgspec.Struct, array_like=True):
     names: list[str] | None = None
 
 
+# One error within a pydantic ``ValidationError``: its type, message, location, input and context.
+RecordedProblem = tuple[str, str, list[str | int], RecordedPart, dict[str, RecordedPart] | None]
+
+
 class RecordedError(msgspec.Struct, array_like=True):
     # These are the exception's class and its bases, in method resolution order.
     classes: list[ClassName]
@@ -74,8 +70,7 @@ class RecordedError(msgspec.Struct, array_like=True):
     attributes: dict[str, RecordedPart] = {}
     members: list[RecordedError] = []  # Only an ``ExceptionGroup`` has members.
     cause: RecordedError | None = None
-    # These are the errors of a pydantic ``ValidationError``: type, message, location, input and context.
-    problems: list[tuple[str, str, list[str | int], RecordedPart, dict[str, RecordedPart] | None]] = []
+    problems: list[RecordedProblem] = []  # Only a pydantic ``ValidationError`` has problems.
     frames: list[SourceLine] = []  # These frames are the traceback.
 
 
@@ -88,6 +83,279 @@ class LargeError(Exception):
 
 class UnrecordedValue(TypeError):
     """Raised when a replayed job uses an exception argument or attribute whose value could not be recorded."""
+
+
+def record_error(error: BaseException) -> bytes:
+    recorded = _to_recorded_error(error, MAX_DEPTH)
+    data = msgspec.msgpack.encode(recorded)
+    if len(data) > MAX_ERROR_BYTES and not isinstance(error, LargeError):
+        recorded = _without_values(recorded)
+        data = msgspec.msgpack.encode(recorded)
+    _add_frames(recorded, error)
+    with_frames = msgspec.msgpack.encode(recorded)
+    # Omit the traceback if it does not fit, because a replay does not need it.
+    return with_frames if len(with_frames) <= MAX_ERROR_BYTES else data
+
+
+def restore_error(data: bytes, function: object, on_missing: Callable[[str], None]) -> Exception:
+    """Rebuild an exception from the output of ``record_error``.
+
+    ``function`` is the step that raised the exception. Values that cannot be restored become ``Placeholder`` objects,
+    which call ``on_missing`` when the job uses them.
+
+    Raises ``TypeError`` if the exception cannot be rebuilt with its original class.
+    """
+    return _Rebuilder(function, on_missing).rebuild(msgspec.msgpack.decode(data, type=RecordedError))
+
+
+# -- recording ---------------------------------------------------------------------------------------------------------
+
+
+def _to_recorded_error(error: BaseException, depth: int) -> RecordedError:
+    # A rebuilt exception may have a *substitute* class, which only corrects its ``str`` (see ``_instantiate``).
+    ancestry = [
+        error_class
+        for error_class in type(error).__mro__
+        if issubclass(error_class, Exception) and not is_substitute(error_class)
+    ]
+    classes = [(error_class.__module__, error_class.__qualname__) for error_class in ancestry[:MAX_CLASSES]]
+    recorded = RecordedError(classes, encodable(text_of(error)[:MAX_TEXT_CHARS]))
+    hints = attribute_hints(type(error))
+    recorded.attributes = {name: _record_part(value, depth, hints.get(name, Any)) for name, value in _state_of(error)}
+    args = error.args if len(error.args) <= MAX_ARGS else (recorded.text,)
+    if isinstance(error, _validation_error_class()):
+        args = (error.title,)
+        recorded.problems = [_record_problem(problem, depth) for problem in error.errors()]
+    if isinstance(error, ExceptionGroup):
+        args = (error.message,)
+        recorded.attributes.pop("exceptions", None)
+        recorded.members = [_to_recorded_error(member, depth - 1) for member in error.exceptions] if depth else []
+    max_bytes = MAX_LARGE_ERROR_BYTES if isinstance(error, LargeError) else MAX_VALUE_BYTES
+    recorded.args = [_record_part(argument, depth, max_bytes=max_bytes) for argument in args]
+    if depth and isinstance(error.__cause__, Exception):
+        recorded.cause = _to_recorded_error(error.__cause__, depth - 1)
+    return recorded
+
+
+def _record_problem(problem: dict[str, Any], depth: int) -> RecordedProblem:
+    context = None
+    if "ctx" in problem:
+        context = {name: _record_part(value, depth) for name, value in problem["ctx"].items()}
+    invalid_input = _record_part(problem["input"], depth)
+    return problem["type"], problem["msg"], problem["loc"], invalid_input, context
+
+
+def _without_values(recorded: RecordedError) -> RecordedError:
+    """Keep only the classes and the message. All arguments and attributes will be rebuilt as placeholders."""
+    args = [RecordedPart() for _ in recorded.args]
+    attributes = {name: RecordedPart() for name in recorded.attributes}
+    return RecordedError(recorded.classes, recorded.text, args, attributes)
+
+
+def _add_frames(recorded: RecordedError, error: BaseException) -> None:
+    recorded.frames = frames_of(error)
+    if recorded.cause is not None and error.__cause__ is not None:
+        _add_frames(recorded.cause, error.__cause__)
+    if isinstance(error, ExceptionGroup):
+        for member, exception in zip(recorded.members[:MAX_PRINTED_MEMBERS], error.exceptions, strict=False):
+            _add_frames(member, exception)
+
+
+def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
+    """Yield the exception's attributes and notes, as (name, value) pairs.
+
+    For a class that is defined inside a function, also yield the class attributes, because a replay might be unable to
+    find that class.
+    """
+    for error_class in type(error).__mro__:
+        if not is_local((error_class.__module__, error_class.__qualname__)):
+            continue
+        for name in vars(error_class):
+            with suppress(Exception):  # A property may raise anything.
+                if not name.startswith("_"):
+                    yield f"{CLASS_ATTRIBUTE}{name}", getattr(error, name)
+    yield from attributes_of(error)
+    if "__notes__" in vars(error):
+        yield "__notes__", error.__notes__
+
+
+def _record_part(value: object, depth: int, hint: Any = Any, max_bytes: int = MAX_VALUE_BYTES) -> RecordedPart:
+    if type(value) is Placeholder:
+        # A replayed exception is being recorded again. Its placeholders already hold their ``RecordedPart``.
+        return _placeholder_part(value)
+    if isinstance(value, Exception) and depth:
+        return RecordedPart(error=_to_recorded_error(value, depth - 1))
+    with suppress(Mismatch):
+        snapshot = snapshots_of(hint).write(value)
+        if len(snapshot) <= max_bytes:
+            return RecordedPart(snapshot)
+    with suppress(Exception):  # The value's methods may raise anything.
+        texts = encodable(str(value)[:MAX_TEXT_CHARS]), encodable(repr(value)[:MAX_TEXT_CHARS])
+        names = [encodable(name) for name in dir(value) if not name.startswith("__")]
+        is_complete = len(names) <= MAX_NAMES and not hasattr(type(value), "__getattr__")
+        return RecordedPart(texts=texts, names=names if is_complete else None)
+    return RecordedPart()
+
+
+def snapshots_of(hint: Any) -> Snapshots:
+    """Return a serializer for values with the type annotation ``hint``.
+
+    The annotation lets the serializer find classes that are defined inside a function.
+    """
+    resolved = reader_of(Any).type
+    with suppress(Mismatch):
+        resolved = reader_of(hint).type
+    snapshots: Snapshots = load_cached("zmesh.serialization.recording.snapshots").Snapshots(resolved, is_exact=True)
+    return snapshots
+
+
+def _validation_error_class() -> Any:
+    """Return pydantic's ``ValidationError`` class, or ``NoneType`` if pydantic is not loaded."""
+    return getattr(sys.modules.get("pydantic_core"), "ValidationError", type(None))
+
+
+# -- rebuilding --------------------------------------------------------------------------------------------------------
+
+
+class _Rebuilder:
+    """Rebuilds one recorded exception, and those within it.
+
+    The job's ``except`` clauses must match as they did originally, so an exception that cannot be rebuilt with its
+    class is a ``TypeError``. They never test a ``__cause__``, so with ``is_cause``, a class of the same name will do.
+    """
+
+    def __init__(self, function: object, on_missing: Callable[[str], None]) -> None:
+        self._function = function
+        self._on_missing = on_missing
+        # This is the rebuilt exception, or None until ``rebuild`` finishes. While it is None, using a placeholder does
+        # not block the job, because the job's code has not received the exception yet.
+        self._error: Exception | None = None
+
+    def rebuild(self, recorded: RecordedError) -> Exception:
+        self._error = self._rebuild_with_cause(recorded)
+        return self._error
+
+    def _rebuild_with_cause(self, recorded: RecordedError, *, is_cause: bool = False) -> Exception:
+        name = ".".join(recorded.classes[0])
+        error_class = find_class(recorded.classes[0], self._function)
+        if error_class is None:
+            error_class = self._replace_missing_class(recorded.classes, is_cause)
+            attributes = recorded.attributes
+        else:
+            # The original class brings its own attributes.
+            attributes = {key: part for key, part in recorded.attributes.items() if not key.startswith(CLASS_ATTRIBUTE)}
+        try:
+            error = self._instantiate(error_class, recorded, attributes)
+        except (TypeError, ValueError, LookupError):
+            if not is_cause:
+                raise TypeError(f"its {name} cannot be rebuilt (catch that error inside the step)") from None
+            error = placeholder_class(recorded.classes[0], (Exception,))(recorded.text)
+        if recorded.cause is not None:
+            object.__setattr__(error, "__cause__", self._rebuild_with_cause(recorded.cause, is_cause=True))
+        if recorded.frames:
+            vars(error)[INNER_FRAMES] = recorded.frames
+        return error
+
+    def _replace_missing_class(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
+        """Create a placeholder for an exception class that cannot be found.
+
+        ``classes`` names the missing class and its bases. The new class inherits from the bases that can be found.
+
+        An ``except`` clause for the original class would not catch the new class. So this method raises ``TypeError``
+        if the job could contain such a clause.
+        """
+        bases: list[type[Exception]] = []
+        for name in classes:
+            error_class = find_class(name, self._function)
+            # A class may be missing if it belongs to a ``__cause__``, or if the step defines it while it runs
+            # (``is_defined_within``). No ``except`` clause of the job depends on it then.
+            if error_class is None and not (is_cause or is_defined_within(name, self._function)):
+                raise TypeError(
+                    f"the class {'.'.join(name)} of its exception is not loaded (define or import that class at the "
+                    "top of the job's module)"
+                )
+            if error_class is not None and not any(issubclass(base, error_class) for base in bases):
+                bases.append(error_class)
+        # Some classes from extension modules cannot be subclassed.
+        with suppress(TypeError):
+            return placeholder_class(classes[0], tuple(bases))
+        return placeholder_class(classes[0], (Exception,))
+
+    def _instantiate(self, error_class: Any, recorded: RecordedError, attributes: dict[str, RecordedPart]) -> Exception:
+        args = tuple(self._restore_part(part, f"an argument of a {error_class.__name__}") for part in recorded.args)
+        if error_class is _validation_error_class():
+            return self._validation_error(args[0], recorded)
+        if issubclass(error_class, ExceptionGroup):
+            group = ExceptionGroup.__new__(
+                error_class, args[0], [self._rebuild_with_cause(member) for member in recorded.members]
+            )
+            return self._restore_attributes(group, attributes)
+        # ``blank`` creates the exception without its constructor. If its ``str`` then differs from the recorded text,
+        # ``with_text`` builds it again from a substitute: a subclass that returns that text.
+        return with_text(
+            error_class,
+            lambda actual: self._restore_attributes(blank(actual, args), attributes),
+            recorded.text,
+        )
+
+    def _restore_attributes(self, error: Exception, attributes: dict[str, RecordedPart]) -> Exception:
+        hints = attribute_hints(type(error))
+        for key, part in attributes.items():
+            name = key.removeprefix(CLASS_ATTRIBUTE)
+            what = f"the attribute {name!r} of a {type(error).__name__}"
+            value = self._restore_part(part, what, hints.get(name, Any))
+            with suppress(AttributeError, TypeError, ValueError):  # The attribute may be read-only.
+                object.__setattr__(error, name, value)
+        return error
+
+    def _restore_part(self, part: RecordedPart, what: str, hint: Any = Any) -> Any:
+        # Fall back to a placeholder if the value cannot be restored, for example because its class is not loaded.
+        with suppress(Mismatch, TypeError):
+            if part.error is not None:
+                return self._rebuild_with_cause(part.error)
+            if part.snapshot is not None:
+                return snapshots_of(hint).read(part.snapshot)
+        return Placeholder(part, partial(self._report_use, what))
+
+    def _report_use(self, what: str) -> NoReturn:
+        if self._error is not None:
+            self._on_missing(what)
+        raise UnrecordedValue(f"{what} could not be recorded") from self._error
+
+    def _validation_error(self, title: str, recorded: RecordedError) -> Exception:
+        core = sys.modules["pydantic_core"]
+        lines = []
+        for code, text, path, value, context in recorded.problems:
+            line = {
+                "type": code,
+                "loc": tuple(path),
+                "input": self._restore_part(value, "the input of a ValidationError"),
+            }
+            if context is not None:
+                line["ctx"] = {
+                    name: self._restore_part(part, "the ctx of a ValidationError") for name, part in context.items()
+                }
+            # If pydantic's built-in error types do not reproduce the message, the error was a custom one.
+            try:
+                is_known = core.ValidationError.from_exception_data(title, [line]).errors()[0]["msg"] == text
+            except (KeyError, TypeError, ValueError):
+                is_known = False
+            lines.append(line if is_known else line | {"type": core.PydanticCustomError(code, text, line.get("ctx"))})
+        error: Exception = core.ValidationError.from_exception_data(title, lines)
+        return error
+
+
+# -- values that could not be recorded ---------------------------------------------------------------------------------
+
+# ``Placeholder`` defines these special methods in order to detect when it is used. Its ``__getattribute__`` is not
+# enough, because Python looks up special methods directly on the class.
+_OPERATORS: Final = ("add", "sub", "mul", "truediv", "floordiv", "mod", "and", "or")
+_SPECIAL_METHODS: Final = (
+    *("bool", "len", "iter", "contains", "getitem", "call", "enter", "hash", "eq", "ne", "lt", "le", "gt", "ge"),
+    *("int", "float", "index", "bytes", "fspath"),
+    *_OPERATORS,
+    *(f"r{name}" for name in _OPERATORS),
+)
 
 
 class Placeholder:
@@ -132,6 +400,11 @@ class Placeholder:
         return _report_placeholder_use(self) if spec else str(self)
 
 
+def _placeholder_part(placeholder: Placeholder) -> RecordedPart:
+    part: RecordedPart = object.__getattribute__(placeholder, "_part")
+    return part
+
+
 def _report_placeholder_use(placeholder: Placeholder, *_args: object, **_kwargs: object) -> NoReturn:
     on_use: Callable[[], NoReturn] = object.__getattribute__(placeholder, "_on_use")
     on_use()
@@ -139,255 +412,3 @@ def _report_placeholder_use(placeholder: Placeholder, *_args: object, **_kwargs:
 
 for _name in _SPECIAL_METHODS:
     setattr(Placeholder, f"__{_name}__", _report_placeholder_use)
-
-
-def record_error(error: BaseException) -> bytes:
-    recorded = _to_recorded_error(error, MAX_DEPTH)
-    data = msgspec.msgpack.encode(recorded)
-    if len(data) > MAX_ERROR_BYTES and not isinstance(error, LargeError):
-        args = [RecordedPart() for _ in recorded.args]
-        attributes = {name: RecordedPart() for name in recorded.attributes}
-        recorded = RecordedError(recorded.classes, recorded.text, args, attributes)
-        data = msgspec.msgpack.encode(recorded)
-    _add_frames(recorded, error)
-    with_frames = msgspec.msgpack.encode(recorded)
-    # Omit the traceback if it does not fit, because a replay does not need it.
-    return with_frames if len(with_frames) <= MAX_ERROR_BYTES else data
-
-
-def restore_error(data: bytes, function: object, on_missing: Callable[[str], None]) -> Exception:
-    """Rebuild an exception from the output of ``record_error``.
-
-    ``function`` is the step that raised the exception. Values that cannot be restored become ``Placeholder`` objects,
-    which call ``on_missing`` when the job uses them.
-
-    Raises ``TypeError`` if the exception cannot be rebuilt with its original class.
-    """
-    return _Rebuilder(function, on_missing).rebuild(msgspec.msgpack.decode(data, type=RecordedError))
-
-
-# -- recording ---------------------------------------------------------------------------------------------------------
-
-
-def _to_recorded_error(error: BaseException, depth: int) -> RecordedError:
-    # A rebuilt exception may have a *substitute* class, which only corrects its ``str`` (see ``_instantiate``).
-    ancestry = [
-        error_class
-        for error_class in type(error).__mro__
-        if issubclass(error_class, Exception) and not is_substitute(error_class)
-    ]
-    classes = [(error_class.__module__, error_class.__qualname__) for error_class in ancestry[:MAX_CLASSES]]
-    recorded = RecordedError(classes, encodable(text_of(error)[:MAX_TEXT_CHARS]))
-    hints = attribute_hints(type(error))
-    recorded.attributes = {name: _record_part(value, depth, hints.get(name, Any)) for name, value in _state_of(error)}
-    args = error.args if len(error.args) <= MAX_ARGS else (recorded.text,)
-    if isinstance(error, _validation_error_class()):
-        args = (error.title,)
-        for problem in error.errors():
-            context = None
-            if "ctx" in problem:
-                context = {name: _record_part(value, depth) for name, value in problem["ctx"].items()}
-            invalid_input = _record_part(problem["input"], depth)
-            recorded.problems.append((problem["type"], problem["msg"], problem["loc"], invalid_input, context))
-    if isinstance(error, ExceptionGroup):
-        args = (error.message,)
-        recorded.attributes.pop("exceptions", None)
-        recorded.members = [_to_recorded_error(member, depth - 1) for member in error.exceptions] if depth else []
-    max_bytes = MAX_LARGE_ERROR_BYTES if isinstance(error, LargeError) else MAX_VALUE_BYTES
-    recorded.args = [_record_part(argument, depth, max_bytes=max_bytes) for argument in args]
-    if depth and isinstance(error.__cause__, Exception):
-        recorded.cause = _to_recorded_error(error.__cause__, depth - 1)
-    return recorded
-
-
-def _add_frames(recorded: RecordedError, error: BaseException) -> None:
-    recorded.frames = frames_of(error)
-    if recorded.cause is not None and error.__cause__ is not None:
-        _add_frames(recorded.cause, error.__cause__)
-    if isinstance(error, ExceptionGroup):
-        for member, exception in zip(recorded.members[:MAX_PRINTED_MEMBERS], error.exceptions, strict=False):
-            _add_frames(member, exception)
-
-
-def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
-    """Yield the exception's attributes and notes, as (name, value) pairs.
-
-    For a class that is defined inside a function, also yield the class attributes, because a replay might be unable to
-    find that class. Their names are prefixed with a dot.
-    """
-    for error_class in type(error).__mro__:
-        if not is_local((error_class.__module__, error_class.__qualname__)):
-            continue
-        for name in vars(error_class):
-            with suppress(Exception):  # A property may raise anything.
-                if not name.startswith("_"):
-                    yield f".{name}", getattr(error, name)
-    yield from attributes_of(error)
-    if "__notes__" in vars(error):
-        yield "__notes__", error.__notes__
-
-
-def _record_part(value: object, depth: int, hint: Any = Any, max_bytes: int = MAX_VALUE_BYTES) -> RecordedPart:
-    if type(value) is Placeholder:
-        # A replayed exception is being recorded again. Its placeholders already hold their ``RecordedPart``.
-        return _placeholder_part(value)
-    if isinstance(value, Exception) and depth:
-        return RecordedPart(error=_to_recorded_error(value, depth - 1))
-    with suppress(Mismatch):
-        snapshot = snapshots_of(hint).write(value)
-        if len(snapshot) <= max_bytes:
-            return RecordedPart(snapshot)
-    with suppress(Exception):  # The value's methods may raise anything.
-        texts = encodable(str(value)[:MAX_TEXT_CHARS]), encodable(repr(value)[:MAX_TEXT_CHARS])
-        names = [encodable(name) for name in dir(value) if not name.startswith("__")]
-        is_complete = len(names) <= MAX_NAMES and not hasattr(type(value), "__getattr__")
-        return RecordedPart(texts=texts, names=names if is_complete else None)
-    return RecordedPart()
-
-
-def _placeholder_part(placeholder: Placeholder) -> RecordedPart:
-    part: RecordedPart = object.__getattribute__(placeholder, "_part")
-    return part
-
-
-def snapshots_of(hint: Any) -> Snapshots:
-    """Return a serializer for values with the type annotation ``hint``.
-
-    The annotation lets the serializer find classes that are defined inside a function.
-    """
-    resolved = reader_of(Any).type
-    with suppress(Mismatch):
-        resolved = reader_of(hint).type
-    snapshots: Snapshots = load_cached("zmesh.serialization.recording.snapshots").Snapshots(resolved, is_exact=True)
-    return snapshots
-
-
-def _validation_error_class() -> Any:
-    """Return pydantic's ``ValidationError`` class, or ``NoneType`` if pydantic is not loaded."""
-    return getattr(sys.modules.get("pydantic_core"), "ValidationError", type(None))
-
-
-# -- rebuilding --------------------------------------------------------------------------------------------------------
-
-
-class _Rebuilder:
-    def __init__(self, function: object, on_missing: Callable[[str], None]) -> None:
-        self._function = function
-        self._on_missing = on_missing
-        # This is the rebuilt exception, or None until ``rebuild`` finishes. While it is None, using a placeholder does
-        # not block the job, because the job's code has not received the exception yet.
-        self._error: Exception | None = None
-
-    def rebuild(self, recorded: RecordedError) -> Exception:
-        self._error = self._rebuild_with_cause(recorded)
-        return self._error
-
-    def _rebuild_with_cause(self, recorded: RecordedError, *, is_cause: bool = False) -> Exception:
-        name = ".".join(recorded.classes[0])
-        error_class = find_class(recorded.classes[0], self._function)
-        is_class_found = error_class is not None
-        if error_class is None:
-            error_class = self._replace_missing_class(recorded.classes, is_cause)
-        try:
-            error = self._instantiate(error_class, recorded, is_class_found)
-        except (TypeError, ValueError, LookupError):
-            if not is_cause:
-                raise TypeError(f"its {name} cannot be rebuilt (catch that error inside the step)") from None
-            error = placeholder_class(recorded.classes[0], (Exception,))(recorded.text)
-        if recorded.cause is not None:
-            object.__setattr__(error, "__cause__", self._rebuild_with_cause(recorded.cause, is_cause=True))
-        if recorded.frames:
-            vars(error)[INNER_FRAMES] = recorded.frames
-        return error
-
-    def _replace_missing_class(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
-        """Create a placeholder for an exception class that cannot be found.
-
-        ``classes`` names the missing class and its bases. The new class inherits from the bases that can be found.
-
-        An ``except`` clause for the original class would not catch the new class. So this method raises ``TypeError``
-        if the job could contain such a clause.
-        """
-        bases: list[type[Exception]] = []
-        for name in classes:
-            error_class = find_class(name, self._function)
-            # A class may be missing if it belongs to a ``__cause__``, or if the step defines it while it runs
-            # (``is_defined_within``). No ``except`` clause of the job depends on it then.
-            if error_class is None and not (is_cause or is_defined_within(name, self._function)):
-                raise TypeError(
-                    f"the class {'.'.join(name)} of its exception is not loaded (define or import that class at the "
-                    "top of the job's module)"
-                )
-            if error_class is not None and not any(issubclass(base, error_class) for base in bases):
-                bases.append(error_class)
-        # Some classes from extension modules cannot be subclassed.
-        with suppress(TypeError):
-            return placeholder_class(classes[0], tuple(bases))
-        return placeholder_class(classes[0], (Exception,))
-
-    def _instantiate(self, error_class: Any, recorded: RecordedError, is_class_found: bool) -> Exception:
-        args = tuple(self._restore_part(part, f"an argument of a {error_class.__name__}") for part in recorded.args)
-        if error_class is _validation_error_class():
-            return self._validation_error(args[0], recorded)
-        if issubclass(error_class, ExceptionGroup):
-            group = ExceptionGroup.__new__(
-                error_class, args[0], [self._rebuild_with_cause(member) for member in recorded.members]
-            )
-            return self._restore_attributes(group, recorded, is_class_found)
-        # ``blank`` creates the exception without its constructor. If its ``str`` then differs from the recorded text,
-        # ``with_text`` builds it again from a substitute: a subclass that returns that text.
-        return with_text(
-            error_class,
-            lambda actual: self._restore_attributes(blank(actual, args), recorded, is_class_found),
-            recorded.text,
-        )
-
-    def _restore_attributes(self, error: Exception, recorded: RecordedError, is_class_found: bool) -> Exception:
-        hints = attribute_hints(type(error))
-        for key, part in recorded.attributes.items():
-            # A leading dot marks a class attribute, which needs restoring only if the class was not found.
-            name = key.removeprefix(".")
-            is_class_attribute = name != key
-            if not is_class_attribute or not is_class_found:
-                value = self._restore_part(
-                    part, f"the attribute {name!r} of a {type(error).__name__}", hints.get(name, Any)
-                )
-                with suppress(AttributeError, TypeError, ValueError):  # The attribute may be read-only.
-                    object.__setattr__(error, name, value)
-        return error
-
-    def _restore_part(self, part: RecordedPart, what: str, hint: Any = Any) -> Any:
-        # Fall back to a placeholder if the value cannot be restored, for example because its class is not loaded.
-        with suppress(Mismatch, TypeError):
-            if part.error is not None:
-                return self._rebuild_with_cause(part.error)
-            if part.snapshot is not None:
-                return snapshots_of(hint).read(part.snapshot)
-        return Placeholder(part, partial(self._report_use, what))
-
-    def _report_use(self, what: str) -> NoReturn:
-        if self._error is not None:
-            self._on_missing(what)
-        raise UnrecordedValue(f"{what} could not be recorded") from self._error
-
-    def _validation_error(self, title: str, recorded: RecordedError) -> Exception:
-        core = sys.modules["pydantic_core"]
-        lines = []
-        for code, text, path, value, context in recorded.problems:
-            line = {
-                "type": code,
-                "loc": tuple(path),
-                "input": self._restore_part(value, "the input of a ValidationError"),
-            }
-            if context is not None:
-                line["ctx"] = {
-                    name: self._restore_part(part, "the ctx of a ValidationError") for name, part in context.items()
-                }
-            # If pydantic's built-in error types do not reproduce the message, the error was a custom one.
-            try:
-                is_known = core.ValidationError.from_exception_data(title, [line]).errors()[0]["msg"] == text
-            except (KeyError, TypeError, ValueError):
-                is_known = False
-            lines.append(line if is_known else line | {"type": core.PydanticCustomError(code, text, line.get("ctx"))})
-        error: Exception = core.ValidationError.from_exception_data(title, lines)
-        return error

@@ -207,6 +207,30 @@ class ReplayEvent(NamedTuple):
     wakeups: WakeupGroup | None = None
 
 
+class _Cuts:
+    """An index of a history's *cuts*. A cut is a range of positions that need not be replayed in order.
+
+    Each retry or ``Job.unblock`` writes an entry that defines one cut, from ``Entry.began`` to ``Entry.ended``.
+    """
+
+    def __init__(self, entries: Sequence[Entry], *outcomes: EntryOutcome) -> None:
+        cuts = [entry for entry in entries if entry.outcome in outcomes]
+        self._ends = [cut.ended for cut in cuts]
+        # Item i is the earliest start among ``cuts[i:]``. The extra last item is ``NEVER``.
+        self._earliest = [NEVER]
+        for cut in reversed(cuts):
+            self._earliest.append(min(self._earliest[-1], cut.began))
+        self._earliest.reverse()
+
+    def earliest_start(self, position: Position) -> Position:
+        """Return the earliest start among the cuts that end after ``position``, or ``NEVER`` if there is none.
+
+        If the result is not greater than ``position``, that position lies within a cut. For example, with one cut
+        from 5 to 8, the result is 5 for the positions 2 and 6, and ``NEVER`` for 9.
+        """
+        return self._earliest[bisect_right(self._ends, position)]
+
+
 class ScopeHistory:
     """Holds the history entries of one job or step until they are replayed.
 
@@ -252,19 +276,18 @@ class ScopeHistory:
 
         wakeups = [entry for entry in entries if entry.step.kind == OperationKind.WAKEUPS]
         others = [entry for entry in entries if entry.step.kind != OperationKind.WAKEUPS]
-        events = []
-        for entry in self._index(others, rewinds):
-            events += self._plan_entry(entry, rewinds.earliest_start(entry.ended), unblocks.earliest_start(entry.ended))
+        current = self._index(others, rewinds)
+        self.cancelled_at = _first_cancellation(current)
+        markers = [entry for entry in current if entry.outcome in MARKERS]
+        operations = self._set_aside_late_results([entry for entry in current if entry.outcome not in MARKERS])
+        self.progress = _last_progress(operations, rewinds)
 
-        # Near a cut, a wakeup is replayed only if the job has reacted to it, by starting or abandoning an operation.
-        abandoned_at = [event.position for event in events if event.action is Action.AWAIT_ABANDON]
-        # Only operations that the code awaits have an alias. Markers and idempotency keys have none.
-        started_at = [entry.began for entry in others if entry.alias]
-        reactions = sorted(abandoned_at + started_at)
+        events = self._expect_operations(operations, rewinds, unblocks)
+        cuts = _Cuts(entries, EntryOutcome.REWOUND, EntryOutcome.UNBLOCKED)
+        events += _marker_events(markers, cuts)
+        reactions = _reactions(others, events)
         for entry in wakeups:
-            cut_start = min(rewinds.earliest_start(entry.ended), unblocks.earliest_start(entry.ended))
-            events += _wakeup_events(entry, reactions, cut_start)
-
+            events += _wakeup_events(entry, reactions, cuts.earliest_start(entry.ended))
         self.events.extend(sorted(events, key=lambda event: (event.position, event.action)))
 
     def _index(self, entries: Sequence[Entry], rewinds: _Cuts) -> list[Entry]:
@@ -293,63 +316,55 @@ class ScopeHistory:
         unfinished = [entry for entry in self.opened.values() if self.find(entry.try_id) is None]
         return kept + unfinished
 
-    def _plan_entry(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[ReplayEvent]:
-        """Decide how ``entry`` is replayed, and return its events.
+    def _set_aside_late_results(self, operations: Sequence[Entry]) -> list[Entry]:
+        """Fill ``_late_tries``, and return the other entries.
 
-        An ordinary entry gives two events: the replay awaits the operation's start, and later delivers its outcome. The
-        entry is also added to ``required`` and ``ordered``. The code below first handles the exceptions to that rule.
-
-        ``rewound_to`` and ``unblocked_at`` are the positions from which a later retry or ``Job.unblock`` lets the job
-        take another path, or ``NEVER``. The order of entries is enforced only before the earlier of the two.
+        A try has both a failure and a result if it finished after the job had stopped waiting for it. The replay
+        repeats the failure, and keeps the result for the step's next try.
         """
-        cut_start = min(rewound_to, unblocked_at)
+        others = []
+        for entry in operations:
+            if entry.outcome is EntryOutcome.RESULT and entry.try_id in self.failures:
+                self._late_tries.add(entry.try_id)
+            else:
+                others.append(entry)
+        return others
 
-        if entry.outcome in MARKERS:
-            return self._plan_marker(entry, cut_start)
-        if entry.outcome is EntryOutcome.ABANDONED and entry.data == BY_CANCEL:
-            self._note_cancellation(entry.ended)
+    def _expect_operations(self, operations: Sequence[Entry], rewinds: _Cuts, unblocks: _Cuts) -> list[ReplayEvent]:
+        """Fill ``required`` and ``ordered``, and return the events at which the operations begin and end.
 
-        # This result arrived after the job had stopped waiting for it. Keep it for the step's next try.
-        if entry.outcome is EntryOutcome.RESULT and entry.try_id in self.failures:
-            self._late_tries.add(entry.try_id)
-            return []
-        has_effects = entry.step.kind not in REPEATABLE
-        # Create no event for an unfinished sleep. A deploy may have changed the duration, and the replay would then
-        # wait for a sleep that the new code never starts.
-        if not has_effects and entry.outcome is EntryOutcome.OPEN:
-            return []
+        Only what happened before a cut gets an event. For example, a retry has cut the history from position 5 on. A
+        step that ran from 1 to 2 must begin and end in order. One from 3 to 6 must only begin in order. One from 6 to 7
+        is not expected at all.
+        """
+        events = []
+        for entry in operations:
+            unblocked_at = unblocks.earliest_start(entry.ended)
+            cut_start = min(rewinds.earliest_start(entry.ended), unblocked_at)
+            has_code_changed = unblocked_at != NEVER
+            is_repeatable = entry.step.kind in REPEATABLE
+            is_unfinished = entry.outcome is EntryOutcome.OPEN
+            is_abandoned = entry.outcome is EntryOutcome.ABANDONED
 
-        is_progress = has_effects and entry.outcome is EntryOutcome.RESULT
-        if is_progress and entry.began < rewound_to:
-            self.progress = max(self.progress, entry.began)
+            if entry.began >= cut_start:
+                continue
+            # Changed code need not even begin an operation that was still running at the cut.
+            if has_code_changed and entry.ended >= cut_start:
+                continue
+            # A deploy may have changed the duration of an unfinished sleep. The replay would then wait for a sleep that
+            # the new code never starts.
+            if is_repeatable and is_unfinished:
+                continue
 
-        # Within a cut, the job may take another path, so the replay does not expect the operation. If the job was
-        # unblocked, its code has changed, so this also applies to an operation that was still running at the cut.
-        is_unblocked_later = unblocked_at != NEVER
-        if entry.began >= cut_start or (is_unblocked_later and entry.ended >= cut_start):
-            return []
-
-        is_abandoned = entry.outcome is EntryOutcome.ABANDONED
-        may_be_skipped = not has_effects or is_abandoned or is_unblocked_later
-        if not may_be_skipped:
-            self.required[entry.try_id] = entry
-        events = [ReplayEvent(entry.began, Action.AWAIT_BEGIN, entry)]
-        if entry.ended < cut_start and entry.outcome is not EntryOutcome.OPEN:
-            self.ordered.add(entry.try_id)
-            action = Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER
-            events.append(ReplayEvent(entry.ended, action, entry))
+            events.append(ReplayEvent(entry.began, Action.AWAIT_BEGIN, entry))
+            may_be_skipped = is_repeatable or is_abandoned or has_code_changed
+            if not may_be_skipped:
+                self.required[entry.try_id] = entry
+            if entry.ended < cut_start and not is_unfinished:
+                self.ordered.add(entry.try_id)
+                action = Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER
+                events.append(ReplayEvent(entry.ended, action, entry))
         return events
-
-    def _plan_marker(self, marker: Entry, cut_start: Position) -> list[ReplayEvent]:
-        """Return the replay events for a cancellation, a retry or a ``Job.unblock``."""
-        if marker.outcome is EntryOutcome.CANCELLED:
-            self._note_cancellation(marker.ended)
-            return [ReplayEvent(marker.ended, Action.CANCEL, marker)]
-        is_within_later_cut = marker.ended >= cut_start
-        return [] if is_within_later_cut else [ReplayEvent(marker.ended, Action.RESTART, marker)]
-
-    def _note_cancellation(self, position: Position) -> None:
-        self.cancelled_at = min(self.cancelled_at or NEVER, position)
 
     # -- during the replay ---------------------------------------------------------------------------------------------
 
@@ -375,6 +390,45 @@ class ScopeHistory:
             self._results.pop(entry.name, None)
         elif entry.outcome in FAILURES:
             self.failures.pop(entry.try_id, None)
+
+
+def _first_cancellation(entries: Sequence[Entry]) -> Position | None:
+    """Return where the job's cancellation first shows: in its marker, or in an operation that it has interrupted."""
+    positions = []
+    for entry in entries:
+        was_interrupted = entry.outcome is EntryOutcome.ABANDONED and entry.data == BY_CANCEL
+        if was_interrupted or entry.outcome is EntryOutcome.CANCELLED:
+            positions.append(entry.ended)
+    return min(positions, default=None)
+
+
+def _last_progress(operations: Sequence[Entry], rewinds: _Cuts) -> Position:
+    """Return where the last successful operation with effects began, apart from those that a retry has cut."""
+    progress = START
+    for entry in operations:
+        is_progress = entry.outcome is EntryOutcome.RESULT and entry.step.kind not in REPEATABLE
+        if is_progress and entry.began < rewinds.earliest_start(entry.ended):
+            progress = max(progress, entry.began)
+    return progress
+
+
+def _marker_events(markers: Sequence[Entry], cuts: _Cuts) -> list[ReplayEvent]:
+    """Return an event for each cancellation, and for each retry or ``Job.unblock`` that no later cut covers."""
+    events = []
+    for marker in markers:
+        if marker.outcome is EntryOutcome.CANCELLED:
+            events.append(ReplayEvent(marker.ended, Action.CANCEL, marker))
+        elif marker.ended < cuts.earliest_start(marker.ended):
+            events.append(ReplayEvent(marker.ended, Action.RESTART, marker))
+    return events
+
+
+def _reactions(entries: Sequence[Entry], events: Sequence[ReplayEvent]) -> list[Position]:
+    """Return the sorted positions at which the job's code started an operation, or stopped waiting for one."""
+    abandoned_at = [event.position for event in events if event.action is Action.AWAIT_ABANDON]
+    # Only operations that the code awaits have an alias. Markers and idempotency keys have none.
+    started_at = [entry.began for entry in entries if entry.alias]
+    return sorted(abandoned_at + started_at)
 
 
 def _wakeup_events(entry: Entry, reactions: Sequence[Position], cut_start: Position) -> list[ReplayEvent]:
@@ -427,26 +481,3 @@ def settled_children(entries: Sequence[Entry]) -> set[str]:
             if entry.outcome is EntryOutcome.ERROR and entry.step.kind == OperationKind.CHILD:
                 settled.add(entry.label)
     return settled
-
-
-class _Cuts:
-    """An index of a history's *cuts*. A cut is a range of positions that need not be replayed in order.
-
-    Each retry or ``Job.unblock`` writes an entry that defines one cut, from ``Entry.began`` to ``Entry.ended``.
-    """
-
-    def __init__(self, entries: Sequence[Entry], outcome: EntryOutcome) -> None:
-        cuts = [entry for entry in entries if entry.outcome is outcome]
-        self._ends = [cut.ended for cut in cuts]
-        # Item i is the earliest start among ``cuts[i:]``. The extra last item is ``NEVER``.
-        self._earliest = [NEVER]
-        for cut in reversed(cuts):
-            self._earliest.append(min(self._earliest[-1], cut.began))
-        self._earliest.reverse()
-
-    def earliest_start(self, position: Position) -> Position:
-        """Return the earliest start among the cuts that end after ``position``, or ``NEVER`` if there is none.
-
-        If the result is not greater than ``position``, that position lies within a cut.
-        """
-        return self._earliest[bisect_right(self._ends, position)]

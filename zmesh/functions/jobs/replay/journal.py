@@ -68,6 +68,10 @@ class JobJournal:
 
     Writes reach the store in the order in which they were added, so a crash loses only the end of a history. Writes
     that are added during a transaction are batched into the next transaction (group commit).
+
+    Groups are numbered in that order, and the last one queued has the number ``_groups_written + len(_groups)``. For
+    example, 5 groups are stored and 2 are queued. A ``flush`` or a barrier that begins now waits until
+    ``_groups_written`` reaches 7, however many groups are added meanwhile.
     """
 
     def __init__(self, claim: Claim, lifecycle: Lifecycle, prefix: str, refresh_status: Callable[[], None]) -> None:
@@ -138,7 +142,7 @@ class JobJournal:
                 self._timeline.add(stored.key, entry.step, len(stored.value))
                 self.steps += 1
 
-        # Undo the wrapping that ``prepare_value_write`` applies to the argument defaults.
+        # Undo the wrapping that ``prepare_defaults_write`` applies to the argument defaults.
         self._defaults = others.pop(JOB_DEFAULTS, b"")
         if self._defaults.startswith(FORMAT_6_GUARD):
             self._defaults = msgspec.msgpack.decode(self._defaults.removeprefix(FORMAT_6_GUARD), type=bytes)
@@ -207,24 +211,8 @@ class JobJournal:
             self._claim.update(data_bytes=self.data_bytes)
         return write
 
-    def require_format_6(self) -> None:
-        """Keep older workers from running the job. Call this before storing data that needs storage format 6."""
-        if not self._is_format_6:
-            self._is_format_6 = True
-            self._claim.update(format=JOB_FORMAT)
-            # Store the defaults again, now with the prefix that makes the oldest workers decline the job.
-            self.add(self.prepare_value_write(JOB_DEFAULTS, self._defaults))
-
     def prepare_value_write(self, name: str, value: bytes) -> Put:
-        """Return the write that stores ``value`` among the job's data, and count its size.
-
-        In storage format 6, the argument defaults get the prefix ``FORMAT_6_GUARD``. Workers that are too old to check
-        the format find those defaults invalid, and so decline the job.
-        """
-        if name == JOB_DEFAULTS:
-            self._defaults = value
-            if self._is_format_6:
-                value = FORMAT_6_GUARD + msgspec.msgpack.encode(value)
+        """Return the write that stores ``value`` among the job's data, and count its size."""
         self.keys[self.prefix + name] = None
         self.data_bytes += len(value)
         return Put(self.prefix + name, value)
@@ -241,6 +229,28 @@ class JobJournal:
         self.add(*writes)
         self._barrier = self._groups_written + len(self._groups)
         self.flush_soon(delay_s=0.0)
+
+    # -- the argument defaults, which also mark storage format 6 -------------------------------------------------------
+
+    def require_format_6(self) -> None:
+        """Keep older workers from running the job. Call this before storing data that needs storage format 6."""
+        if not self._is_format_6:
+            self._is_format_6 = True
+            self._claim.update(format=JOB_FORMAT)
+            self.add(self.prepare_defaults_write(self._defaults))
+
+    def prepare_defaults_write(self, defaults: bytes) -> Put:
+        """Return the write that stores the defaults of the job's arguments, and count its size.
+
+        In storage format 6, they get the prefix ``FORMAT_6_GUARD``. Workers that are too old to check the format find
+        those defaults invalid, and so decline the job.
+        """
+        self._defaults = defaults
+        value = FORMAT_6_GUARD + msgspec.msgpack.encode(defaults) if self._is_format_6 else defaults
+        write = Put(self.prefix + JOB_DEFAULTS, value)
+        self.keys[write.key] = None
+        self.data_bytes += len(value)
+        return write
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -265,7 +275,7 @@ class JobJournal:
                 # No writes are left for this call, but the status may have changed.
                 await self._claim.write()
             while self._groups_written < target:
-                count, writes = self._next_batch()
+                count, writes = self._prepare_batch()
                 # If a cancellation of the job comes first, the batch is built again, without the dropped outcomes.
                 is_stored = await self._claim.write(*writes)
                 if is_stored:
@@ -303,11 +313,14 @@ class JobJournal:
 
         The writes also stay in the queue.
         """
-        _, writes = self._next_batch()
+        _, writes = self._prepare_batch()
         return writes
 
-    def _next_batch(self) -> tuple[int, list[Write]]:
-        """Return how many items of ``_groups`` fit into the next transaction, and their writes."""
+    def _prepare_batch(self) -> tuple[int, list[Write]]:
+        """Return how many items of ``_groups`` fit into the next transaction, and their writes.
+
+        If the job was cancelled, the outcomes among them are marked as dropped. They count, but have no writes.
+        """
         # Keep only the last write to each key. The store may be etcd, where a transaction cannot write a key twice.
         writes: dict[str, Write] = {}
         count = 0
@@ -326,10 +339,10 @@ class JobJournal:
                 for write in group.writes:
                     writes[write.key] = write
             count += 1
-        return count, self._with_timeline(list(writes.values()))
+        return count, self._update_timeline(list(writes.values()))
 
-    def _with_timeline(self, writes: list[Write]) -> list[Write]:
-        """Return ``writes``, plus an update of the job's timeline if one is needed.
+    def _update_timeline(self, writes: list[Write]) -> list[Write]:
+        """Add the steps in ``writes`` to the job's timeline. Returns ``writes``, plus the timeline's if one is due.
 
         The timeline is a stored list of the job's latest steps, without their results.
         """

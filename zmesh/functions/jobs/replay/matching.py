@@ -3,15 +3,12 @@
 When a job is replayed, it makes its calls again, but possibly in another order or with slightly different arguments,
 such as a new timestamp. Matching uses these terms:
 
-- A step that fails and is called again has several *tries*. An *entry* of the history records one try.
 - A call's *digest* is a hash of what identifies it, such as a step's function and arguments, or the step's id.
 - *Namesakes* are calls with the same digest. Each gets a distinct *name*, under which its outcome is recorded.
+- A recorded name is *unclaimed* until the replay has assigned it to a call.
 - A call's *origin* says which task has made it, and how often that task had made the same call before.
 - A call has *checksums* of its arguments. The leading ones may be *strict*: they must agree with the
   recorded ones. For example, the URL of an HTTP request is strict, whereas a prompt in its body may change.
-- A recorded name is *unclaimed* until the replay has assigned it to a call.
-- A call's *fallback digest* is a hash of the arguments that the caller wrote, without the default values.
-- A call's *legacy name* is the one under which workers of older versions look for its result (see ``legacy.py``).
 
 For example, two tasks may each call a step with the id "fetch", with different URLs. The calls are namesakes. If the
 tasks run in the other order after a crash, each must still get its own page.
@@ -93,7 +90,8 @@ class CallHistory:
         self._history = history
         self._legacy = legacy
         self._tasks = tasks
-        # This maps a call's hash without default arguments (``Entry.spelling``) to its full hashes (``Entry.digest``).
+        # A *fallback digest* (``Entry.spelling``) is a hash of the arguments that the caller wrote, without defaults.
+        # This maps it to the digests of the recorded calls that were written so.
         self._digests_by_fallback: dict[bytes, set[bytes]] = {}
         # These entries went to calls with other timestamps or ids. The keys are their digests and hashes of arguments.
         self._inexactly_matched: dict[tuple[bytes, bytes], Entry] = {}
@@ -125,6 +123,7 @@ class CallHistory:
         namesakes = self._namesakes_of(digest)
         arguments = self.names.digest_of(call.encoded_arguments) if call.encoded_arguments else b""
         origin = namesakes.next_origin(task.path, arguments) if self.has_origins else CallOrigin()
+        # Workers of older versions look for the result under the legacy name (see ``legacy.py``).
         legacy_name = None if call.legacy_identity is None else self.names.take(call.legacy_identity)
         no_name = Name(digest, text="", tries=0)
         identity = CallIdentity(call, no_name, origin, fallback_digest, legacy_name)
@@ -144,7 +143,7 @@ class CallHistory:
         name = None if is_alone else namesakes.take(identity, task.number)
         if name is None:
             may_reuse = is_alone or self._tasks.is_idle
-            name = namesakes.take_new(claimant=identity if may_reuse else None)
+            name = namesakes.take_unclaimed_or_new(identity) if may_reuse else namesakes.take_new()
         return replace(identity, name=name)
 
     def is_shared(self, identity: CallIdentity) -> bool:
@@ -183,8 +182,8 @@ class CallHistory:
     def find_misdelivered(self, identity: CallIdentity, entry: Entry | None) -> Entry | None:
         """Detect that the replay has given this call's recorded outcome to an earlier call by mistake.
 
-        That happens if the earlier call differed only in what looked like a random id. The mistake shows when this call
-        arrives with exactly the recorded arguments.
+        For example, the history has ``charge(A)``, where A is a UUID. The replay first calls ``charge(B)``, and gets
+        that outcome, because the ids look random. The mistake shows when it then calls ``charge(A)`` too.
 
         Call this for each call with strict checksums. ``entry`` is the outcome that the call is about to get, and is
         remembered if it is not an exact match. Returns the misdelivered entry, marked as ``EXACT_ONLY_MARKER``, or else
@@ -200,11 +199,9 @@ class CallHistory:
         if entry is not None:
             self._inexactly_matched[entry.digest, entry.origin.arguments] = entry
         misdelivered = self._inexactly_matched.get((identity.name.digest, arguments))
-        return (
-            None
-            if misdelivered is None
-            else replace(misdelivered, checksums=EXACT_ONLY_MARKER + misdelivered.checksums)
-        )
+        if misdelivered is None:
+            return None
+        return replace(misdelivered, checksums=EXACT_ONLY_MARKER + misdelivered.checksums)
 
     # -- the second stage: calls that had no certain match -------------------------------------------------------------
 
@@ -243,52 +240,10 @@ class CallHistory:
                 has_new_arguments = arguments not in recorded_arguments
                 if arguments == recorded.arguments or (may_differ and has_new_arguments):
                     calls[namesakes.compare(name, identity)].append(identity)
-            best = self._best_match(recorded.task, calls)
+            best = _best_match(self._tasks, recorded.task, calls)
             if best is not None:
                 return best, namesakes.claim(name, best)
         return None
-
-    def _best_match(self, task: bytes, calls: dict[Likeness, list[CallIdentity]]) -> CallIdentity | None:
-        """Choose which of the waiting calls repeats a recorded call of ``task``, or None if there is no clear winner.
-
-        The most similar arguments win, even if another task has them, because tasks that share a queue may take
-        different items in each attempt. Then the same task wins, and then the same position in the task tree.
-        """
-        candidates = self._most_similar(task, calls)
-        position = task[-POSITION_BYTES:]
-        same_task = _made_by(task, candidates)
-        same_position = [call for call in candidates if call.origin.task[-POSITION_BYTES:] == position]
-        best = same_task or same_position or candidates
-        is_unambiguous = len({call.origin.task for call in best}) == 1
-        return best[0] if is_unambiguous else None
-
-    def _most_similar(self, task: bytes, calls: dict[Likeness, list[CallIdentity]]) -> list[CallIdentity]:
-        """Of the calls that may repeat a recorded call of ``task``, return those with the most similar arguments."""
-        # The owner is the task that made the recorded call. While it is busy, it may still repeat the call itself.
-        owner = self._tasks.running.get(task)
-        is_owner_waiting = any(_made_by(task, group) for group in calls.values())
-        if owner is not None and not owner.is_idle and not is_owner_waiting:
-            return []
-
-        # Identical arguments match from any task.
-        if calls[Likeness.SAME]:
-            return calls[Likeness.SAME]
-
-        # If the owner does not exist in this attempt, a deploy may have moved the call to any other task. The same is
-        # assumed for a call of the main task, whose id is empty.
-        has_owner = bool(task) and (owner is not None or task in self._tasks.ended)
-        if not has_owner:
-            return calls[Likeness.ALIKE] or calls[Likeness.CHANGED]
-
-        # The owner exists. If it makes such a call too, the tasks may have swapped their items, so a nearly identical
-        # call of any task matches. Arguments that have really changed match only from the owner itself.
-        if is_owner_waiting and calls[Likeness.ALIKE]:
-            return calls[Likeness.ALIKE]
-        return _made_by(task, calls[Likeness.CHANGED])
-
-
-def _made_by(task: bytes, calls: list[CallIdentity]) -> list[CallIdentity]:
-    return [call for call in calls if call.origin.task == task]
 
 
 class Namesakes:
@@ -353,49 +308,7 @@ class Namesakes:
         self._call_counts[task] = ordinal + 1
         return CallOrigin(task, arguments, ordinal)
 
-    def compare(self, name: Name, identity: CallIdentity) -> Likeness:
-        """Compare a call with the recorded call ``name``.
-
-        Arguments that differ by more than timestamps and random ids normally count as ``CHANGED`` only if the same task
-        makes the call, and all strict checksums agree. Otherwise, the result is ``OTHER``.
-        """
-        origin, recorded_checksums, fallback_digest = self._recorded[name]
-        checksums = identity.checksums
-        strict_count = identity.call.strict_checksum_count
-        needs_exact_match = recorded_checksums[:1] == EXACT_ONLY_MARKER
-
-        # SAME: the arguments have the same hash. Strict checksums must agree too, since they can cover more than the
-        # arguments, such as the key of an actor.
-        if origin.arguments == identity.origin.arguments:
-            must_agree = strict_count > 0 and bool(recorded_checksums) and not needs_exact_match
-            if not must_agree or agree(recorded_checksums, checksums):
-                return Likeness.SAME
-        # An entry from zmesh 0.6 has no checksums to compare.
-        if not recorded_checksums:
-            return Likeness.CHANGED
-
-        # ALIKE: the checksums agree, which ignore timestamps and random ids. The fallback digest of a call with strict
-        # checksums also ignores the names of temporary files (see ``Step.fallback_identity``).
-        has_same_fallback = bool(fallback_digest) and fallback_digest == identity.fallback_digest
-        if strict_count > 0 and has_same_fallback and not needs_exact_match:
-            return Likeness.ALIKE
-        if agree(recorded_checksums, checksums):
-            return Likeness.ALIKE
-
-        # CHANGED or OTHER: the arguments really differ.
-        is_same_task = origin.task == identity.origin.task
-        may_change = is_same_task and agree(recorded_checksums[:strict_count], checksums[:strict_count])
-        if strict_count > 0:
-            # A prompt may have changed, but not into the prompt of another recorded call.
-            may_change = may_change and checksums not in self._recorded_checksums
-        else:
-            # The step has an explicit id. If one task used it in the history, and one task uses it now, then it is the
-            # same call, even if a deploy has moved it to another task.
-            may_change = may_change or len(self._recorded_tasks) == len(self._call_counts) == 1
-        return Likeness.CHANGED if may_change else Likeness.OTHER
-
-    def _may_match(self, name: Name, identity: CallIdentity) -> bool:
-        return self.compare(name, identity) is not Likeness.OTHER
+    # -- naming a call -------------------------------------------------------------------------------------------------
 
     def take(self, identity: CallIdentity, task_number: int) -> Name | None:
         """Return the name that identifies a call in the job's history.
@@ -421,8 +334,8 @@ class Namesakes:
         # There is no exact match, so try this task's oldest recorded call that has not been replayed. It can be the
         # same call with another ``ordinal``, because a retried job does not repeat the calls that failed.
         #
-        # Skip this if the history has a gap at ``origin.ordinal`` and only later calls remain. The gap means that this
-        # call was interrupted, so it must run again.
+        # But suppose that this is the task's call 1, and the history has only its calls 0 and 2. Then call 1 was
+        # interrupted, and must run again instead of taking the outcome of call 2.
         for oldest in unclaimed_of_task:
             if self._may_match(oldest, identity):
                 was_interrupted = same_origin is None and self._recorded[oldest].origin.ordinal >= origin.ordinal
@@ -452,17 +365,22 @@ class Namesakes:
         has_new_arguments = all(call.origin.arguments != origin.arguments for call in self._recorded.values())
         return self.claim(name, identity) if has_new_arguments else None
 
-    def take_new(self, claimant: CallIdentity | None = None) -> Name:
-        """Return the next name that the history lacks.
-
-        If a call is passed as ``claimant``, it claims a recorded name instead if an unclaimed one comes first.
-        """
-        unclaimed = {} if claimant is None else self.unclaimed()
+    def take_new(self) -> Name:
+        """Return the next name that the history lacks."""
         while True:
             self._occurrence += 1
             name = name_of(self.digest, self._occurrence)
-            if claimant is not None and name in unclaimed:
-                return self.claim(name, claimant)
+            if name not in self._recorded:
+                return name
+
+    def take_unclaimed_or_new(self, identity: CallIdentity) -> Name:
+        """Return the next name that no call of this attempt has, even if it was recorded for another task."""
+        unclaimed = self.unclaimed()
+        while True:
+            self._occurrence += 1
+            name = name_of(self.digest, self._occurrence)
+            if name in unclaimed:
+                return self.claim(name, identity)
             if name not in self._recorded:
                 return name
 
@@ -497,3 +415,89 @@ class Namesakes:
         unordered = (name for of_task in self._unclaimed.values() for name in of_task)
         names = sorted(unordered, key=lambda name: name.occurrence)
         return {name: self._recorded[name].origin for name in names}
+
+    # -- comparing arguments -------------------------------------------------------------------------------------------
+
+    def _may_match(self, name: Name, identity: CallIdentity) -> bool:
+        return self.compare(name, identity) is not Likeness.OTHER
+
+    def compare(self, name: Name, identity: CallIdentity) -> Likeness:
+        """Compare a call with the recorded call ``name``. The first rule that applies decides."""
+        recorded = self._recorded[name]
+        has_same_arguments = recorded.origin.arguments == identity.origin.arguments
+        # An entry from zmesh 0.6 has no checksums to compare.
+        if not recorded.checksums:
+            return Likeness.SAME if has_same_arguments else Likeness.CHANGED
+
+        is_exact_only = recorded.checksums[:1] == EXACT_ONLY_MARKER
+        is_strict = identity.call.strict_checksum_count > 0 and not is_exact_only
+        # Strict checksums can cover more than the arguments, such as the key of an actor, so they must agree too.
+        if has_same_arguments and (not is_strict or agree(recorded.checksums, identity.checksums)):
+            return Likeness.SAME
+        # The fallback digest of a strict call ignores the names of temporary files (see ``Step.fallback_identity``).
+        if is_strict and recorded.fallback_digest and recorded.fallback_digest == identity.fallback_digest:
+            return Likeness.ALIKE
+        # Checksums ignore timestamps and random ids.
+        if agree(recorded.checksums, identity.checksums):
+            return Likeness.ALIKE
+        return Likeness.CHANGED if self._is_allowed_change(recorded, identity) else Likeness.OTHER
+
+    def _is_allowed_change(self, recorded: _Recorded, identity: CallIdentity) -> bool:
+        """Whether a call whose arguments really differ can still be the recorded one, changed by a deploy."""
+        is_same_task = recorded.origin.task == identity.origin.task
+        strict_count = identity.call.strict_checksum_count
+        if strict_count == 0:
+            # The step has an explicit id. If one task used it in the history, and one task uses it now, then it is the
+            # same call, even if a deploy has moved it to another task.
+            return is_same_task or len(self._recorded_tasks) == len(self._call_counts) == 1
+        if not is_same_task or not agree(recorded.checksums[:strict_count], identity.checksums[:strict_count]):
+            return False
+        # A prompt may have changed, but not into the prompt of another recorded call.
+        return identity.checksums not in self._recorded_checksums
+
+
+# -- choosing among the calls that wait for a name ---------------------------------------------------------------------
+
+
+def _best_match(tasks: TaskTree, task: bytes, calls: dict[Likeness, list[CallIdentity]]) -> CallIdentity | None:
+    """Choose which of the waiting calls repeats a recorded call of ``task``, or None if there is no clear winner.
+
+    The most similar arguments win, even if another task has them, because tasks that share a queue may take
+    different items in each attempt. Then the same task wins, and then the same position in the task tree.
+    """
+    candidates = _most_similar(tasks, task, calls)
+    position = task[-POSITION_BYTES:]
+    same_task = _made_by(task, candidates)
+    same_position = [call for call in candidates if call.origin.task[-POSITION_BYTES:] == position]
+    best = same_task or same_position or candidates
+    is_unambiguous = len({call.origin.task for call in best}) == 1
+    return best[0] if is_unambiguous else None
+
+
+def _most_similar(tasks: TaskTree, task: bytes, calls: dict[Likeness, list[CallIdentity]]) -> list[CallIdentity]:
+    """Of the calls that may repeat a recorded call of ``task``, return those with the most similar arguments."""
+    # The owner is the task that made the recorded call. While it is busy, it may still repeat the call itself.
+    owner = tasks.running.get(task)
+    is_owner_waiting = any(_made_by(task, group) for group in calls.values())
+    if owner is not None and not owner.is_idle and not is_owner_waiting:
+        return []
+
+    # Identical arguments match from any task.
+    if calls[Likeness.SAME]:
+        return calls[Likeness.SAME]
+
+    # If the owner does not exist in this attempt, a deploy may have moved the call to any other task. The same is
+    # assumed for a call of the main task, whose id is empty.
+    has_owner = bool(task) and (owner is not None or task in tasks.ended)
+    if not has_owner:
+        return calls[Likeness.ALIKE] or calls[Likeness.CHANGED]
+
+    # The owner exists. If it makes such a call too, the tasks may have swapped their items, so a nearly identical
+    # call of any task matches. Arguments that have really changed match only from the owner itself.
+    if is_owner_waiting and calls[Likeness.ALIKE]:
+        return calls[Likeness.ALIKE]
+    return _made_by(task, calls[Likeness.CHANGED])
+
+
+def _made_by(task: bytes, calls: list[CallIdentity]) -> list[CallIdentity]:
+    return [call for call in calls if call.origin.task == task]

@@ -101,33 +101,11 @@ class Unrestorable(Exception):
     """A replay cannot reapply the changes that a step made to its arguments."""
 
 
-class KnownObjects(dict[ObjectPath, Baseline]):
-    """The objects in a step's arguments, by path.
-
-    Version 0.6 tracked arguments of any size, so a history can name an object beyond today's limits. Such an object is
-    looked up when it is needed.
-    """
-
-    def __missing__(self, path: ObjectPath) -> Baseline:
-        # Once a concurrent step has changed the parent, an index in the path may lead to another object.
-        parent_path = path[:-1]
-        parent = self[parent_path] if parent_path else None
-        if parent is not None and not parent.has_advanced:
-            for key, part in objects_in(parent.load()):
-                child_path = (*parent_path, _path_element(key))
-                if child_path not in self and has_contents(part):
-                    baseline = Baseline(part, contents_of(part))
-                    baseline.watches = parent.watches
-                    self[child_path] = baseline
-        if path not in self:
-            raise ValueError(OTHER_ARGUMENTS)
-        return self[path]
-
-
 class WatchedObjects:
     """Holds snapshots of the mutable objects that were passed as arguments to steps.
 
-    Each job has an instance. So does each step, for its nested steps.
+    Each job has an instance. So does each step, for its nested steps. An object has one baseline here, however many
+    steps watch it, and the baseline is removed when the last of their watches ends.
     """
 
     def __init__(self, parent: WatchedObjects | None) -> None:
@@ -158,6 +136,11 @@ class ArgumentWatch:
     The constructor takes the baselines. After the step has run, ``finish`` and ``record`` encode the differences. A
     replay calls ``restore`` instead. Then ``advance`` updates the shared baselines, and ``close`` ends the watch.
 
+    For example, the concurrent steps A and B get the same empty list. A appends 1 and finishes, so its entry says "add
+    1". ``advance`` then moves the shared baseline to ``[1]``. B appends 2, and its entry says only "add 2". If B had
+    appended before A finished, A's entry would have both items. A replay that restores A's entry can therefore not
+    safely run B again: B is *entangled*.
+
     ``may_have_clients`` says that the arguments may contain objects that are not plain data, such as API clients.
     ``is_limited`` says that large arguments are tracked only in part (see ``baselines.py``).
     """
@@ -173,11 +156,9 @@ class ArgumentWatch:
         is_limited: bool = True,
     ) -> None:
         self.has_started = False
+        self.is_entangled = False
         # This is true from ``finish`` until ``close``: the step has ended, but the job does not have its outcome yet.
         self.is_awaiting_delivery = False
-        # This is true if a replay has restored changes to an object that this step shares with another step. Some of
-        # those changes may have come from this step, so running this step again could apply them twice.
-        self.is_entangled = False
         self._objects = objects
         # ``name`` identifies the step in recorded paths, whereas ``label`` is shown to the user.
         self._step_id = name
@@ -225,7 +206,7 @@ class ArgumentWatch:
     def _register_baselines(
         self, pending: list[_Unvisited], tracked: dict[int, Baseline] | None = None
     ) -> list[tuple[ObjectPath, Baseline]]:
-        """Return ``(path, snapshot)`` for each object in ``pending``, and for the objects nested in those.
+        """Return ``(path, baseline)`` for each object in ``pending``, and for the objects nested in those.
 
         An object that another step is watching keeps its snapshot. Any other object is registered with a new one. When
         a step begins, those new snapshots come from ``tracked``, and objects beyond its limits are not visited. Without
@@ -238,20 +219,18 @@ class ArgumentWatch:
         for path, value, is_optional in pending:
             if id(value) in found:
                 continue
-            is_watched = id(value) in baselines
-            if not is_watched and not has_contents(value):
-                continue
-
-            snapshot = tracked.get(id(value)) if tracked else None
-            if not is_watched:
-                snapshot = snapshot or Baseline(value, self._cached_contents(value))
-                snapshot.is_optional = is_optional or (self._may_have_clients and not is_data(snapshot.contents))
-                baselines[id(value)] = snapshot
-            elif snapshot is not None and snapshot.is_complete:
+            baseline = baselines.get(id(value))
+            fresh = tracked.get(id(value)) if tracked else None
+            if baseline is None:
+                if not has_contents(value):
+                    continue
+                baseline = fresh or Baseline(value, self._cached_contents(value))
+                baseline.is_optional = is_optional or (self._may_have_clients and not is_data(baseline.contents))
+                baselines[id(value)] = baseline
+            elif fresh is not None and fresh.is_complete:
                 # This step tracks the object in full, but the existing baseline may be only a sample. Complete it now,
                 # before this step can change the object.
-                baselines[id(value)].load()
-            baseline = baselines[id(value)]
+                baseline.load()
             found[id(value)] = path, baseline
 
             # Everything within an optional object or an undeclared attribute is optional too.
@@ -289,33 +268,6 @@ class ArgumentWatch:
 
     def _objects_by_path(self) -> KnownObjects:
         return KnownObjects({path: baseline for baseline, path in self._paths.items()})
-
-    # -- ending the watch ----------------------------------------------------------------------------------------------
-
-    def keep_watching(self) -> None:
-        """Keep watching the arguments after the job has stopped waiting for this step.
-
-        The step's thread may still modify the arguments. Such changes are recorded with the results of later steps.
-        """
-        abandoned = self._objects.abandoned
-        has_own_objects = len(self._paths) > len(self._from_abandoned_steps)
-        if has_own_objects:
-            abandoned.append(self)
-        if len(abandoned) > MAX_ABANDONED:
-            abandoned.popleft()._unwatch_all()
-
-    def close(self) -> None:
-        self.is_awaiting_delivery = False
-        if self not in self._objects.abandoned:
-            self._unwatch_all()
-
-    def _unwatch_all(self) -> None:
-        for baseline in self._paths:
-            del baseline.watches[self]
-            if not baseline.watches:
-                del self._objects.baselines[id(baseline.value)]
-        self._paths.clear()
-        self._current_contents.clear()
 
     # -- recording -----------------------------------------------------------------------------------------------------
 
@@ -382,6 +334,8 @@ class ArgumentWatch:
         has_same_fields = is_same([*map(before.get, fields)], [*map(after.get, fields)])
         return has_same_fields or (self._may_have_clients and not is_data(after))
 
+    # -- after recording or restoring ----------------------------------------------------------------------------------
+
     def advance(self) -> None:
         """Update the snapshots that concurrent steps also use, so that those steps do not record the same changes."""
         self._rebuild_sets()
@@ -394,15 +348,20 @@ class ArgumentWatch:
             old = {id(part) for _, part in objects_in(baseline.contents)}
             baseline.contents = contents
             baseline.has_advanced = True
-
-            # The steps that share this object must also watch the objects that were added to it. Those had no path when
-            # the steps began, so they get the path (None, serial number).
             new = [part for _, part in objects_in(contents) if id(part) not in old]
-            for _, added in self._register_baselines([((), part, baseline.is_optional) for part in new]):
-                for watch in baseline.watches:
-                    if added not in watch._paths:
-                        watch._added_object_count += 1
-                        watch._watch(added, (None, watch._added_object_count))
+            if new:
+                self._watch_added_objects(baseline, new)
+
+    def _watch_added_objects(self, container: Baseline, objects: list[Any]) -> None:
+        """Let all steps that share ``container`` watch the objects that this step has added to it.
+
+        Those had no path when the steps began, so they get the path (None, serial number).
+        """
+        for _, added in self._register_baselines([((), part, container.is_optional) for part in objects]):
+            for watch in container.watches:
+                if added not in watch._paths:
+                    watch._added_object_count += 1
+                    watch._watch(added, (None, watch._added_object_count))
 
     def _rebuild_sets(self) -> None:
         """Rebuild each changed set, so that its iteration order is the same in the original run and in a replay."""
@@ -414,13 +373,7 @@ class ArgumentWatch:
             # A shared set is left alone, because another step's thread may be using it. So is a set whose size has
             # changed since it was read.
             if not self._objects.is_shared(value) and len(members) == len(value):
-                # ``set.pop`` must also give the same results in a replay. CPython remembers where the previous pop
-                # stopped, even after ``clear``. Adding and popping 0 resets that position.
-                value.clear()
-                value.add(0)
-                value.pop()
-                value.clear()
-                value.update(members)
+                _refill_set(value, members)
 
     # -- restoring -----------------------------------------------------------------------------------------------------
 
@@ -469,8 +422,10 @@ class ArgumentWatch:
         present = contents_of(value)
         target = reader.edited(before, msgspec.msgpack.decode(patch.edit))
         if kind_of(value) is not ObjectKind.BUFFER and not is_same(present, before):
-            keep_changes_by_job = _keep_values_set_by_job if isinstance(target, dict) else _keep_items_added_by_job
-            keep_changes_by_job(before, present, target)
+            if isinstance(target, dict):
+                target = _with_values_set_by_job(before, present, target)
+            else:
+                target = _with_items_added_by_job(before, present, target)
         if is_same(present, target) or (kind_of(value) is ObjectKind.SET and present == target):
             return
         if self._objects.parent is not None and self._objects.parent.is_shared(value):
@@ -482,26 +437,87 @@ class ArgumentWatch:
                 if watch is not self and baseline not in watch._from_abandoned_steps:
                     watch.is_entangled = True
 
+    # -- ending the watch ----------------------------------------------------------------------------------------------
+
+    def keep_watching(self) -> None:
+        """Keep watching the arguments after the job has stopped waiting for this step.
+
+        The step's thread may still modify the arguments. Such changes are recorded with the results of later steps.
+        """
+        abandoned = self._objects.abandoned
+        has_own_objects = len(self._paths) > len(self._from_abandoned_steps)
+        if has_own_objects:
+            abandoned.append(self)
+        if len(abandoned) > MAX_ABANDONED:
+            abandoned.popleft()._unwatch_all()
+
+    def close(self) -> None:
+        self.is_awaiting_delivery = False
+        if self not in self._objects.abandoned:
+            self._unwatch_all()
+
+    def _unwatch_all(self) -> None:
+        for baseline in self._paths:
+            del baseline.watches[self]
+            if not baseline.watches:
+                del self._objects.baselines[id(baseline.value)]
+        self._paths.clear()
+        self._current_contents.clear()
+
+
+class KnownObjects(dict[ObjectPath, Baseline]):
+    """The objects in a step's arguments, by path.
+
+    Version 0.6 tracked arguments of any size, so a history can name an object beyond today's limits. Such an object is
+    looked up when it is needed.
+    """
+
+    def __missing__(self, path: ObjectPath) -> Baseline:
+        # Once a concurrent step has changed the parent, an index in the path may lead to another object.
+        parent_path = path[:-1]
+        parent = self[parent_path] if parent_path else None
+        if parent is not None and not parent.has_advanced:
+            for key, part in objects_in(parent.load()):
+                child_path = (*parent_path, _path_element(key))
+                if child_path not in self and has_contents(part):
+                    baseline = Baseline(part, contents_of(part))
+                    baseline.watches = parent.watches
+                    self[child_path] = baseline
+        if path not in self:
+            raise ValueError(OTHER_ARGUMENTS)
+        return self[path]
+
+
+def _refill_set(value: set[Any], members: list[Any]) -> None:
+    """Refill a set, so that the order of iteration and of ``pop`` depends only on ``members``."""
+    # CPython remembers where the previous pop stopped, even after ``clear``. Adding and popping 0 resets that position.
+    value.clear()
+    value.add(0)
+    value.pop()
+    value.clear()
+    value.update(members)
+
 
 def _path_and_new_size(patch: ObjectPatch) -> tuple[Any, ...]:
     _, new_size = patch.sizes
     return *patch.path, new_size
 
 
-def _keep_values_set_by_job(before: Any, present: Any, target: Any) -> None:
-    """Keep the objects that the job's own code has assigned, when a replay restores a dict or attributes.
+def _with_values_set_by_job(before: Any, present: Any, target: dict[Any, Any]) -> dict[Any, Any]:
+    """Return the contents ``target`` of a dict or an instance, with the objects that the job's own code has assigned.
 
     ``before`` has the contents from when the step began, and ``present`` the current contents. ``target`` has the
     recorded contents, in which new values are only copies. Replace those copies with the equal objects from
     ``present``, because the job may still refer to those objects.
     """
+    merged = target.copy()
     for key, part in present.items():
         old = token_of(before.get(key, ABSENT))
         recorded = target.get(key, ABSENT)
         if token_of(part) == old:
             continue
         if _comparison_key(part) == _comparison_key(recorded):
-            target[key] = part
+            merged[key] = part
             continue
 
         # The job has assigned another value than the recorded one. The recorded value may overwrite it only if the step
@@ -509,10 +525,11 @@ def _keep_values_set_by_job(before: Any, present: Any, target: Any) -> None:
         is_unchanged_in_history = token_of(recorded) == old
         if is_unchanged_in_history or has_contents(part):
             raise ValueError(CONFLICT)
+    return merged
 
 
-def _keep_items_added_by_job(before: Any, present: Any, target: Any) -> None:
-    """Keep the items that the job's own code has added, when a replay restores a collection such as a list.
+def _with_items_added_by_job(before: Any, present: Any, target: list[Any]) -> list[Any]:
+    """Return the contents ``target`` of a sequence, with the items that the job's own code has added.
 
     The added items are in ``present``, but not in ``before``. ``target`` has copies of them, decoded from the job's
     history. Replace the copies with the originals, because the job may still refer to the originals.
@@ -522,12 +539,14 @@ def _keep_items_added_by_job(before: Any, present: Any, target: Any) -> None:
     for index, part in enumerate(target):
         if token_of(part) not in old_tokens:
             places.setdefault(_comparison_key(part), deque()).append(index)
+    merged = target.copy()
     for part in present:
         if token_of(part) not in old_tokens:
             indexes = places.get(_comparison_key(part))
             if not indexes:
                 raise ValueError(CONFLICT)
-            target[indexes.popleft()] = part
+            merged[indexes.popleft()] = part
+    return merged
 
 
 def _comparison_key(value: object) -> object:

@@ -102,26 +102,29 @@ class EditWriter:
         return edit
 
     def _sequence_edit(self, before: list[Any], after: list[Any]) -> list[Any]:
-        """Encode ``after`` as new items and as runs ``["keep", start, stop]``, which copy a slice of ``before``."""
+        """Encode ``after`` as new items and as runs ``["keep", start, stop]``, which copy a slice of ``before``.
+
+        For example, inserting "x" into ``["a", "b", "c"]`` before "c" gives ``[["keep", 0, 2], "x", ["keep", 2, 3]]``.
+        """
         tokens = list(map(token_of, before))
         first_indexes = {token: index for index, token in reversed(list(enumerate(tokens)))}
         edit: list[Any] = []
-        run: list[Any] = []
-        stop = 0
+        # While the last item of ``edit`` is a run, ``before[start:stop]`` is the slice that it keeps.
+        is_in_run = False
+        start = stop = 0
         for part in after:
             token = token_of(part)
-            continues_run = bool(run) and tokens[stop : stop + 1] == [token]
-            if continues_run:
+            if is_in_run and tokens[stop : stop + 1] == [token]:
                 stop += 1
-                run[-1] = stop
+                edit[-1][-1] = stop
             elif token in first_indexes:
                 start = first_indexes[token]
                 stop = start + 1
-                run = ["keep", start, stop]
-                edit.append(run)
+                edit.append(["keep", start, stop])
+                is_in_run = True
             else:
-                run = []
                 edit.append(self._encode(part))
+                is_in_run = False
         return edit
 
     def _encode(self, value: Any, replaced: Any = None) -> Any:
@@ -164,7 +167,8 @@ class EditWriter:
 def _keys_in_place(before: dict[Any, Any], after: dict[Any, Any]) -> set[Any]:
     """Return the dict keys that are still in their old order.
 
-    An edit deletes the other keys and inserts them again, which reproduces the dict's new order.
+    An edit deletes the other keys and inserts them again, which reproduces the dict's new order. For example, if the
+    keys a, b, c have become a, c, b, d, then a and c are in place. The first moved or new key ends the search.
     """
     # ``in`` consumes the iterator up to the match, so a key is found only if it comes after the previous key.
     remaining = iter(before)
@@ -176,7 +180,8 @@ class EditReader:
 
     def __init__(self, known: Known) -> None:
         self._known = known
-        # This holds the objects decoded so far, by the serial number that ``EditWriter`` gave them.
+        # This holds the objects decoded so far, by the serial number that ``EditWriter`` gave them. An object is added
+        # before its parts are decoded, because a part may refer back to it.
         self._new: dict[int, Any] = {}
 
     def edited(self, before: Contents, edit: list[Any]) -> Any:
@@ -211,43 +216,40 @@ class EditReader:
                 return self._new[number]
             case ["tuple", *parts]:
                 return tuple(map(self._decode, parts))
-            case [tag, number, *details]:
-                self._decode_new_object(tag, number, details)
+            case ["value", number, data]:
+                self._new[number] = _snapshots(Any).read(data)
                 return self._new[number]
+            case ["copy", number, path, edit]:
+                return self._new_copy(number, self._known[tuple(path)], edit)
+            case ["instance", number, module, class_name, edit]:
+                return self._new_instance(number, _find_class(module, class_name, self._known), edit)
+            case [tag, number, *details]:
+                return self._new_container(number, CONTAINERS[tag], edit=details[-1])
         return form
 
-    def _decode_new_object(self, tag: str, number: int, details: list[Any]) -> None:
-        """Decode an object, and store it in ``_new[number]``.
+    def _new_container(self, number: int, cls: Any, edit: list[Any]) -> Any:
+        value = self._new[number] = cls()
+        set_contents(value, self.edited([] if cls is list else {}, edit))
+        return value
 
-        A container is stored before its items are decoded, because an item may refer back to the container.
+    def _new_copy(self, number: int, original: Baseline, edit: list[Any]) -> Any:
+        before = original.load()
+        if before is UNKNOWN:
+            raise ValueError("the job's own code has changed a large argument while the step ran")
+        value = self._new[number] = copy(original.value)
+        set_contents(value, self.edited(before, edit))
+        return value
 
-        ``details`` is the rest of the form: ``[bytes]`` for "value", ``[path, edit]`` for "copy", ``[module, class
-        name, edit]`` for "instance", and ``[edit]`` for a container.
-        """
-        if tag == "value":
-            self._new[number] = _snapshots(Any).read(details[0])
-            return
-        before: Contents = [] if tag == "list" else {}
-        if tag == "copy":
-            original = self._known[tuple(details[0])]
-            before = original.load()
-            if before is UNKNOWN:
-                raise ValueError("the job's own code has changed a large argument while the step ran")
-            value = copy(original.value)
-        elif tag == "instance":
-            cls = _find_class(details[0], details[1], self._known)
-            # ``object.__new__`` cannot create a ``Struct``, so its constructor has to run.
-            if issubclass(cls, msgspec.Struct):
-                fields = self.edited({}, details[-1])
-                self._new[number] = cls(**fields)
-                set_contents(self._new[number], _with_defaults(cls, fields))
-                return
-            value = object.__new__(cls)
+    def _new_instance(self, number: int, cls: Any, edit: list[Any]) -> Any:
+        if issubclass(cls, msgspec.Struct):
+            # ``object.__new__`` cannot create a ``Struct``. Its constructor has to run, so the fields come first.
+            fields = self.edited({}, edit)
+            self._new[number] = cls(**fields)
         else:
-            value = CONTAINERS[tag]()
-        self._new[number] = value
-        contents = self.edited(before, details[-1])
-        set_contents(value, _with_defaults(type(value), contents) if tag == "instance" else contents)
+            self._new[number] = object.__new__(cls)
+            fields = self.edited({}, edit)
+        set_contents(self._new[number], _with_defaults(cls, fields))
+        return self._new[number]
 
 
 def _with_defaults(cls: Any, attributes: dict[str, Any]) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, StalledWrites
 from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.large_values import ChunkWriter
-from zmesh.state.protocol.kv_store import Delete, Get, Operation, Put, Txn, TxnDone
+from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Operation, Put, Txn, TxnDone
 
 T = TypeVar("T")
 
@@ -39,7 +39,9 @@ class Claim:
     unchanged. Another worker changes the key when it claims the job, so this worker's writes fail from then on.
 
     Cancelling the job or upgrading its storage format also changes the key, but does not end the claim. In these two
-    cases, the claim continues with the key's new revision.
+    cases, the claim continues with the key's new revision. So a transaction that fails the check reads the key. For
+    example, a write expects revision 7, but finds 9. If the record there still names this claim and says "cancelled",
+    the job's cleanup code writes with revision 9. If it names another claim, the attempt stops.
 
     A second key, the *status key*, has the job's record as users see it. The record's ``obstacle`` tells them why the
     job makes no progress.
@@ -134,11 +136,11 @@ class Claim:
                 raise asyncio.CancelledError
 
             status = self._status()
-            is_status_stored = self.is_cancelled or status == self._stored_record
-            changes_format = status.format != self._stored_record.format and not is_status_stored
+            changes_status = not self.is_cancelled and status != self._stored_record
+            changes_format = changes_status and status.format != self._stored_record.format
             conditions = [unchanged(self._open_key, self.revision)]
             operations = list(writes)
-            if not is_status_stored:
+            if changes_status:
                 changed = replace(status, changed_ms=self._store.runtime.wall_ms())
                 conditions.append(unchanged(self._status_key, self._stored_revision))
                 operations.append(Put(self._status_key, write_record(changed)))
@@ -149,22 +151,30 @@ class Claim:
 
             done = await self.stop_on_error(self._transact(txn))
             if done.succeeded:
-                if not is_status_stored:
+                if changes_status:
                     self._stored_record = status
                     self._stored_revision = done.revision
                 if changes_format:
                     self.revision = max(self.revision, done.revision)
                 return True
 
-            # One of the two keys has changed. Try again with their new revisions, if the job is still this worker's.
-            stored_status = item_at(done, 1)  # The result of the second read in ``reads_on_conflict``.
-            self._stored_revision = 0 if stored_status is None else stored_status.mod_revision
-            is_still_owner = self._refresh_revision(done)
-            if not is_still_owner:
+            # One of the two keys has changed.
+            open_item = item_at(done, 0)
+            status_item = item_at(done, 1)
+            self._stored_revision = 0 if status_item is None else status_item.mod_revision
+            if not self._follow_open_key(open_item):
                 self.note_lost()
-            elif self.is_cancelled != was_cancelled:
+                self._raise_if_unwritten(writes)
+                return True
+            if self.is_cancelled and not was_cancelled:
                 return False
+            # The job is still this worker's, so try again with the new revisions.
         return True
+
+    def _raise_if_unwritten(self, writes: tuple[Operation, ...]) -> None:
+        """Fail a write whose claim is lost, unless it had only a status change that is no longer needed."""
+        if writes or not self.is_status_stored:
+            raise asyncio.CancelledError
 
     async def try_write(self, write: Put) -> bool:
         """Write one key if this worker still owns the job, without retrying. Returns whether the write succeeded."""
@@ -223,15 +233,14 @@ class Claim:
                 self.is_settled = True
                 self._store.record_revision(done.revision)
                 return None if is_cancelled else done
-            if not self._refresh_revision(done):
+            if not self._follow_open_key(item_at(done, 0)):
                 self.is_settled = True
         return None
 
     # -- using the store -----------------------------------------------------------------------------------------------
 
-    def _refresh_revision(self, failed: TxnDone) -> bool:
-        """Update ``revision`` from the reply to a failed transaction. Returns False if this worker has lost the job."""
-        entry = item_at(failed, 0)  # A failed transaction reads the open key first.
+    def _follow_open_key(self, entry: KeyValue | None) -> bool:
+        """Adopt the open key's revision, and any cancellation. Returns False if this worker has lost the job."""
         record = None if entry is None else read_record(entry.value)
         if entry is None or record is None or not is_same_claim(record, self.record):
             return False
@@ -242,22 +251,22 @@ class Claim:
 
     async def _transact(self, txn: Txn) -> TxnDone:
         """Write, and retry until the store is available."""
-        revision = self.revision
+        expected_revision = self.revision
         try:
             return await self._writer.transact(txn, STORE_TIMEOUT_S)
         # This also catches the subclass ``StoreFull``, which reports a full disk.
         except MinorityPartition as error:
             first_error = error
 
-        async def write() -> TxnDone:
+        async def try_again() -> TxnDone:
             # If the claim has ended or changed, the transaction is certain to fail its revision check. The caller needs
             # to see that failure. Leave out the writes, so that a "disk full" error cannot hide it.
-            is_outdated = self.is_settled or self.revision != revision
+            is_outdated = self.is_settled or self.revision != expected_revision
             return await self._writer.transact(replace(txn, then=()) if is_outdated else txn, STORE_TIMEOUT_S)
 
         try:
             return await self._stalled_writes.retry_write(
-                self._store.function, self.job_id, first_error, write, self._on_full_disk
+                self._store.function, self.job_id, first_error, try_again, self._on_full_disk
             )
         finally:
             self._disk_obstacle = ""
