@@ -43,7 +43,7 @@ from zmesh.registry.protocol.view import MembershipState
 
 
 class Suspect(Struct):
-    """An accused member, with the evidence for and against it."""
+    """An accused member, with the evidence for and against it. No observer counts on both sides."""
 
     alive: Alive
     opened_at: float
@@ -53,6 +53,22 @@ class Suspect(Struct):
     heard_by: dict[str, None] = field(default_factory=dict)
     # The member itself has answered.
     is_refuted: bool = False
+
+    def add_accusation(self, accusation: Accusation) -> None:
+        self.accusations[accusation.accuser] = accusation
+        self.heard_by.pop(accusation.accuser, None)
+
+    def add_refutation(self, observer: str, reason: AccusationReason) -> None:
+        """Count an observer for the member, unless that observer upholds an accusation of another kind."""
+        accusation = self.accusations.get(observer)
+        if accusation is not None:
+            # Hearing a node does not disprove its losses, or the reverse.
+            accuses_of_losses = accusation.reason is AccusationReason.LOSSY
+            refutes_losses = reason is AccusationReason.LOSSY
+            if accuses_of_losses != refutes_losses:
+                return
+            del self.accusations[observer]
+        self.heard_by[observer] = None
 
     def count(self, reason: AccusationReason) -> int:
         """The number of accusations with this reason."""
@@ -98,6 +114,16 @@ class ViewLeader:
     Every node has a ``ViewLeader``, because any node may be a leader. A proposal goes to three leaders, each with a
     different *rank*. A leader delays its decision by ``takeover_s`` times its rank, so normally only the leader of rank
     0 makes a view. The others get that view in time, and find nothing left to do.
+
+    For example, the member X crashes, and its observer A accuses it:
+
+    1. ``take`` makes X a ``Suspect``, and questions X and its other observers.
+    2. Their answers are further accusations (``take``) or refutations (``refute``). Each input recomputes ``due``.
+    3. At that time, the owner calls ``decide``, which removes X if it has not answered and has enough accusers.
+    4. The new view reaches the other leaders, whose ``view_changed`` drops the suspect.
+
+    Three kinds of work each have a deadline: joins and leaves, silent suspects, and lossy suspects. ``due`` is the
+    earliest of them, plus the delay for the rank.
     """
 
     def __init__(self, state: MembershipState, can_refute: Callable[[str, AccusationReason, str], bool]) -> None:
@@ -112,9 +138,10 @@ class ViewLeader:
         self.left: dict[str, Left] = {}
         self.suspects: dict[str, Suspect] = {}
         self.conflicts: dict[str, NameConflict] = {}
-        # This maps each refuted (accuser, accused) pair to the end and the length of its ``ACCUSER_BACKOFF`` backoff.
-        self._ignored_accusers: dict[tuple[str, str], tuple[float, float]] = {}
-        # The effective rank is the best proposed one, or ``LAST_RANK`` if other nodes should decide.
+        self._ignored_accusers = _IgnoredAccusers()
+        # The proposed rank is the lowest that a sender of the waiting changes has given this node. The effective rank
+        # sets the delay. It counts a non-member's proposal as ``LAST_RANK``. Each new view resets it: to the proposed
+        # rank if this node is still responsible, and otherwise to ``LAST_RANK``.
         self._proposed_rank = 0
         self._effective_rank = 0
         # The oldest waiting ``Alive`` or ``Left`` has been waiting since this time.
@@ -135,80 +162,15 @@ class ViewLeader:
                 self._take_left(statement)
             else:
                 self._take_accusation(statement)
-        self._proposed_rank = rank if was_empty else min(rank, self._proposed_rank)
-        is_member = sender in self.state.view.members
         # A sender that is not a member has another view. Act last, because a view made here would diverge from it.
-        rank = rank if is_member else max(rank, LAST_RANK)
-        self._effective_rank = rank if was_empty else min(rank, self._effective_rank)
+        effective_rank = rank if sender in self.state.view.members else max(rank, LAST_RANK)
+        if was_empty:
+            self._proposed_rank = rank
+            self._effective_rank = effective_rank
+        else:
+            self._proposed_rank = min(rank, self._proposed_rank)
+            self._effective_rank = min(effective_rank, self._effective_rank)
         self._schedule_decision()
-
-    def refute(self, sender: str, refutation: Refutation) -> None:
-        """Process a refutation by an observer that hears the accused, or by the accused itself."""
-        conflict = self.conflicts.get(refutation.node_id)
-        if conflict is not None and sender == refutation.node_id:
-            self._resolve_conflict(conflict, refutation.incarnation)
-        suspect = self.suspects.get(refutation.node_id)
-        if suspect is None:
-            return
-        if (suspect.alive.incarnation, suspect.alive.life) != (refutation.incarnation, refutation.life):
-            return
-        if sender == refutation.node_id:
-            suspect.is_refuted = True
-        elif self.state.is_observer(sender, refutation.node_id):
-            accusation = suspect.accusations.get(sender)
-            # An observer withdraws only an accusation of the same kind: hearing a node does not disprove its losses.
-            refutes_losses = refutation.reason is AccusationReason.LOSSY
-            if accusation is None or (accusation.reason is AccusationReason.LOSSY) == refutes_losses:
-                suspect.accusations.pop(sender, None)
-                suspect.heard_by[sender] = None
-        self._schedule_decision()
-
-    def view_changed(self) -> None:
-        """Continue after a change of the view: keep unfinished work, as far as this node is still a leader.
-
-        A node that is no longer a leader keeps joins and leaves, but is the last to act on them.
-        """
-        state = self.state
-        self.alive = {node_id: alive for node_id, alive in self.alive.items() if state.is_new(alive)}
-        self.left = {node_id: left for node_id, left in self.left.items() if self._is_from_member(left)}
-        self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in self.alive}
-        is_leader = state.view.is_small_mesh or state.own.node_id in state.view.leaders()
-        self.suspects = {
-            node_id: suspect
-            for node_id, suspect in self.suspects.items()
-            if is_leader and self._is_still_in_view(suspect)
-        }
-        self._effective_rank = self._proposed_rank if self._is_responsible(is_leader=is_leader) else LAST_RANK
-        self._first_at = state.now if self.alive or self.left else FOREVER
-        self._schedule_decision()
-
-    def _is_responsible(self, *, is_leader: bool) -> bool:
-        """Whether the present view makes this node one of those that should decide about the waiting changes."""
-        view = self.state.view
-        if view.is_small_mesh:
-            return True
-        if self.alive and self.state.own.node_id in view.registrars():
-            return True
-        return is_leader and bool(self.suspects or self.left)
-
-    def restart(self) -> None:
-        """Forget accusations after this process did not run for a while: they may be outdated.
-
-        Joins and leaves are kept: otherwise a leader that is always late would never admit a node.
-        """
-        self.suspects.clear()
-        for node_id in self.conflicts:
-            # The member may have answered in the meantime. It is asked again when the claim is repeated.
-            self.alive.pop(node_id, None)
-        self.conflicts.clear()
-        if not self.alive and not self.left:
-            self._first_at = FOREVER
-        self._schedule_decision()
-
-    def _is_still_in_view(self, suspect: Suspect) -> bool:
-        """Whether the suspect is still a member, in the accused incarnation and life."""
-        alive = suspect.alive
-        return self.state.is_current_life(alive.node_id, alive.incarnation, alive.life)
 
     def _take_alive(self, sender: str, alive: Alive) -> None:
         """Queue a valid new statement for the next view. If it claims a member's name, query that member first."""
@@ -286,8 +248,7 @@ class ViewLeader:
         is_new = suspect is None
         if suspect is None:
             suspect = self.suspects[node_id] = Suspect(state.view.members[node_id], state.now)
-        suspect.accusations[accusation.accuser] = accusation
-        suspect.heard_by.pop(accusation.accuser, None)
+        suspect.add_accusation(accusation)
         if is_new:
             self._question_observers(suspect, accusation)
 
@@ -296,8 +257,9 @@ class ViewLeader:
         state = self.state
         if not state.is_current_life(accusation.node_id, accusation.incarnation, accusation.life):
             return False
-        until, _ = self._ignored_accusers.get((accusation.accuser, accusation.node_id), (0.0, 0.0))
-        return until <= state.now and state.is_observer(accusation.accuser, accusation.node_id)
+        if self._ignored_accusers.is_ignored(accusation.accuser, accusation.node_id, state.now):
+            return False
+        return state.is_observer(accusation.accuser, accusation.node_id)
 
     def _question_observers(self, suspect: Suspect, accusation: Accusation) -> None:
         """Ask the accused and its other observers whether it is alive. This node may be one of those observers."""
@@ -311,6 +273,22 @@ class ViewLeader:
             elif observer != accusation.accuser:
                 state.send(observer, ask)
         state.send(alive.node_id, ask)
+
+    def refute(self, sender: str, refutation: Refutation) -> None:
+        """Process a refutation by an observer that hears the accused, or by the accused itself."""
+        conflict = self.conflicts.get(refutation.node_id)
+        if conflict is not None and sender == refutation.node_id:
+            self._resolve_conflict(conflict, refutation.incarnation)
+        suspect = self.suspects.get(refutation.node_id)
+        if suspect is None:
+            return
+        if (suspect.alive.incarnation, suspect.alive.life) != (refutation.incarnation, refutation.life):
+            return
+        if sender == refutation.node_id:
+            suspect.is_refuted = True
+        elif self.state.is_observer(sender, refutation.node_id):
+            suspect.add_refutation(sender, refutation.reason)
+        self._schedule_decision()
 
     # -- when to decide ------------------------------------------------------------------------------------------------
 
@@ -361,8 +339,7 @@ class ViewLeader:
         if suspect.is_refuted:
             return suspect.opened_at
         observers = self.state.asked_observers(suspect.alive.node_id)
-        missing = sum(1 for name in observers if name not in suspect.accusations and name not in suspect.heard_by)
-        if missing:
+        if not all(name in suspect.accusations or name in suspect.heard_by for name in observers):
             return suspect.opened_at + settings.ask_wait_s
         has_ended = suspect.count(AccusationReason.ENDED) >= self.state.quorum(suspect.alive.node_id)
         return suspect.opened_at + settings.ask_wait_s * (ENDED_SHARE if has_ended else SILENT_SHARE)
@@ -376,7 +353,7 @@ class ViewLeader:
     # -- the decision --------------------------------------------------------------------------------------------------
 
     def decide(self) -> tuple[list[Alive], list[Departure]]:
-        """Return the changes that are due: the statements to put into the next view, and the departures from it."""
+        """Remove and return the changes that are due: the statements for the next view, and the departures from it."""
         state = self.state
         decided = self._due_suspects()
         dropped: dict[str, Departure] = {
@@ -467,10 +444,74 @@ class ViewLeader:
             if node_id in dropped or len(suspect.accusations) >= quorum or not was_contradicted:
                 continue
             for accuser in suspect.accusations:
-                _, last_s = self._ignored_accusers.get((accuser, node_id), (0.0, 0.0))
-                backoff_s = ACCUSER_BACKOFF.longer(last_s)
-                if len(self._ignored_accusers) < MAX_IGNORED_ACCUSERS:
-                    self._ignored_accusers[(accuser, node_id)] = (now + backoff_s, backoff_s)
+                self._ignored_accusers.back_off(accuser, node_id, now)
+
+    # -- dropping outdated work ----------------------------------------------------------------------------------------
+
+    def view_changed(self) -> None:
+        """Continue after a change of the view: keep unfinished work, as far as this node is still a leader.
+
+        A node that is no longer a leader keeps joins and leaves, but is the last to act on them.
+        """
+        state = self.state
+        self.alive = {node_id: alive for node_id, alive in self.alive.items() if state.is_new(alive)}
+        self.left = {node_id: left for node_id, left in self.left.items() if self._is_from_member(left)}
+        self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in self.alive}
+        is_leader = state.view.is_small_mesh or state.own.node_id in state.view.leaders()
+        self.suspects = {
+            node_id: suspect
+            for node_id, suspect in self.suspects.items()
+            if is_leader and self._is_still_in_view(suspect)
+        }
+        self._effective_rank = self._proposed_rank if self._is_responsible(is_leader=is_leader) else LAST_RANK
+        self._first_at = state.now if self.alive or self.left else FOREVER
+        self._schedule_decision()
+
+    def _is_responsible(self, *, is_leader: bool) -> bool:
+        """Whether the present view makes this node one of those that should decide about the waiting changes."""
+        view = self.state.view
+        if view.is_small_mesh:
+            return True
+        if self.alive and self.state.own.node_id in view.registrars():
+            return True
+        return is_leader and bool(self.suspects or self.left)
+
+    def restart(self) -> None:
+        """Forget accusations after this process did not run for a while: they may be outdated.
+
+        Joins and leaves are kept: otherwise a leader that is always late would never admit a node.
+        """
+        self.suspects.clear()
+        for node_id in self.conflicts:
+            # The member may have answered in the meantime. It is asked again when the claim is repeated.
+            self.alive.pop(node_id, None)
+        self.conflicts.clear()
+        if not self.alive and not self.left:
+            self._first_at = FOREVER
+        self._schedule_decision()
+
+    def _is_still_in_view(self, suspect: Suspect) -> bool:
+        """Whether the suspect is still a member, in the accused incarnation and life."""
+        alive = suspect.alive
+        return self.state.is_current_life(alive.node_id, alive.incarnation, alive.life)
+
+
+class _IgnoredAccusers:
+    """Remembers whose accusations of which node are ignored. Each further refutation makes that last longer."""
+
+    def __init__(self) -> None:
+        # Both have the same keys: the accuser and the accused.
+        self._until: dict[tuple[str, str], float] = {}
+        self._backoff_s: dict[tuple[str, str], float] = {}
+
+    def is_ignored(self, accuser: str, accused: str, now: float) -> bool:
+        return now < self._until.get((accuser, accused), 0.0)
+
+    def back_off(self, accuser: str, accused: str, now: float) -> None:
+        backoff_s = ACCUSER_BACKOFF.longer(self._backoff_s.get((accuser, accused), 0.0))
+        if len(self._until) < MAX_IGNORED_ACCUSERS:
+            self._until[accuser, accused] = now + backoff_s
+            self._backoff_s[accuser, accused] = backoff_s
 
 
 # -- proposing changes -------------------------------------------------------------------------------------------------

@@ -9,13 +9,9 @@ Each decision is signed on this machine, and stored beside its keys. The nodes t
   the root CA.
 - A ruling's *subject* identifies the machine's keys, either by their hash (the *holder*) or by the shorter
   *fingerprint* that users see. ``KeyNames`` holds both.
-- A *release* is an amendment that cancels the certificates for a name, so that another machine can have that name.
-- An *order* (``PolicyOrder``) is a policy's text with a number. Nodes enforce the order with the highest number.
-- A policy's number is ``term * TERM_SIZE + position``. The *position* orders the policies within a *term*. The root CA
-  begins a new term when it ends a delegation, so that the former delegate's policies become void.
 
-The ``Authority`` signs, ``Rulings`` stores the book and the policy, and the ``Inventory`` lists the mesh's machines and
-invitations. An invitation's *label* is the id that users see.
+``Administration`` checks each request, and decides which rulings it needs. ``_PolicySequence`` numbers the policies,
+and ``_DecisionWriter`` signs and stores both. The ``Inventory`` lists the mesh's machines and invitations.
 """
 
 from __future__ import annotations
@@ -67,6 +63,8 @@ from zmesh.security.protocol.rulings import (
 )
 from zmesh.security.rulings_file import Rulings, encode_ruling, signed_part, signer_of
 
+# A ruling must outlast any certificate for its keys, even one from the last day of a delegation.
+_RULING_LIFE_MS: Final = DELEGATION_LIFE_MS + NODE_LIFE_MS
 MAX_NAMES_IN_ERROR: Final = 10
 ROOT_CA_ONLY: Final = (
     "this needs the root CA key: run the command on the machine that created the mesh, or on one where the key was "
@@ -95,6 +93,12 @@ class Outcome(Struct, frozen=True):
     """The nodes on which the change has taken effect. Only a running node can report this."""
     policy: PolicyOrder | None = None
     """Ending a delegation makes the root CA sign the enforced policy again. This is that policy before the change."""
+
+    # The first ruling is the change that was asked for, and any others are its consequences. It is one of these:
+    #
+    #     a release of a name     from ``forget``
+    #     an amendment            from ``set_roles`` or ``withdraw``
+    #     a change of standing    from ``revoke``, ``reinstate``, ``give_authority`` or ``take_authority``
 
     def concerns(self, machine: str) -> bool:
         """Return whether this machine must receive the change before the change counts as complete."""
@@ -157,8 +161,9 @@ class Administration:
         self._authority = authority
         self._rulings = rulings
         self._own_names = own
-        self._name = own[0] if own else ""
         self._inventory = inventory
+        self._writer = _DecisionWriter(authority, rulings, own_name=own[0] if own else "")
+        self._policies = _PolicySequence(authority, rulings, self._writer)
 
     @property
     def _is_delegate(self) -> bool:
@@ -182,6 +187,26 @@ class Administration:
         withdrawn, because whoever has it could join with them again under new keys.
         """
         members = self._verified_members(certificates)
+        name, subject = self._machine_to_revoke(who, members, now_ms)
+
+        # If the machine was a delegate, void its policies, but keep its other decisions in force.
+        signer = _keys_of_subject(subject)
+        policy = None
+        if self._policies.may_have_live_policies(signer):
+            policy = self._policies.void_policies_of(signer, now_ms)
+        reissued = self._reissue_rulings_of(signer)
+        ruling = self._writer.issue_standing(subject, Standing.REVOKED, name, now_ms)
+        outcome = Outcome((ruling, *reissued), self._members_certified_only_by(signer, members), policy=policy)
+        try:
+            withdrawal = self._withdraw_invitations_known_to(subject, now_ms)
+        except KeystoreError as error:
+            warning = f"the machine's invitations could not be checked, so review 'zmesh invite --list': {error}"
+            return replace(outcome, warnings=(warning,))
+        rulings = outcome.rulings + withdrawal.rulings
+        return replace(outcome, rulings=rulings, withdrawn=withdrawal.withdrawn, warnings=withdrawal.warnings)
+
+    def _machine_to_revoke(self, who: str, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
+        """Return the machine's name and subject. Raises ``UsageError`` unless this CA may revoke it."""
         name, subject = self._find_machine(who, members, now_ms)
         if self._is_this_machine(_machine_of(name)):
             raise UsageError(
@@ -194,21 +219,15 @@ class Administration:
             reinstated = self._find_reinstatement(name)
             if reinstated is None:
                 raise UsageError(f"{name or who} is already revoked: `zmesh reinstate {name or who}` undoes that")
-            subject = reinstated.subject
-        elif standing is Standing.AUTHORITY and self._is_delegate:
+            return name, reinstated.subject
+        if standing is Standing.AUTHORITY and self._is_delegate:
             raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
+        return name, subject
 
-        # If the machine was a delegate, void its policies, but keep its other decisions in force.
-        signer = _keys_of_subject(subject)
-        policy = self._void_policies(signer, now_ms) if self._may_have_live_policies(signer) else None
-        reissued = self._reissue_rulings_of(signer)
-        ruling = self._issue_ruling(subject, Standing.REVOKED, name, now_ms)
-        outcome = Outcome((ruling, *reissued), self._members_certified_only_by(signer, members), policy=policy)
-        try:
-            return self._withdraw_invitations_known_to(subject, outcome, now_ms)
-        except KeystoreError as error:
-            warning = f"the machine's invitations could not be checked, so review 'zmesh invite --list': {error}"
-            return replace(outcome, warnings=(warning,))
+    def _find_reinstatement(self, name: str) -> Ruling | None:
+        """Return a ruling in force that makes a machine of this name a plain member, if there is one."""
+        members = (ruling for ruling in self._rulings.in_force() if ruling.standing is Standing.MEMBER)
+        return next((ruling for ruling in members if name and ruling.name == name), None)
 
     def reinstate(self, who: str, now_ms: int) -> Outcome:
         """Take back a revocation, by the name or fingerprint that ``revoked`` lists."""
@@ -228,12 +247,7 @@ class Administration:
                 f"`zmesh reinstate {key_label(ruling)}` ({show_time(ruling.at_ms)})" for ruling in found
             )
             raise UsageError(f"{len(found)} revoked machines are named {who}: choose which to reinstate: {choices}")
-        return Outcome((self._issue_ruling(found[0].subject, Standing.MEMBER, found[0].name, now_ms),))
-
-    def _find_reinstatement(self, name: str) -> Ruling | None:
-        """Return a ruling in force that makes a machine of this name a plain member, if there is one."""
-        members = (ruling for ruling in self._rulings.in_force() if ruling.standing is Standing.MEMBER)
-        return next((ruling for ruling in members if name and ruling.name == name), None)
+        return Outcome((self._writer.issue_standing(found[0].subject, Standing.MEMBER, found[0].name, now_ms),))
 
     def revoked(self) -> list[Ruling]:
         """The revocations in force."""
@@ -298,19 +312,7 @@ class Administration:
                 until_ms = max(until_ms, earlier.until_ms)
         else:
             until_ms = now_ms + NODE_LIFE_MS
-        # Like every amendment, the release is carried in ``certificate``, and the standing is only a placeholder.
-        ruling = Ruling(
-            mesh_id=self._authority.mesh_id,
-            subject=release.subject,
-            number=max(now_ms, self._rulings.next_number(release.subject)),
-            standing=Standing.MEMBER,
-            name=f"{name}/released",
-            by=self._name,
-            at_ms=now_ms,
-            until_ms=until_ms,
-            certificate=msgspec.msgpack.encode(release),
-        )
-        return self._sign_and_store(ruling)
+        return self._writer.issue_release(release, f"{name}/released", now_ms, until_ms)
 
     def _warnings_about_vote(self, name: str) -> tuple[str, ...]:
         # The ruling is already stored, so a failure to read the voters must not fail the command.
@@ -343,21 +345,20 @@ class Administration:
             # Truncate the input, because it may contain part of a secret.
             shown = label[: 2 * LABEL_DIGITS]
             raise UnknownNode(f"unknown invitation {shown!r} (open invitations: {present})")
-        return self._withdraw([found], Outcome(rulings=()), now_ms)
+        return self._withdraw([found], now_ms)
 
-    def _withdraw(self, invitations: Sequence[InvitationStatus], outcome: Outcome, now_ms: int) -> Outcome:
-        """Withdraw the invitations, and return a copy of ``outcome`` that includes the withdrawals."""
+    def _withdraw(self, invitations: Sequence[InvitationStatus], now_ms: int) -> Outcome:
         rulings = [
-            self._issue_amendment(Amendment.withdrawing(invitation.id), f"invitation/{invitation.id}", now_ms)
+            self._writer.issue_amendment(Amendment.withdrawing(invitation.id), f"invitation/{invitation.id}", now_ms)
             for invitation in invitations
         ]
         for invitation in invitations:
             self._authority.end_invitation(invitation.id, now_ms)
         withdrawn = tuple(replace(invitation, is_withdrawn=True, is_open=False) for invitation in invitations)
-        return replace(outcome, rulings=(*outcome.rulings, *rulings), withdrawn=withdrawn)
+        return Outcome(tuple(rulings), withdrawn=withdrawn)
 
-    def _withdraw_invitations_known_to(self, subject: bytes, outcome: Outcome, now_ms: int) -> Outcome:
-        """Withdraw the open invitations that a machine has used, and add them to ``outcome``.
+    def _withdraw_invitations_known_to(self, subject: bytes, now_ms: int) -> Outcome:
+        """Withdraw the open invitations that a machine has used.
 
         If it is unknown how the machine has joined, withdraw every invitation whose list of users is incomplete.
         """
@@ -380,14 +381,15 @@ class Administration:
         other_cas = [
             delegation.name for delegation in ca_rulings(self._rulings) if delegation.name not in self._own_names
         ]
+        outcome = self._withdraw(known, now_ms)
         if other_cas and not used:
             warning = (
                 f"the invitation that the revoked machine joined with is not known here. If {' or '.join(other_cas)} "
                 "issued a multi-use invitation and runs an older version of zmesh, that invitation still admits "
                 "machines until it expires"
             )
-            outcome = replace(outcome, warnings=(warning,))
-        return self._withdraw(known, outcome, now_ms)
+            return replace(outcome, warnings=(warning,))
+        return outcome
 
     def _inventory_records(self, now_ms: int) -> InventoryRecords:
         return self._inventory._records(now_ms) if self._inventory is not None else InventoryRecords()
@@ -422,7 +424,7 @@ class Administration:
         # into the next certificate, so they must include that mark.
         is_marked = any(entry.holder == subject and is_ephemeral(entry.certificate) for entry in records.machines)
         stored = with_ephemeral_mark(roles) if is_marked else tuple(roles)
-        ruling = self._issue_amendment(Amendment.setting_roles(subject, stored), f"{name}/roles", now_ms)
+        ruling = self._writer.issue_amendment(Amendment.setting_roles(subject, stored), f"{name}/roles", now_ms)
         return Outcome((ruling,), warnings=(*role_warnings(roles, named_roles(self._rulings)), *warnings))
 
     def _warnings_about_rejoining(
@@ -437,18 +439,6 @@ class Administration:
             for invitation in self._invitations(records, now_ms)
             if invitation.is_open and invitation.id in used and set(invitation.roles) != set(roles)
         ]
-
-    def _issue_amendment(self, amendment: Amendment, name: str, now_ms: int) -> Ruling:
-        """Sign an amendment, and store it as a ruling.
-
-        Its number is a timestamp, so that the later decision wins if two CAs decide during a partition.
-
-        A ruling has no field for an amendment, so the encoded amendment goes into ``certificate``. The standing MEMBER
-        is only a placeholder.
-        """
-        content = msgspec.msgpack.encode(amendment)
-        number = max(now_ms, self._rulings.next_number(amendment.subject))
-        return self._issue_ruling(amendment.subject, Standing.MEMBER, name, now_ms, content, number)
 
     # -- delegating the authority --------------------------------------------------------------------------------------
 
@@ -467,12 +457,15 @@ class Administration:
         if roles is not None:
             # Sign the roles again, because only the root CA may set the roles of a CA machine.
             protected.append(
-                self._issue_amendment(Amendment.setting_roles(member.machine.holder, roles), f"{name}/roles", now_ms)
+                self._writer.issue_amendment(
+                    Amendment.setting_roles(member.machine.holder, roles), f"{name}/roles", now_ms
+                )
             )
         # An earlier version may have ended this machine's last delegation, without voiding its policies.
-        is_former = not self._rulings.is_authority(member.machine) and self._may_have_live_policies(member.machine)
-        policy = self._void_policies(member.machine, now_ms) if is_former else None
-        ruling = self._issue_ruling(member.machine.holder, Standing.AUTHORITY, name, now_ms, certificate)
+        policy = None
+        if not self._rulings.is_authority(member.machine) and self._policies.may_have_live_policies(member.machine):
+            policy = self._policies.void_policies_of(member.machine, now_ms)
+        ruling = self._writer.issue_standing(member.machine.holder, Standing.AUTHORITY, name, now_ms, certificate)
         return Outcome((ruling, *protected), policy=policy)
 
     def _eligible_delegate(self, name: str, members: Mapping[str, _Member]) -> _Member:
@@ -492,7 +485,7 @@ class Administration:
         """Rule that this machine's nodes hold the authority, so that no delegated CA can revoke them."""
         own = [members[name] for name in self._own_names if name in members and _is_machine_name(name)]
         return [
-            self._issue_ruling(member.machine.holder, Standing.AUTHORITY, member.verified.name, now_ms)
+            self._writer.issue_standing(member.machine.holder, Standing.AUTHORITY, member.verified.name, now_ms)
             for member in own
             if self._rulings.ruling_on(member.machine) is None
         ]
@@ -509,9 +502,9 @@ class Administration:
             raise UsageError(f"{name!r} is not a delegated CA (delegated CAs: {present})")
         members = self._verified_members(certificates)
         signer = _keys_of_subject(found.subject)
-        policy = self._void_policies(signer, now_ms)
+        policy = self._policies.void_policies_of(signer, now_ms)
         reissued = self._reissue_rulings_of(signer)
-        ruling = self._issue_ruling(found.subject, Standing.MEMBER, name, now_ms)
+        ruling = self._writer.issue_standing(found.subject, Standing.MEMBER, name, now_ms)
         return Outcome((ruling, *reissued), self._members_certified_only_by(signer, members), policy=policy)
 
     # -- cleaning up after a delegation --------------------------------------------------------------------------------
@@ -527,70 +520,10 @@ class Administration:
         ]
         in_force = self._rulings.in_force()
         return [
-            self._sign_and_store(signed.ruling)
+            self._writer.write_ruling(signed.ruling)
             for signed in theirs
             if signed.ruling in in_force and self._is_allowed_for_delegate(signed.ruling)
         ]
-
-    def _may_have_live_policies(self, keys: KeyNames) -> bool:
-        """Whether ``keys`` may have signed a policy that no later term has voided. Always False on a delegate."""
-        if self._is_delegate:
-            return False
-        policy = self._rulings.policy
-        if policy is not None and policy.signer is not None and _are_same_keys(policy.signer, keys):
-            return True
-        ruling = self._rulings.ruling_on(keys)
-        if ruling is None:
-            return False
-        if ruling.standing is Standing.AUTHORITY:
-            return True
-        # The ruling may have ended a delegation. Its policies are void only if a new term was begun for that reason.
-        return not term_starts(self._rulings.book(), keys)
-
-    def _void_policies(self, delegate: KeyNames, now_ms: int) -> PolicyOrder | None:
-        """Begin a new term, which voids a delegate's policies, and sign the current policy again with the root CA key.
-
-        Returns the enforced policy as it was signed before, or None if there is none to carry over.
-        """
-        current = self._rulings.policy
-        current_number = current.order.number if current is not None else 0
-        term_start = self._start_of_next_term(current_number)
-        self._begin_term(term_start, delegate.holder, now_ms)
-        # A policy with the highest possible number cannot be signed again with a higher one.
-        if current is None or current_number == MAX_NUMBER:
-            return None
-
-        # An order that enforces nothing (a removed policy, or a dry run) stays in its old term. In the new term it
-        # would outrank, and so lift, restrictions that this machine has not heard of.
-        enforced, _ = texts_of(current.order)
-        new_number = current_number + 1
-        if enforced:
-            new_number = max(term_start, new_number)
-        self._sign_policy(replace(current.order, number=new_number, by=self._name, at_ms=now_ms))
-
-        signed_by = current.order.by if current.signer is None else self._rulings.name_of(current.signer)
-        return replace(current.order, text=enforced, by=signed_by) if enforced else None
-
-    def _start_of_next_term(self, policy_number: int) -> int:
-        """Return the number at which the next term begins, given the number of the current policy.
-
-        The position is kept: after a policy at position 700 of term 2, term 3 begins at position 700. This records
-        which policies the root CA knew when it began the term.
-        """
-        term = current_term(self._rulings.book())
-        # A number at the very top of the range is ignored, because delegates could not sign in the term after it.
-        if policy_number < MAX_DELEGATE_NUMBER:
-            term = max(term, term_of(policy_number))
-        return (term + 1) * TERM_SIZE + position_of(policy_number)
-
-    def _begin_term(self, start: int, delegate: bytes, now_ms: int) -> None:
-        """Sign the ruling that begins a term at the policy number ``start``.
-
-        ``delegate`` is the key hash of the machine whose policies become void, or b"" if there is none.
-        """
-        amendment = Amendment.beginning_policy_term(term_of(start), former_ca=delegate)
-        content = msgspec.msgpack.encode(amendment)
-        self._issue_ruling(amendment.subject, Standing.MEMBER, "policy/term", now_ms, content, number=start)
 
     def _is_allowed_for_delegate(self, ruling: Ruling) -> bool:
         """Whether a delegated CA may make this ruling. It may neither begin a term, nor set the roles of a CA."""
@@ -627,86 +560,30 @@ class Administration:
         what the new one would decide differently. An empty text then ends the dry run. ``present`` has the names of the
         nodes that are up.
         """
-        text = self._text_to_sign(text, present, now_ms)
-        current = self._rulings.policy
-        book = self._rulings.book()
-        # A real change gets a number that is based on the time. A dry run gets only the next number: its order repeats
-        # the enforced policy, and must not outrank a replacement that another CA has signed meanwhile.
-        number = current.order.number + 1 if current is not None else 1
-        if not is_observed:
-            number = self._allocate_policy_number(number, book, now_ms)
-        elif current is not None:
-            in_force = self._text_to_keep_enforcing(current, book)
-            if in_force:
-                # One order must hold both policies. Its text is the present policy, with the observed one as a comment
-                # (``dry_run.py``). Nodes must enforce that text, so the order itself is not marked as observed.
-                text = join_texts(in_force, text) if text else in_force
-                is_observed = False
-        order = PolicyOrder(self._authority.mesh_id, number, text, is_observed and bool(text), self._name, now_ms)
-        return self._sign_policy(order)
+        checked_text = self._text_to_sign(text, present, now_ms)
+        if is_observed:
+            return self._policies.observe(checked_text, now_ms)
+        return self._policies.enforce(checked_text, now_ms)
 
     def _text_to_sign(self, text: bytes | str, present: Collection[str], now_ms: int) -> bytes:
         """Validate a user's policy, and convert it to a form that nodes of all versions can parse."""
-        if isinstance(text, str):
-            # Keep invalid characters, so that the parser reports them.
-            text = text.encode(errors="surrogatepass")
-        if not isinstance(text, bytes | bytearray):
-            raise UsageError(f"a policy must be the content of its file, as bytes or str, not {type(text).__name__}")
+        # Keep invalid characters, so that the parser reports them.
+        data = text.encode(errors="surrogatepass") if isinstance(text, str) else text
+        if not isinstance(data, bytes | bytearray):
+            raise UsageError(f"a policy must be the content of its file, as bytes or str, not {type(data).__name__}")
         # Drop an embedded dry run, because earlier versions show the observed policy as part of the file.
-        text, _ = split_text(text)
-        if text:
-            self._check_named_machines(read_policy(text), present, now_ms)
-            text = comment_out_new_rules(text)
-        return text
-
-    def _allocate_policy_number(self, number: int, book: RulingBook, now_ms: int) -> int:
-        """Return the number for a new policy. ``number`` is the one that follows the current policy's.
-
-        The position is at least the current time, so that a machine that was offline cannot give a later policy a lower
-        number.
-        """
-        # The numbers wrap around. ``terms.outranks`` says when a lower number can replace a higher one.
-        number %= MAX_NUMBER + 1
-        term = max(current_term(book), term_of(number))
-        number = term * TERM_SIZE + max(now_ms, position_of(number))
-        if term > current_term(book) and not self._is_delegate:
-            # Without a ruling that begins this term, no delegate could sign the next policy.
-            self._begin_term(number, delegate=b"", now_ms=now_ms)
-        return number
-
-    def _text_to_keep_enforcing(self, current: SignedPolicy, book: RulingBook) -> bytes:
-        """Return the text that stays in force during a dry run, or b"" if there is none. Raises ``UsageError``."""
-        enforced, _ = texts_of(current.order)
-        in_force = comment_out_new_rules(enforced)
-        if in_force and current.signer is not None and not is_valid(current, book):
-            raise UsageError(
-                f"the policy on this machine was signed by {self._rulings.name_of(current.signer)}, whose delegation "
-                "has ended, and a dry run would spread it to all nodes: run 'zmesh policy apply' first"
-            )
-        return in_force
+        main_text, _ = split_text(data)
+        if not main_text:
+            return main_text
+        self._check_named_machines(read_policy(main_text), present, now_ms)
+        return comment_out_new_rules(main_text)
 
     def carry_over_policy(self) -> PolicyOrder | None:
         """Internal. Sign this machine's last policy again if the root CA had missed it when it began a new term.
 
         The policy keeps its position, so it replaces only what it would have replaced in the earlier term.
         """
-        current = self._rulings.policy
-        if current is None:
-            return None
-        share = self._authority.share
-        own_certificate = share.certificate if share is not None else b""
-        _, signer = signer_of(own_certificate, *self._rulings.mesh)
-        book = self._rulings.book()
-        past = self._rulings.past_policies()
-        # Find this machine's policies that are newer than the current one by position, but belong to an earlier term.
-        own = {policy.order.number for policy in past if policy.signer == signer and is_valid(policy, book)}
-        term, position = divmod(current.order.number, TERM_SIZE)
-        for order in changes_among(policy.order for policy in past):
-            was_missed = term_of(order.number) < term and position_of(order.number) > position
-            if order.number in own and was_missed:
-                number = term * TERM_SIZE + position_of(order.number)
-                return self._sign_policy(replace(order, number=number, text=comment_out_new_rules(order.text)))
-        return None
+        return self._policies.carry_over()
 
     def _check_named_machines(self, policy: Policy, present: Collection[str], now_ms: int) -> None:
         """Raise ``PolicyError`` if the policy names a machine that never joined.
@@ -746,44 +623,6 @@ class Administration:
         ]
         if problems:
             raise PolicyError("policy.toml", problems[:MAX_PROBLEMS])
-
-    def _sign_policy(self, order: PolicyOrder) -> PolicyOrder:
-        self._store(sign_policy(order, self._authority.sign_ruling))
-        return order
-
-    # -- rulings -------------------------------------------------------------------------------------------------------
-
-    def _issue_ruling(
-        self, subject: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"", number: int = 0
-    ) -> Ruling:
-        """Sign and store a ruling about these keys. A ``number`` of 0 selects the next free number."""
-        return self._sign_and_store(
-            Ruling(
-                mesh_id=self._authority.mesh_id,
-                subject=subject,
-                number=number or self._rulings.next_number(subject),
-                standing=standing,
-                name=name,
-                by=self._name,
-                at_ms=now_ms,
-                # The ruling must outlast any certificate for these keys, even one from the last day of a delegation.
-                until_ms=now_ms + DELEGATION_LIFE_MS + NODE_LIFE_MS,
-                certificate=certificate,
-            )
-        )
-
-    def _sign_and_store(self, ruling: Ruling) -> Ruling:
-        self._store(encode_ruling(ruling, *self._authority.sign_ruling(signed_part(ruling))))
-        return ruling
-
-    def _store(self, signed: bytes) -> None:
-        added = self._rulings.merge([signed], _raise_violation)
-        if not added:
-            raise UsageError("this machine is no longer a delegated CA, so other nodes would reject this change")
-        try:
-            self._rulings.store()
-        except KeystoreError as error:
-            raise KeystoreError(f"the change was not made, because it cannot be stored: {error}") from None
 
     # -- finding a machine ---------------------------------------------------------------------------------------------
 
@@ -845,6 +684,223 @@ class Administration:
                     return entry.name, entry.holder
         # An unknown key has no name, but can still be revoked.
         return "", digest
+
+
+class _PolicySequence:
+    """Numbers the policies that this CA signs.
+
+    An *order* (``PolicyOrder``) is a policy's text with a number, and nodes obey the order with the highest number.
+    That number is ``term * TERM_SIZE + position``, so a later *term* outranks every *position* (see ``terms.py``).
+
+    Suppose that the enforced policy is at position 700 of term 2, and the time is 900:
+
+        method            term  position
+        enforce           2     900       the time, so that the latest policy of any CA wins
+        observe           2     701       the smallest step, so that a dry run displaces no policy of another CA
+        void_policies_of  3     701       the same text in a new term, above all that a former delegate has signed
+
+    Another CA may have signed a policy at position 800 of term 2, unknown to the root CA. The new term outranks that
+    policy too, so its signer calls ``carry_over``, which signs it again at position 800 of term 3.
+    """
+
+    def __init__(self, authority: Authority, rulings: Rulings, writer: _DecisionWriter) -> None:
+        self._authority = authority
+        self._rulings = rulings
+        self._writer = writer
+
+    def enforce(self, text: bytes, now_ms: int) -> PolicyOrder:
+        """Replace the enforced policy. An empty text removes it."""
+        # The numbers wrap around. ``terms.outranks`` says when a lower number can replace a higher one.
+        lowest = _number_after(self._rulings.policy) % (MAX_NUMBER + 1)
+        begun_term = current_term(self._rulings.book())
+        term = max(begun_term, term_of(lowest))
+        number = term * TERM_SIZE + max(now_ms, position_of(lowest))
+        if term > begun_term and self._authority.share is None:
+            # Without a ruling that begins this term, no delegate could sign the next policy.
+            self._writer.begin_term(number, delegate=b"", now_ms=now_ms)
+        return self._writer.issue_policy(number, text, now_ms, is_observed=False)
+
+    def observe(self, text: bytes, now_ms: int) -> PolicyOrder:
+        """Start a dry run beside the enforced policy. An empty text ends the dry run."""
+        current = self._rulings.policy
+        book = self._rulings.book()
+        number = _number_after(current)
+        in_force = self._text_to_keep_enforcing(current, book) if current is not None else b""
+        if not in_force:
+            return self._writer.issue_policy(number, text, now_ms, is_observed=bool(text))
+        # One order must hold both policies. Its text is the present policy, with the observed one as a comment
+        # (``dry_run.py``). Nodes must enforce that text, so the order itself is not marked as observed.
+        combined = join_texts(in_force, text) if text else in_force
+        return self._writer.issue_policy(number, combined, now_ms, is_observed=False)
+
+    def _text_to_keep_enforcing(self, current: SignedPolicy, book: RulingBook) -> bytes:
+        """Return the text that stays in force during a dry run, or b"" if there is none. Raises ``UsageError``."""
+        enforced, _ = texts_of(current.order)
+        in_force = comment_out_new_rules(enforced)
+        if in_force and current.signer is not None and not is_valid(current, book):
+            raise UsageError(
+                f"the policy on this machine was signed by {self._rulings.name_of(current.signer)}, whose delegation "
+                "has ended, and a dry run would spread it to all nodes: run 'zmesh policy apply' first"
+            )
+        return in_force
+
+    def may_have_live_policies(self, keys: KeyNames) -> bool:
+        """Whether ``keys`` may have signed a policy that no later term has voided. Always False on a delegate."""
+        if self._authority.share is not None:
+            return False
+        policy = self._rulings.policy
+        if policy is not None and policy.signer is not None and _are_same_keys(policy.signer, keys):
+            return True
+        ruling = self._rulings.ruling_on(keys)
+        if ruling is None:
+            return False
+        if ruling.standing is Standing.AUTHORITY:
+            return True
+        # The ruling may have ended a delegation. Its policies are void only if a new term was begun for that reason.
+        return not term_starts(self._rulings.book(), keys)
+
+    def void_policies_of(self, delegate: KeyNames, now_ms: int) -> PolicyOrder | None:
+        """Begin a new term, which voids a delegate's policies, and sign the current policy again with the root CA key.
+
+        Returns the enforced policy as it was signed before, or None if there is none to carry over.
+        """
+        current = self._rulings.policy
+        current_number = current.order.number if current is not None else 0
+        term_start = self._start_of_next_term(current_number)
+        self._writer.begin_term(term_start, delegate.holder, now_ms)
+        # A policy with the highest possible number cannot be signed again with a higher one.
+        if current is None or current_number == MAX_NUMBER:
+            return None
+
+        # An order that enforces nothing (a removed policy, or a dry run) stays in its old term. In the new term it
+        # would outrank, and so lift, restrictions that this machine has not heard of.
+        enforced, _ = texts_of(current.order)
+        new_number = current_number + 1
+        if enforced:
+            new_number = max(term_start, new_number)
+        self._writer.write_policy(replace(current.order, number=new_number, by=self._writer.own_name, at_ms=now_ms))
+
+        signed_by = current.order.by if current.signer is None else self._rulings.name_of(current.signer)
+        return replace(current.order, text=enforced, by=signed_by) if enforced else None
+
+    def _start_of_next_term(self, policy_number: int) -> int:
+        """Return the number at which the next term begins, given the number of the current policy.
+
+        The position is kept: after a policy at position 700 of term 2, term 3 begins at position 700. This records
+        which policies the root CA knew when it began the term.
+        """
+        term = current_term(self._rulings.book())
+        # A number at the very top of the range is ignored, because delegates could not sign in the term after it.
+        if policy_number < MAX_DELEGATE_NUMBER:
+            term = max(term, term_of(policy_number))
+        return (term + 1) * TERM_SIZE + position_of(policy_number)
+
+    def carry_over(self) -> PolicyOrder | None:
+        """Move this CA's last policy into the current term, if the root CA had missed it when it began that term."""
+        current = self._rulings.policy
+        if current is None:
+            return None
+        share = self._authority.share
+        own_certificate = share.certificate if share is not None else b""
+        _, signer = signer_of(own_certificate, *self._rulings.mesh)
+        book = self._rulings.book()
+        past = self._rulings.past_policies()
+        # Find this machine's policies that are newer than the current one by position, but belong to an earlier term.
+        own = {policy.order.number for policy in past if policy.signer == signer and is_valid(policy, book)}
+        term, position = divmod(current.order.number, TERM_SIZE)
+        for order in changes_among(policy.order for policy in past):
+            was_missed = term_of(order.number) < term and position_of(order.number) > position
+            if order.number in own and was_missed:
+                number = term * TERM_SIZE + position_of(order.number)
+                return self._writer.write_policy(replace(order, number=number, text=comment_out_new_rules(order.text)))
+        return None
+
+
+def _number_after(current: SignedPolicy | None) -> int:
+    return current.order.number + 1 if current is not None else 1
+
+
+class _DecisionWriter:
+    """Signs rulings and policies in this CA's name. Each is on the disk when its method returns.
+
+    Of two rulings with the same subject, the one with the higher number wins. A change of standing takes the next free
+    number. Amendments and releases take the time, so that the later decision wins if two CAs decide during a partition.
+    """
+
+    def __init__(self, authority: Authority, rulings: Rulings, own_name: str) -> None:
+        self._authority = authority
+        self._rulings = rulings
+        self.own_name = own_name
+
+    def issue_standing(
+        self, subject: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b""
+    ) -> Ruling:
+        """Rule that keys are revoked, a plain member's or a CA's. ``certificate`` is the delegation of a new CA."""
+        ruling = Ruling(
+            mesh_id=self._authority.mesh_id,
+            subject=subject,
+            number=self._rulings.next_number(subject),
+            standing=standing,
+            name=name,
+            by=self.own_name,
+            at_ms=now_ms,
+            until_ms=now_ms + _RULING_LIFE_MS,
+            certificate=certificate,
+        )
+        return self.write_ruling(ruling)
+
+    def issue_amendment(self, amendment: Amendment, name: str, now_ms: int) -> Ruling:
+        number = max(now_ms, self._rulings.next_number(amendment.subject))
+        return self._write_as_ruling(amendment, name, number, now_ms, until_ms=now_ms + _RULING_LIFE_MS)
+
+    def issue_release(self, release: NameRelease, name: str, now_ms: int, until_ms: int) -> Ruling:
+        number = max(now_ms, self._rulings.next_number(release.subject))
+        return self._write_as_ruling(release, name, number, now_ms, until_ms)
+
+    def begin_term(self, start: int, delegate: bytes, now_ms: int) -> None:
+        """Begin a term of policies at the policy number ``start``, which the ruling carries as its own number.
+
+        ``delegate`` is the key hash of the machine whose policies become void, or b"" if there is none.
+        """
+        amendment = Amendment.beginning_policy_term(term_of(start), former_ca=delegate)
+        self._write_as_ruling(amendment, "policy/term", start, now_ms, until_ms=now_ms + _RULING_LIFE_MS)
+
+    def issue_policy(self, number: int, text: bytes, now_ms: int, *, is_observed: bool) -> PolicyOrder:
+        return self.write_policy(PolicyOrder(self._authority.mesh_id, number, text, is_observed, self.own_name, now_ms))
+
+    def _write_as_ruling(
+        self, content: Amendment | NameRelease, name: str, number: int, now_ms: int, until_ms: int
+    ) -> Ruling:
+        # A ruling has no field for such content, so it goes into ``certificate``. The standing is only a placeholder.
+        ruling = Ruling(
+            mesh_id=self._authority.mesh_id,
+            subject=content.subject,
+            number=number,
+            standing=Standing.MEMBER,
+            name=name,
+            by=self.own_name,
+            at_ms=now_ms,
+            until_ms=until_ms,
+            certificate=msgspec.msgpack.encode(content),
+        )
+        return self.write_ruling(ruling)
+
+    def write_ruling(self, ruling: Ruling) -> Ruling:
+        self._store(encode_ruling(ruling, *self._authority.sign_ruling(signed_part(ruling))))
+        return ruling
+
+    def write_policy(self, order: PolicyOrder) -> PolicyOrder:
+        self._store(sign_policy(order, self._authority.sign_ruling))
+        return order
+
+    def _store(self, signed: bytes) -> None:
+        added = self._rulings.merge([signed], _raise_violation)
+        if not added:
+            raise UsageError("this machine is no longer a delegated CA, so other nodes would reject this change")
+        try:
+            self._rulings.store()
+        except KeystoreError as error:
+            raise KeystoreError(f"the change was not made, because it cannot be stored: {error}") from None
 
 
 @exported_from("zmesh.security")

@@ -126,9 +126,16 @@ class IssuedInvitation(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unk
     used_by: bytes = b""
     # Each admitted machine gets these roles. They include ``EPHEMERAL_MARK`` if the machines are ephemeral.
     roles: tuple[str, ...] = ()
-    # An invitation for three machines starts with 2. The first machine only sets ``used_by``, and each later one
-    # subtracts 1.
     further: int = 0
+
+    def count_use(self, holder: bytes) -> None:
+        """Admit a machine. The last machine may ask again without being counted twice.
+
+        For an invitation for three machines, ``(used_by, further)`` goes from (b"", 2) to (A, 2), (B, 1) and (C, 0).
+        """
+        if self.used_by not in (b"", holder):
+            self.further -= 1
+        self.used_by = holder
 
     def entry(self, invitation_id: bytes) -> InvitationEntry:
         """The invitation without its secret."""
@@ -148,6 +155,8 @@ class AuthorityRecords(StoredRecord, dict=True):
     # The id of the Raft store's group is empty until its founder is chosen.
     strong_group: bytes = b""
     strong_founder: str = ""
+
+    # The next two are mutable notes of one transaction. They are cached properties, because a field would be saved.
 
     @cached_property
     def new_fingerprints(self) -> dict[str, bytes]:
@@ -218,6 +227,12 @@ class AuthorityStore:
 
     `zmesh invite` changes it in one process while the node redeems invitations in another. So every change is a
     transaction under a file lock: read, change, write, and only then answer.
+
+    A transaction writes three files, in this order. Only a failure of the first one fails the transaction.
+
+    1. The ledger gets the changed ``AuthorityRecords``.
+    2. The inventory gets what the caller has appended to their ``inventory_changes``.
+    3. The audit log gets the differences from a snapshot that was taken at the start.
     """
 
     def __init__(self, directory: Path, lock_timeout_s: float = LOCK_TIMEOUT_S) -> None:
@@ -407,109 +422,7 @@ class Authority(HoldsSecrets):
     def __repr__(self) -> str:
         return f"Authority(mesh={self._mesh.name!r}, mesh_id={self.mesh_id!r})"
 
-    def issue(self, name: str, curve_public: bytes, signing_public: bytes, now_ms: int) -> bytes:
-        """Issue a certificate that is valid for a year. Returns its encoded chain. ``curve_public`` is Z85.
-
-        Raises ``NameTaken`` (a ``KeystoreError``) if the name belongs to other keys, and ``KeystoreError`` for a name
-        with a slash, which only a node may certify.
-        """
-        _check_name(name)
-        with self._store.transaction(now_ms) as records:
-            if not records.may_have(name, holder_of(curve_public, signing_public)):
-                raise NameTaken(f"the name {name!r} belongs to another machine of the mesh: choose another with --name")
-            return self._sign(records, name, curve_public, signing_public, now_ms, is_joining=True)
-
-    def web_authority(self) -> WebAuthority:
-        """The authority that certifies gateways for browsers. Raises ``KeystoreError`` without the root CA key."""
-        if self.share is not None:
-            raise KeystoreError(
-                f"only the machine that created the mesh {self._mesh.name!r} can issue browser certificates: run "
-                "'zmesh certificate' there"
-            )
-        return WebAuthority(self._signing_seed, self._mesh.name, self.mesh_id)
-
-    def renew(
-        self,
-        verified: VerifiedCertificate,
-        now_ms: int,
-        *,
-        is_revoked: Callable[[bytes], bool],
-        roles: Sequence[str] | None = None,
-    ) -> bytes:
-        """Issue a new chain for a member that has proved that it has the keys of this valid certificate.
-
-        ``roles`` replace those of the certificate. If two CAs have certified the same name, it may belong to other keys
-        here. This method then raises ``NameTaken``, unless ``is_revoked(holder)`` is true for those keys.
-        """
-        name = verified.name
-        holder = holder_of(verified.curve_public, verified.signing_public)
-        if roles is None:
-            roles = verified.roles
-        roles = without_ephemeral_mark(role for role in roles if role != AUTHORITY_ROLE)
-        if EPHEMERAL_MARK in verified.roles:
-            roles = (*roles, EPHEMERAL_MARK)
-        with self._store.transaction(now_ms) as records:
-            if not records.may_have(name, holder) and not is_revoked(records.certificates[name].holder):
-                raise NameTaken(f"the name {name!r} belongs to another machine of the mesh")
-            return self._sign(
-                records, name, verified.curve_public, verified.signing_public, now_ms, NODE_LIFE_MS, roles
-            )
-
-    def names(self) -> set[str]:
-        """The names that this machine has certified, for itself and others."""
-        return set(self.certified())
-
-    def certified(self) -> dict[str, IssuedCertificate]:
-        """The keys for which this machine has last certified each name."""
-        return self._store.read().certified()
-
-    def stamp(self) -> tuple[int, int]:
-        """A value that changes whenever this machine issues a certificate or an invitation."""
-        return self._store.stamp()
-
-    def inventory_records(self) -> InventoryRecords:
-        """Internal. The entries that this machine has stored in its inventory."""
-        return self._store.inventory.read()
-
-    def was_ephemeral(self, name: str, holder: bytes = b"") -> bool:
-        """Whether an ephemeral machine with other keys than these may still have a valid certificate for the name."""
-        listed = (
-            machine
-            for machine in self.inventory_records().machines
-            if machine.name == name and machine.holder != holder
-        )
-        is_in_inventory = any(is_ephemeral(machine.certificate) for machine in listed)
-        return is_in_inventory or self._store.former_names.may_contain(name)
-
-    def end_invitation(self, label: str, now_ms: int) -> None:
-        """Let an invitation of this machine expire now, so that its nodes of earlier versions refuse it too."""
-        with self._store.transaction(now_ms) as records:
-            for invitation_id, invitation in records.invitations.items():
-                if label_of(invitation_id) == label:
-                    invitation.expires_ms = min(invitation.expires_ms, now_ms - 1)
-
-    def sign_ruling(self, signed_part: bytes) -> tuple[bytes, bytes]:
-        """Sign a ruling. Returns the signature, and the certificate that goes with it."""
-        signature = SigningKey(self._signing_seed).sign(signed_part).signature
-        return signature, self.share.certificate if self.share is not None else b""
-
-    def give_share(
-        self, name: str, curve_public: bytes, signing_public: bytes, now_ms: int, roles: Sequence[str] = ()
-    ) -> bytes:
-        """Issue a certificate that makes a node a delegated CA, for five years. Needs the root CA key.
-
-        ``roles`` are the node's present roles, which it keeps.
-        """
-        kept = [role for role in roles if role != AUTHORITY_ROLE]
-        if len(kept) == MAX_ROLES:
-            raise UsageError(
-                f"{name} already has the maximum of {MAX_ROLES} roles, so {AUTHORITY_ROLE!r} cannot be added"
-            )
-        with self._store.transaction(now_ms) as records:
-            if not records.may_have(name, holder_of(curve_public, signing_public)):
-                raise NameTaken(f"the name {name!r} belongs to another machine of the mesh")
-            given = (AUTHORITY_ROLE, *kept)
-            return self._sign(records, name, curve_public, signing_public, now_ms, DELEGATION_LIFE_MS, given)
+    # -- admitting machines --------------------------------------------------------------------------------------------
 
     def create_invitation(
         self,
@@ -531,8 +444,7 @@ class Authority(HoldsSecrets):
         """
         _check_validity_and_addresses(valid_ms, MAX_EPHEMERAL_VALID_MS if ephemeral else MAX_VALID_MS, addresses)
         check_roles(roles)
-        if ephemeral:
-            roles = with_ephemeral_mark(roles)
+        stored_roles = with_ephemeral_mark(roles) if ephemeral else tuple(roles)
         max_machines = MAX_EPHEMERAL_MACHINES if ephemeral else MAX_MACHINES
         if not 1 <= machines <= max_machines:
             raise UsageError(f"an invitation can admit 1 to {max_machines} machines, not {machines}")
@@ -557,7 +469,7 @@ class Authority(HoldsSecrets):
             if free_name is not None:
                 self._free_name(records, free_name)
             issued = records.invitations[invitation.invitation_id] = IssuedInvitation(
-                invitation.secret, invitation.expires_ms, roles=tuple(roles), further=machines - 1
+                invitation.secret, invitation.expires_ms, roles=stored_roles, further=machines - 1
             )
             entry = replace(issued.entry(invitation.invitation_id), machines=machines, made_ms=now_ms)
             records.inventory_changes.append(InventoryRecords(invitations=(entry,)))
@@ -595,18 +507,21 @@ class Authority(HoldsSecrets):
         name_rules = names or NameRules()
         with self._store.transaction(now_ms) as records:
             invitation = self._redeem(records, request, holder, is_withdrawn, now_ms)
-
-            reserved = name_rules.named_by_policy() if EPHEMERAL_MARK in invitation.roles else frozenset()
-            name = _find_free_name(records, request.name, holder, is_taken, name_rules, reserved)
-            if name != request.name and needs_name and EPHEMERAL_MARK not in invitation.roles:
-                raise NameTaken(
-                    f"another machine in the mesh is named {request.name!r}: choose another name with --name, or omit "
-                    f"that option. If that machine is gone, run `zmesh forget {request.name}` on a CA machine. The "
-                    "join string is still valid"
-                )
+            if EPHEMERAL_MARK in invitation.roles:
+                reserved = name_rules.named_by_policy()
+                name = _find_free_name(records, request.name, holder, is_taken, name_rules, reserved)
+            else:
+                name = _find_free_name(records, request.name, holder, is_taken, name_rules, reserved=frozenset())
+                if needs_name and name != request.name:
+                    # An error abandons the transaction, so the use of the invitation is not saved.
+                    raise NameTaken(
+                        f"another machine in the mesh is named {request.name!r}: choose another name with --name, or "
+                        f"omit that option. If that machine is gone, run `zmesh forget {request.name}` on a CA "
+                        "machine. The join string is still valid"
+                    )
             name_rules.assign(name, holder, now_ms)
 
-            certificate = self._sign(
+            certificate = self._certify(
                 records,
                 name,
                 request.curve_public,
@@ -637,9 +552,7 @@ class Authority(HoldsSecrets):
             raise InvitationError(f"the invitation was withdrawn: {_CREATE_INVITATION}")
         if not self._has_redeemed(records, label, request.name, holder):
             check_unused(invitation, holder)
-            if invitation.used_by not in (b"", holder):
-                invitation.further -= 1
-            invitation.used_by = holder
+            invitation.count_use(holder)
         check_unexpired(invitation, now_ms)
         return invitation
 
@@ -658,18 +571,69 @@ class Authority(HoldsSecrets):
             return False
         return any(machine.holder == holder and label in machine.invitations for machine in machines)
 
-    def strong_founder(self, node_id: str, now_ms: int) -> tuple[bytes, str]:
-        """The id of the Raft group of the mesh's Raft store, and the node of this machine that founds it.
-
-        The first node that asks becomes the founder, so that two nodes cannot found two groups.
-        """
+    def end_invitation(self, label: str, now_ms: int) -> None:
+        """Let an invitation of this machine expire now, so that its nodes of earlier versions refuse it too."""
         with self._store.transaction(now_ms) as records:
-            if not records.strong_founder:
-                records.strong_group = os.urandom(GROUP_ID_BYTES)
-                records.strong_founder = node_id
-            return records.strong_group, records.strong_founder
+            for invitation_id, invitation in records.invitations.items():
+                if label_of(invitation_id) == label:
+                    invitation.expires_ms = min(invitation.expires_ms, now_ms - 1)
 
-    def _sign(
+    # -- signing -------------------------------------------------------------------------------------------------------
+
+    def issue(self, name: str, curve_public: bytes, signing_public: bytes, now_ms: int) -> bytes:
+        """Issue a certificate that is valid for a year. Returns its encoded chain. ``curve_public`` is Z85.
+
+        Raises ``NameTaken`` (a ``KeystoreError``) if the name belongs to other keys, and ``KeystoreError`` for a name
+        with a slash, which only a node may certify.
+        """
+        _check_name(name)
+        with self._store.transaction(now_ms) as records:
+            if not records.may_have(name, holder_of(curve_public, signing_public)):
+                raise NameTaken(f"the name {name!r} belongs to another machine of the mesh: choose another with --name")
+            return self._certify(records, name, curve_public, signing_public, now_ms, is_joining=True)
+
+    def renew(
+        self,
+        verified: VerifiedCertificate,
+        now_ms: int,
+        *,
+        is_revoked: Callable[[bytes], bool],
+        roles: Sequence[str] | None = None,
+    ) -> bytes:
+        """Issue a new chain for a member that has proved that it has the keys of this valid certificate.
+
+        ``roles`` replace those of the certificate. If two CAs have certified the same name, it may belong to other keys
+        here. This method then raises ``NameTaken``, unless ``is_revoked(holder)`` is true for those keys.
+        """
+        name = verified.name
+        holder = holder_of(verified.curve_public, verified.signing_public)
+        new_roles = _roles_after_renewal(verified, verified.roles if roles is None else roles)
+        with self._store.transaction(now_ms) as records:
+            if not records.may_have(name, holder) and not is_revoked(records.certificates[name].holder):
+                raise NameTaken(f"the name {name!r} belongs to another machine of the mesh")
+            return self._certify(
+                records, name, verified.curve_public, verified.signing_public, now_ms, NODE_LIFE_MS, new_roles
+            )
+
+    def give_share(
+        self, name: str, curve_public: bytes, signing_public: bytes, now_ms: int, roles: Sequence[str] = ()
+    ) -> bytes:
+        """Issue a certificate that makes a node a delegated CA, for five years. Needs the root CA key.
+
+        ``roles`` are the node's present roles, which it keeps.
+        """
+        kept = [role for role in roles if role != AUTHORITY_ROLE]
+        if len(kept) == MAX_ROLES:
+            raise UsageError(
+                f"{name} already has the maximum of {MAX_ROLES} roles, so {AUTHORITY_ROLE!r} cannot be added"
+            )
+        with self._store.transaction(now_ms) as records:
+            if not records.may_have(name, holder_of(curve_public, signing_public)):
+                raise NameTaken(f"the name {name!r} belongs to another machine of the mesh")
+            given = (AUTHORITY_ROLE, *kept)
+            return self._certify(records, name, curve_public, signing_public, now_ms, DELEGATION_LIFE_MS, given)
+
+    def _certify(
         self,
         records: AuthorityRecords,
         name: str,
@@ -693,10 +657,11 @@ class Authority(HoldsSecrets):
         # A machine that only renews its certificate here was admitted earlier, perhaps by another CA.
         is_admission = is_joining and records.certificates.get(name, FREED).holder != keys.holder
         admitted_ms = now_ms if is_admission else 0
+        serial = records.record(name, keys, not_after_ms)
         certificate = Certificate(
             mesh_id=self.mesh_id,
             name=name,
-            serial=records.record(name, keys, not_after_ms),
+            serial=serial,
             curve_key=z85_decode(curve_public),
             signing_key=signing_public,
             issuer=self.share.name if self.share is not None else AUTHORITY,
@@ -708,6 +673,59 @@ class Authority(HoldsSecrets):
         entry = MachineEntry(name, keys.holder, not_before_ms, not_after_ms, signed, admitted_ms)
         records.inventory_changes.append(InventoryRecords((entry,)))
         return signed
+
+    def sign_ruling(self, signed_part: bytes) -> tuple[bytes, bytes]:
+        """Sign a ruling. Returns the signature, and the certificate that goes with it."""
+        signature = SigningKey(self._signing_seed).sign(signed_part).signature
+        return signature, self.share.certificate if self.share is not None else b""
+
+    def web_authority(self) -> WebAuthority:
+        """The authority that certifies gateways for browsers. Raises ``KeystoreError`` without the root CA key."""
+        if self.share is not None:
+            raise KeystoreError(
+                f"only the machine that created the mesh {self._mesh.name!r} can issue browser certificates: run "
+                "'zmesh certificate' there"
+            )
+        return WebAuthority(self._signing_seed, self._mesh.name, self.mesh_id)
+
+    # -- the records ---------------------------------------------------------------------------------------------------
+
+    def names(self) -> set[str]:
+        """The names that this machine has certified, for itself and others."""
+        return set(self.certified())
+
+    def certified(self) -> dict[str, IssuedCertificate]:
+        """The keys for which this machine has last certified each name."""
+        return self._store.read().certified()
+
+    def stamp(self) -> tuple[int, int]:
+        """A value that changes whenever this machine issues a certificate or an invitation."""
+        return self._store.stamp()
+
+    def inventory_records(self) -> InventoryRecords:
+        """Internal. The entries that this machine has stored in its inventory."""
+        return self._store.inventory.read()
+
+    def was_ephemeral(self, name: str, holder: bytes = b"") -> bool:
+        """Whether an ephemeral machine with other keys than these may still have a valid certificate for the name."""
+        listed = (
+            machine
+            for machine in self.inventory_records().machines
+            if machine.name == name and machine.holder != holder
+        )
+        is_in_inventory = any(is_ephemeral(machine.certificate) for machine in listed)
+        return is_in_inventory or self._store.former_names.may_contain(name)
+
+    def strong_founder(self, node_id: str, now_ms: int) -> tuple[bytes, str]:
+        """The id of the Raft group of the mesh's Raft store, and the node of this machine that founds it.
+
+        The first node that asks becomes the founder, so that two nodes cannot found two groups.
+        """
+        with self._store.transaction(now_ms) as records:
+            if not records.strong_founder:
+                records.strong_group = os.urandom(GROUP_ID_BYTES)
+                records.strong_founder = node_id
+            return records.strong_group, records.strong_founder
 
 
 def numbered(name: str, first: int = 2) -> Iterator[str]:
@@ -752,6 +770,12 @@ def with_ephemeral_mark(roles: Sequence[str]) -> tuple[str, ...]:
     if len(roles) >= MAX_ROLES:
         raise UsageError(f"an ephemeral machine can have at most {MAX_ROLES - 1} roles")
     return (*roles, EPHEMERAL_MARK)
+
+
+def _roles_after_renewal(old: VerifiedCertificate, wanted: Sequence[str]) -> tuple[str, ...]:
+    """A renewal never grants the authority, and never changes whether a machine is ephemeral."""
+    roles = without_ephemeral_mark(role for role in wanted if role != AUTHORITY_ROLE)
+    return (*roles, EPHEMERAL_MARK) if EPHEMERAL_MARK in old.roles else roles
 
 
 def _check_request(request: EnrolRequest) -> bytes:

@@ -166,14 +166,15 @@ class AccessControl:
 
     def __init__(self, own: str, directory: Directory, roles_of: Callable[[str, bytes], tuple[str, ...]]) -> None:
         """``roles_of(node, certificate)`` checks the certificate, and returns its roles."""
+        self._own_node_id = own
+        self._directory = directory
+        self._roles_of = roles_of
         # A stored message may outlast the certificate of the ephemeral machine that sent it. This callback returns the
         # roles of such a certificate, which the message keeps unless the machine is revoked.
         # ``roles_of`` is only a default: the node replaces it with the result of ``former_roles``.
         self.former_roles_of = roles_of
         # This callback returns why a certificate was revoked, or "" if it was not.
         self.revocation_of: Callable[[bytes], str] = lambda certificate: ""
-        # These combinations of sending node, sending agent and local receiving agent are known to be allowed.
-        self.admitted: dict[tuple[str, int, int], None] = {}
         # Guests are local agents that call on behalf of other processes. They are checked like agents of another node.
         self.guests: set[int] = set()
 
@@ -188,17 +189,12 @@ class AccessControl:
         self.before_policy: list[Callable[[], None]] = []
         # These callbacks run after ``is_suspended`` has changed.
         self.on_suspension: list[Callable[[], None]] = []
-
-        # These count, since the node's start, what was refused, and what only an observed policy would refuse.
-        self.refused_total = 0
-        self.observed_total = 0
         # These callbacks get a node and its agent when that agent is allowed to send.
         self.on_sender: list[Callable[[str, int], None]] = []
 
-        self._own_node_id = own
-        self._directory = directory
-        self._roles_of = roles_of
-        # These combinations of node, group and agent are known to be allowed to publish.
+        # ``mesh_changed`` clears these three caches. The first two hold only what is allowed: by sending node, sending
+        # agent and local receiving agent, and by node, group and publishing agent.
+        self.admitted: dict[tuple[str, int, int], None] = {}
         self._allowed_publishers: dict[tuple[str, str | None, int], None] = {}
         self._actors: dict[tuple[Policy, str, int | None], Actor] = {}
 
@@ -206,196 +202,58 @@ class AccessControl:
         self._refusals: Counter[tuple[str, str, str]] = Counter()
         # Other nodes have audited these refusals, and have passed them on when they left.
         self.logged_elsewhere: Counter[tuple[str, str, str]] = Counter()
+        # These count, since the node's start, what was refused, and what only an observed policy would refuse.
+        self.refused_total = 0
+        self.observed_total = 0
+        # This counts messages by their node, and by the agent that they falsely named as their sender.
+        self.impostors: Counter[tuple[str, int]] = Counter()
 
         # These acts were allowed before the agent's record had arrived. The observed policy judges them once it has.
         # The keys are the node, the agent and the act.
         self._deferred_observations: dict[tuple[str, int | None, str], Callable[[], object]] = {}
         # While a new policy is being parsed, only these nodes get decisions.
         self._known_while_parsing: Container[str] | None = None
-        # This counts messages by their node, and by the agent that they falsely named as their sender.
-        self.impostors: Counter[tuple[str, int]] = Counter()
+        # ``is_suspended`` is computed from the first field. The second is its value at the last ``on_suspension``.
         self._is_audit_writable = True
         self._was_suspended = False
 
-    # -- changes of the policy, the mesh and the audit log -------------------------------------------------------------
+    # -- how a decision is made ----------------------------------------------------------------------------------------
 
-    def install(self, policy: Policy | None, *, observed: Policy | None = None) -> None:
-        """Enforce ``policy``, or allow everything if it is None. ``observed`` is only evaluated, as a dry run."""
-        for call in self.before_policy:
-            call()
-        self.enforced = policy
-        self.observed = observed
-        self.enforced_or_observed = self.enforced or self.observed
-        self._known_while_parsing = None
-        self._refusals.clear()
-        self.logged_elsewhere.clear()
-        self._deferred_observations.clear()
-        self.rights_changed()
+    def _evaluate(self, who: str, what: str, rule: Rule, count: int = 1) -> bool:
+        """Whether the enforced policy allows an act. Counts a refusal if either of the two policies forbids it."""
+        is_allowed = self.enforced is None or bool(rule(self.enforced))
+        observed_allows = is_allowed if self.observed is None else bool(rule(self.observed))
+        if not (is_allowed and observed_allows):
+            self._count_verdicts(who, what, count, is_allowed=is_allowed, observed_allows=observed_allows)
+        return is_allowed
 
-    @property
-    def is_observing(self) -> bool:
-        """Whether a policy is observed while none is in force."""
-        return self.enforced is None and self.observed is not None
+    def _evaluate_or_postpone(
+        self, node_id: str, agent_id: int | None, what: str, rule: Rule, count: int = 1
+    ) -> bool | None:
+        """Like ``_evaluate``, for an agent whose record or certificate may not have arrived yet.
 
-    def begin_policy_change(self, known: Container[str]) -> None:
-        """Admit no nodes but the ``known`` ones until ``install``: a new policy has arrived, and is being read.
+        While either is missing, return None instead of refusing, because the missing data may still grant the right.
 
-        A node that was offline may have an outdated policy, and must not use it to check the members that it now meets.
+        For example, the policy lets agents with the capability "camera" publish, and a new camera's message overtakes
+        its record. The rule fails for now, so the result is None, and the caller asks again later. If the rule passes
+        even without the record, the result is True at once. Only the observed policy's verdict is then postponed:
+        ``mesh_changed`` counts it once the record has arrived.
         """
-        if self._known_while_parsing is None:
-            self._known_while_parsing = known
-            self.mesh_changed()
-
-    def cancel_policy_change(self) -> None:
-        """Continue with the present policy, since the new one cannot be read."""
-        if self._known_while_parsing is not None:
-            self._known_while_parsing = None
-            self.rights_changed()
-
-    def must_wait(self, node_id: str) -> bool:
-        """Whether decisions about a node must wait until a new policy is parsed (see ``begin_policy_change``)."""
-        return (
-            self._known_while_parsing is not None
-            and node_id != self._own_node_id
-            and node_id not in self._known_while_parsing
-        )
-
-    def rights_changed(self) -> None:
-        """Clear the cached decisions and run the ``on_policy`` callbacks, because a policy or a role has changed."""
-        self.mesh_changed()
-        self._notify_suspension()
-        self._count_observed_suspension()
-        for call in list(self.on_policy):
-            call()
-
-    def mesh_changed(self) -> None:
-        """Clear the cached decisions, because a node or an agent has joined, changed or left."""
-        self.admitted.clear()
-        self._allowed_publishers.clear()
-        self._actors.clear()
-        for node_id, agent_id, what in list(self._deferred_observations):
-            if self._has_records_of(node_id, agent_id):
-                evaluate = self._deferred_observations.pop((node_id, agent_id, what))
-                evaluate()
-
-    def set_audit_state(self, *, is_written: bool) -> None:
-        """Record whether the audit log can be written now."""
-        self._is_audit_writable = is_written
-        self.mesh_changed()
-        if self._was_suspended and is_written:
-            self.rights_changed()  # subscriptions were refused meanwhile
-        self._notify_suspension()
-        self._count_observed_suspension()
-
-    @property
-    def is_suspended(self) -> bool:
-        """Whether nothing is allowed now, because the policy requires an audit log, and it cannot be written."""
-        return not self._is_audit_writable and self.enforced is not None and self.enforced.needs_audit
-
-    def _notify_suspension(self) -> None:
-        """Run the ``on_suspension`` callbacks if ``is_suspended`` has changed."""
-        if self.is_suspended != self._was_suspended:
-            self._was_suspended = self.is_suspended
-            for call in self.on_suspension:
-                call()
-
-    def _count_observed_suspension(self) -> None:
-        """Count a refusal if the observed policy would suspend this node, but the enforced one does not."""
-        observed_needs_audit = self.observed is not None and self.observed.needs_audit
-        if observed_needs_audit and not self._is_audit_writable and not self.is_suspended:
-            self._count_verdicts(
-                self._own_node_id, "work without an audit log", count=1, is_allowed=True, observed_allows=False
-            )
-
-    def count_impostor(self, node_id: str, agent_id: int) -> None:
-        """Count a message that a node has sent in the name of an agent that is not its own, or that is unknown."""
-        key = node_id, agent_id
-        if key in self.impostors or len(self.impostors) < MAX_REFUSALS:
-            self.impostors[key] += 1
-
-    # -- messages for agents -------------------------------------------------------------------------------------------
-
-    def may_send(self, node_id: str, from_agent: int, to_agent: int, count: int = 1) -> bool | None:
-        """Whether an agent of that node may send to an agent of this one. If so, they are added to ``admitted``.
-
-        None means not now: the record of the sending agent may not have arrived yet, or the audit log cannot be
-        written. ``count`` is the number of messages.
-        """
-        if self.is_suspended or self.must_wait(node_id):
+        if self._has_records_of(node_id, agent_id):
+            return self._evaluate(node_id, what, rule, count)
+        if self.enforced is not None and not rule(self.enforced):
             return None
-        # Agents of this node may always send to each other, unless the sender is a guest.
-        if node_id != self._own_node_id or from_agent in self.guests:
-            if self._belongs_to_other_node(node_id, from_agent):
-                return None
-            if self.enforced_or_observed is not None:
-                rule = partial(self._policy_allows_message, node_id=node_id, from_agent=from_agent, to_agent=to_agent)
-                verdict = self._evaluate_or_postpone(
-                    node_id, from_agent, _describe_act(*self._act_to_reach(to_agent)), rule, count
-                )
-                if not verdict:
-                    return verdict
-        if len(self.admitted) >= MAX_ADMITTED:
-            self.admitted.clear()
-        self.admitted[node_id, from_agent, to_agent] = None
-        for call in self.on_sender:
-            call(node_id, from_agent)
+        if self.observed is not None and len(self._deferred_observations) < MAX_REFUSALS:
+            self._deferred_observations[node_id, agent_id, what] = partial(self._evaluate, node_id, what, rule, count)
         return True
 
-    def may_send_stored(
-        self, node_id: str, from_agent: int, to_agent: int, group: str, certificate: bytes
-    ) -> bool | None:
-        """Decide about a stored message, like ``may_send``, or like ``may_publish`` if it has a ``group``.
+    def _rule(self, node_id: str, agent_id: int | None, act: Act, target: str) -> Rule:
+        return lambda policy: policy.find(self._actor(policy, node_id, agent_id), act, target)
 
-        If the registry no longer lists the sender with the rights of its ``certificate``, the certificate decides.
-        """
-        if self.enforced is None or not certificate or self._is_listed_as(node_id, from_agent, certificate):
-            if group:
-                return self.may_publish(node_id, group, from_agent)
-            return self.may_send(node_id, from_agent, to_agent)
-        if self.is_suspended or self._known_while_parsing is not None:
-            return None
-
-        def rule(policy: Policy) -> object:
-            sender = self.certified_actor(policy, node_id, certificate, is_former=True)
-            if group:
-                return policy.find(sender, Act.PUBLISH, group)
-            return policy.find_for_message(sender, self._actor(policy, self._own_node_id, to_agent))
-
-        if group:
-            return self._evaluate(node_id, _describe_act(Act.PUBLISH, group), rule)
-        return self._evaluate(node_id, _describe_act(*self._act_to_reach(to_agent)), rule)
-
-    def _is_listed_as(self, node_id: str, agent_id: int, certificate: bytes) -> bool:
-        """Whether the registry lists the sender with this certificate's name and roles.
-
-        It does not if the sender is gone or forgotten, or if a machine with other rights has its name now.
-        """
-        certified = name_in_policy(node_id, certificate), self.former_roles_of(node_id, certificate)
-        return self._has_records_of(node_id, agent_id) and self._name_and_roles(node_id) == certified
-
-    def would_admit(
-        self, node_id: str, from_agent: int, to_node: str, to_agent: int, group: str, certificate: bytes = b""
-    ) -> bool:
-        """Whether another node would accept such a message, or one to ``group``. Nothing is counted."""
-        if (policy := self.enforced) is None:
-            return True
-        sender = self._actor(policy, node_id, from_agent)
-        if certificate and not self._is_listed_as(node_id, from_agent, certificate):
-            sender = self.certified_actor(policy, node_id, certificate, is_former=True)
-        if group:
-            return policy.find(sender, Act.PUBLISH, group) is not None
-        return policy.find_for_message(sender, self._actor(policy, to_node, to_agent)) is not None
-
-    def _policy_allows_message(self, policy: Policy, node_id: str, from_agent: int, to_agent: int) -> bool:
-        sender = self._actor(policy, node_id, from_agent)
-        receiver = self._actor(policy, self._own_node_id, to_agent)
-        return policy.find_for_message(sender, receiver) is not None
-
-    def _act_to_reach(self, agent_id: int) -> tuple[Act, str]:
-        """The act and the target of a message to an agent of this node, in the words of a policy."""
-        agent = self._directory.agents_of(self._own_node_id).get(agent_id)
-        claimed = _capabilities_of(agent) if agent is not None else ()
-        return (Act.ASK, claimed[0]) if claimed else (Act.SEND, f"agent {agent_id}")
+    def _has_records_of(self, node_id: str, agent_id: int | None) -> bool:
+        """Whether everything is known that decides what the agent may do."""
+        is_known = self._directory.certificate_of(node_id) is not None
+        return is_known and (not agent_id or agent_id in self._directory.agents_of(node_id))
 
     def _belongs_to_other_node(self, node_id: str, agent_id: int) -> bool:
         """Whether the registry lists the agent on a node other than ``node_id``.
@@ -404,51 +262,6 @@ class AccessControl:
         postpone their decision.
         """
         return agent_id != NOBODY and self._directory.home_of(agent_id) not in (node_id, None)
-
-    def _has_records_of(self, node_id: str, agent_id: int | None) -> bool:
-        """Whether everything is known that decides what the agent may do."""
-        is_known = self._directory.certificate_of(node_id) is not None
-        return is_known and (not agent_id or agent_id in self._directory.agents_of(node_id))
-
-    def may_publish(self, node_id: str, group: str | None, agent_id: int) -> bool | None:
-        """Whether that agent may publish to a group, or broadcast if ``group`` is None.
-
-        Returns None while that cannot be decided yet, like ``may_send``.
-        """
-        key = node_id, group, agent_id
-        if key in self._allowed_publishers:
-            return True
-        act, target = (Act.SEND, EVERYONE) if group is None else (Act.PUBLISH, group)
-        verdict = self.may(node_id, act, target, agent_id)
-        if verdict:
-            if len(self._allowed_publishers) >= MAX_ADMITTED:
-                self._allowed_publishers.clear()
-            self._allowed_publishers[key] = None
-            for call in self.on_sender:
-                call(node_id, agent_id)
-        return verdict
-
-    def may_publish_unsealed(self, node_id: str, group: str | None) -> bool:
-        """Whether agents of this node may get what that node publishes to a group, or broadcasts, without a seal."""
-        if self.enforced_or_observed is None or group is None or node_id == self._own_node_id:
-            return True
-        return self._evaluate_unsealed(node_id, group)
-
-    def _evaluate_unsealed(self, node_id: str, group: str) -> bool:
-        what = f"{Act.PUBLISH} {group}"
-        if self.observed is not None:
-            # An observed policy raises no error that could give the reason, so the list of refusals gives it.
-            what += " unsealed"
-        return self._evaluate(node_id, what, lambda policy: not policy.needs_sealed_messages(group))
-
-    def check_publish_unsealed(self, group: str | None) -> None:
-        """Raises ``Refused`` if the policy requires messages to a group to be sealed."""
-        if (
-            self.enforced_or_observed is not None
-            and group is not None
-            and not self._evaluate_unsealed(self._own_node_id, group)
-        ):
-            raise Refused(explain_unsealed_message(group))
 
     # -- any act, of another node or of this one -----------------------------------------------------------------------
 
@@ -545,6 +358,132 @@ class AccessControl:
             )
         return is_allowed
 
+    # -- messages for agents -------------------------------------------------------------------------------------------
+
+    def may_send(self, node_id: str, from_agent: int, to_agent: int, count: int = 1) -> bool | None:
+        """Whether an agent of that node may send to an agent of this one. If so, they are added to ``admitted``.
+
+        None means not now: the record of the sending agent may not have arrived yet, or the audit log cannot be
+        written. ``count`` is the number of messages.
+        """
+        if self.is_suspended or self.must_wait(node_id):
+            return None
+        # Agents of this node may always send to each other, unless the sender is a guest.
+        if node_id != self._own_node_id or from_agent in self.guests:
+            if self._belongs_to_other_node(node_id, from_agent):
+                return None
+            if self.enforced_or_observed is not None:
+                rule = partial(self._policy_allows_message, node_id=node_id, from_agent=from_agent, to_agent=to_agent)
+                verdict = self._evaluate_or_postpone(
+                    node_id, from_agent, _describe_act(*self._act_to_reach(to_agent)), rule, count
+                )
+                if not verdict:
+                    return verdict
+        if len(self.admitted) >= MAX_ADMITTED:
+            self.admitted.clear()
+        self.admitted[node_id, from_agent, to_agent] = None
+        for call in self.on_sender:
+            call(node_id, from_agent)
+        return True
+
+    def _policy_allows_message(self, policy: Policy, node_id: str, from_agent: int, to_agent: int) -> bool:
+        sender = self._actor(policy, node_id, from_agent)
+        receiver = self._actor(policy, self._own_node_id, to_agent)
+        return policy.find_for_message(sender, receiver) is not None
+
+    def _act_to_reach(self, agent_id: int) -> tuple[Act, str]:
+        """The act and the target of a message to an agent of this node, in the words of a policy."""
+        agent = self._directory.agents_of(self._own_node_id).get(agent_id)
+        claimed = _capabilities_of(agent) if agent is not None else ()
+        return (Act.ASK, claimed[0]) if claimed else (Act.SEND, f"agent {agent_id}")
+
+    def may_publish(self, node_id: str, group: str | None, agent_id: int) -> bool | None:
+        """Whether that agent may publish to a group, or broadcast if ``group`` is None.
+
+        Returns None while that cannot be decided yet, like ``may_send``.
+        """
+        key = node_id, group, agent_id
+        if key in self._allowed_publishers:
+            return True
+        act, target = (Act.SEND, EVERYONE) if group is None else (Act.PUBLISH, group)
+        verdict = self.may(node_id, act, target, agent_id)
+        if verdict:
+            if len(self._allowed_publishers) >= MAX_ADMITTED:
+                self._allowed_publishers.clear()
+            self._allowed_publishers[key] = None
+            for call in self.on_sender:
+                call(node_id, agent_id)
+        return verdict
+
+    def may_publish_unsealed(self, node_id: str, group: str | None) -> bool:
+        """Whether agents of this node may get what that node publishes to a group, or broadcasts, without a seal."""
+        if self.enforced_or_observed is None or group is None or node_id == self._own_node_id:
+            return True
+        return self._evaluate_unsealed(node_id, group)
+
+    def check_publish_unsealed(self, group: str | None) -> None:
+        """Raises ``Refused`` if the policy requires messages to a group to be sealed."""
+        if (
+            self.enforced_or_observed is not None
+            and group is not None
+            and not self._evaluate_unsealed(self._own_node_id, group)
+        ):
+            raise Refused(explain_unsealed_message(group))
+
+    def _evaluate_unsealed(self, node_id: str, group: str) -> bool:
+        what = f"{Act.PUBLISH} {group}"
+        if self.observed is not None:
+            # An observed policy raises no error that could give the reason, so the list of refusals gives it.
+            what += " unsealed"
+        return self._evaluate(node_id, what, lambda policy: not policy.needs_sealed_messages(group))
+
+    # -- stored messages, whose sender may be gone ---------------------------------------------------------------------
+
+    def may_send_stored(
+        self, node_id: str, from_agent: int, to_agent: int, group: str, certificate: bytes
+    ) -> bool | None:
+        """Decide about a stored message, like ``may_send``, or like ``may_publish`` if it has a ``group``.
+
+        If the registry no longer lists the sender with the rights of its ``certificate``, the certificate decides.
+        """
+        if self.enforced is None or not certificate or self._is_listed_as(node_id, from_agent, certificate):
+            if group:
+                return self.may_publish(node_id, group, from_agent)
+            return self.may_send(node_id, from_agent, to_agent)
+        if self.is_suspended or self._known_while_parsing is not None:
+            return None
+
+        def rule(policy: Policy) -> object:
+            sender = self.certified_actor(policy, node_id, certificate, is_former=True)
+            if group:
+                return policy.find(sender, Act.PUBLISH, group)
+            return policy.find_for_message(sender, self._actor(policy, self._own_node_id, to_agent))
+
+        if group:
+            return self._evaluate(node_id, _describe_act(Act.PUBLISH, group), rule)
+        return self._evaluate(node_id, _describe_act(*self._act_to_reach(to_agent)), rule)
+
+    def _is_listed_as(self, node_id: str, agent_id: int, certificate: bytes) -> bool:
+        """Whether the registry lists the sender with this certificate's name and roles.
+
+        It does not if the sender is gone or forgotten, or if a machine with other rights has its name now.
+        """
+        certified = name_in_policy(node_id, certificate), self.former_roles_of(node_id, certificate)
+        return self._has_records_of(node_id, agent_id) and self._name_and_roles(node_id) == certified
+
+    def would_admit(
+        self, node_id: str, from_agent: int, to_node: str, to_agent: int, group: str, certificate: bytes = b""
+    ) -> bool:
+        """Whether another node would accept such a message, or one to ``group``. Nothing is counted."""
+        if (policy := self.enforced) is None:
+            return True
+        sender = self._actor(policy, node_id, from_agent)
+        if certificate and not self._is_listed_as(node_id, from_agent, certificate):
+            sender = self.certified_actor(policy, node_id, certificate, is_former=True)
+        if group:
+            return policy.find(sender, Act.PUBLISH, group) is not None
+        return policy.find_for_message(sender, self._actor(policy, to_node, to_agent)) is not None
+
     # -- shared state --------------------------------------------------------------------------------------------------
 
     def may_show_key(self, key: str) -> bool:
@@ -614,6 +553,96 @@ class AccessControl:
         node_id = self._directory.home_of(agent_id)
         return node_id is not None and bool(policy.find_for_message(sender, self._actor(policy, node_id, agent_id)))
 
+    # -- changes of the policy, the mesh and the audit log -------------------------------------------------------------
+
+    def install(self, policy: Policy | None, *, observed: Policy | None = None) -> None:
+        """Enforce ``policy``, or allow everything if it is None. ``observed`` is only evaluated, as a dry run."""
+        for call in self.before_policy:
+            call()
+        self.enforced = policy
+        self.observed = observed
+        self.enforced_or_observed = self.enforced or self.observed
+        self._known_while_parsing = None
+        self._refusals.clear()
+        self.logged_elsewhere.clear()
+        self._deferred_observations.clear()
+        self.rights_changed()
+
+    @property
+    def is_observing(self) -> bool:
+        """Whether a policy is observed while none is in force."""
+        return self.enforced is None and self.observed is not None
+
+    def begin_policy_change(self, known: Container[str]) -> None:
+        """Admit no nodes but the ``known`` ones until ``install``: a new policy has arrived, and is being read.
+
+        A node that was offline may have an outdated policy, and must not use it to check the members that it now meets.
+        """
+        if self._known_while_parsing is None:
+            self._known_while_parsing = known
+            self.mesh_changed()
+
+    def cancel_policy_change(self) -> None:
+        """Continue with the present policy, since the new one cannot be read."""
+        if self._known_while_parsing is not None:
+            self._known_while_parsing = None
+            self.rights_changed()
+
+    def must_wait(self, node_id: str) -> bool:
+        """Whether decisions about a node must wait until a new policy is parsed (see ``begin_policy_change``)."""
+        return (
+            self._known_while_parsing is not None
+            and node_id != self._own_node_id
+            and node_id not in self._known_while_parsing
+        )
+
+    def rights_changed(self) -> None:
+        """Clear the cached decisions and run the ``on_policy`` callbacks, because a policy or a role has changed."""
+        self.mesh_changed()
+        self._notify_suspension()
+        self._count_observed_suspension()
+        for call in list(self.on_policy):
+            call()
+
+    def mesh_changed(self) -> None:
+        """Clear the cached decisions, because a node or an agent has joined, changed or left."""
+        self.admitted.clear()
+        self._allowed_publishers.clear()
+        self._actors.clear()
+        for node_id, agent_id, what in list(self._deferred_observations):
+            if self._has_records_of(node_id, agent_id):
+                evaluate = self._deferred_observations.pop((node_id, agent_id, what))
+                evaluate()
+
+    def set_audit_state(self, *, is_written: bool) -> None:
+        """Record whether the audit log can be written now."""
+        self._is_audit_writable = is_written
+        self.mesh_changed()
+        if self._was_suspended and is_written:
+            self.rights_changed()  # subscriptions were refused meanwhile
+        self._notify_suspension()
+        self._count_observed_suspension()
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether nothing is allowed now, because the policy requires an audit log, and it cannot be written."""
+        return not self._is_audit_writable and self.enforced is not None and self.enforced.needs_audit
+
+    def _notify_suspension(self) -> None:
+        """Run the ``on_suspension`` callbacks if ``is_suspended`` has changed."""
+        if self.is_suspended != self._was_suspended:
+            self._was_suspended = self.is_suspended
+            for call in self.on_suspension:
+                call()
+
+    def _count_observed_suspension(self) -> None:
+        """Count a refusal if the observed policy would suspend this node, but the enforced one does not."""
+        observed_needs_audit = self.observed is not None and self.observed.needs_audit
+        if observed_needs_audit and not self._is_audit_writable and not self.is_suspended:
+            self._count_verdicts(
+                self._own_node_id, "work without an audit log", count=1, is_allowed=True, observed_allows=False
+            )
+
     # -- error messages ------------------------------------------------------------------------------------------------
 
     def explain(self, who: str, act: Act, target: str) -> str:
@@ -656,11 +685,9 @@ class AccessControl:
 
     def actor_of(self, node_id: str) -> Actor:
         """The node with all of its agents, as the subject of a decision."""
-        return (
-            Actor(node_id)
-            if self.enforced_or_observed is None
-            else self._actor(self.enforced_or_observed, node_id, agent_id=None)
-        )
+        if self.enforced_or_observed is None:
+            return Actor(node_id)
+        return self._actor(self.enforced_or_observed, node_id, agent_id=None)
 
     def certified_actor(self, policy: Policy, node_id: str, certificate: bytes, *, is_former: bool = False) -> Actor:
         """Build an actor from a certificate alone, for a node that need not be running.
@@ -672,9 +699,6 @@ class AccessControl:
         roles_of = self.former_roles_of if is_former else self._roles_of
         roles = roles_of(node_id, certificate)
         return policy.actor(name_in_policy(node_id, certificate), roles, capabilities)
-
-    def _rule(self, node_id: str, agent_id: int | None, act: Act, target: str) -> Rule:
-        return lambda policy: policy.find(self._actor(policy, node_id, agent_id), act, target)
 
     def _actor(self, policy: Policy, node_id: str, agent_id: int | None) -> Actor:
         """Return an agent as the subject of a decision. Without ``agent_id``, it stands for all agents of the node."""
@@ -697,32 +721,17 @@ class AccessControl:
 
     # -- refusals ------------------------------------------------------------------------------------------------------
 
-    def _evaluate_or_postpone(
-        self, node_id: str, agent_id: int | None, what: str, rule: Rule, count: int = 1
-    ) -> bool | None:
-        """Like ``_evaluate``, for an agent whose record or certificate may not have arrived yet.
-
-        While either is missing, return None instead of refusing, because the missing data may still grant the right.
-        """
-        if self._has_records_of(node_id, agent_id):
-            return self._evaluate(node_id, what, rule, count)
-        if self.enforced is not None and not rule(self.enforced):
-            return None
-        if self.observed is not None and len(self._deferred_observations) < MAX_REFUSALS:
-            self._deferred_observations[node_id, agent_id, what] = partial(self._evaluate, node_id, what, rule, count)
-        return True
-
-    def _evaluate(self, who: str, what: str, rule: Rule, count: int = 1) -> bool:
-        """Whether the enforced policy allows an act. Counts a refusal if either of the two policies forbids it."""
-        is_allowed = self.enforced is None or bool(rule(self.enforced))
-        observed_allows = is_allowed if self.observed is None else bool(rule(self.observed))
-        if not (is_allowed and observed_allows):
-            self._count_verdicts(who, what, count, is_allowed=is_allowed, observed_allows=observed_allows)
-        return is_allowed
-
     def _count_verdicts(self, who: str, what: str, count: int, *, is_allowed: bool, observed_allows: bool) -> None:
-        """Count an act that the enforced policy (``is_allowed``), the observed policy, or both have refused."""
-        # Mark the refusal only if two policies disagree. Without an enforced policy, all refusals are observed ones.
+        """Count an act that the enforced policy (``is_allowed``), the observed policy, or both have refused.
+
+        The verdicts decide how the refusal is marked, and to which total ``count_refusal`` adds it:
+
+            enforced    observed           Refusal.observed   total
+            refuses     refuses, or none   ""                 refused_total
+            refuses     allows             ALLOWS             refused_total
+            allows      refuses            REFUSES            observed_total
+            none        refuses            ""                 observed_total
+        """
         observed = ""
         if self.enforced is not None and is_allowed != observed_allows:
             observed = ALLOWS if observed_allows else REFUSES
@@ -742,6 +751,12 @@ class AccessControl:
             self.observed_total += count
         else:
             self.refused_total += count
+
+    def count_impostor(self, node_id: str, agent_id: int) -> None:
+        """Count a message that a node has sent in the name of an agent that is not its own, or that is unknown."""
+        key = node_id, agent_id
+        if key in self.impostors or len(self.impostors) < MAX_REFUSALS:
+            self.impostors[key] += 1
 
     def refusals(self) -> list[Refusal]:
         """All refusals of the present policies, also those that were only observed, the most frequent first."""

@@ -25,7 +25,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import takewhile
 from typing import Any, Final, TypeVar
 
 from msgspec import Struct
@@ -55,6 +54,7 @@ MAX_POLICY_BYTES: Final = 256 * 1024
 MAX_PROBLEMS: Final = 20
 # In a signed policy, this prefix turns a line into a comment for earlier versions: see ``comment_out_new_rules``.
 NEW_RULE: Final = b"#[zmesh 0.7+] "
+# This matches the prefix, also if it is repeated, at the start of a line.
 _NEW_RULE_PREFIXES: Final = re.compile(rb"(?<![^\r\n])(?:%b)+" % re.escape(NEW_RULE))
 
 
@@ -104,7 +104,7 @@ def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = Fal
         raise PolicyError(file, [_syntax_problem(error, text)]) from None
     except RecursionError:
         raise PolicyError(file, [PolicyProblem(0, "its values are nested too deeply")]) from None
-    reader = _Reader(find_lines(text))
+    reader = _Reader(_scan(text).lines)
     policy = reader.read(tables, is_signed=is_signed)
     if reader.problems:
         problems = sorted(reader.problems, key=lambda problem: problem.line)
@@ -124,9 +124,9 @@ def comment_out_new_rules(data: bytes) -> bytes:
     statements = _scan(_decode(data, "policy.toml")).statements
     numbers = {number for path, span in statements.items() if path[1:] == ("may", "watch") for number in span}
     lines = restore_new_rules(data).splitlines(keepends=True)
-    data = b"".join(NEW_RULE + line if number in numbers else line for number, line in enumerate(lines, 1))
-    _decode(data, "policy.toml")  # This checks the new size.
-    return data
+    commented = b"".join(NEW_RULE + line if number in numbers else line for number, line in enumerate(lines, 1))
+    _decode(commented, "policy.toml")  # This checks the new size.
+    return commented
 
 
 def restore_new_rules(data: bytes) -> bytes:
@@ -194,72 +194,80 @@ _TOKENS: Final = re.compile(
 )
 
 
-def find_lines(text: str) -> dict[KeyPath, int]:
-    """The line of each table, key and list item in valid TOML, since tomllib does not report lines.
-
-    Everything in an inline table has the line of its statement.
-    """
-    return _scan(text).lines
-
-
 def _scan(text: str) -> _LineFinder:
-    finder = _LineFinder()
-    for token in _TOKENS.finditer(text):
-        finder.take(token.lastgroup or "", token[0])
-    finder.take("newline", "\n")
+    finder = _LineFinder(text)
+    finder.read_all()
     return finder
 
 
-class _LineFinder:
-    """Follows the tokens of valid TOML, and records the line on which each table, key and list item begins."""
+class _TomlToken(Struct, frozen=True):
+    # The kind is the name of a group in ``_TOKENS``.
+    kind: str
+    text: str
+    line: int
 
-    def __init__(self) -> None:
+
+def _tokenize(text: str) -> Iterator[_TomlToken]:
+    """Yield the tokens of valid TOML. The last one is always a newline."""
+    line = 1
+    for found in _TOKENS.finditer(text):
+        yield _TomlToken(found.lastgroup or "", found[0], line)
+        line += found[0].count("\n")
+    yield _TomlToken("newline", "\n", line)
+
+
+class _LineFinder:
+    """Records the line on which each table, key and list item of valid TOML begins.
+
+    For example:
+
+        1  [robots]          ("robots",)
+        2  may.ask = [       ("robots", "may") and ("robots", "may", "ask")
+        3      "map"]        ("robots", "may", "ask", "0")
+
+    The keys within an inline table get no paths of their own.
+    """
+
+    def __init__(self, text: str) -> None:
         self.lines: dict[KeyPath, int] = {}
         self.statements: dict[KeyPath, range] = {}  # all lines of each key and its value
-        self._table: KeyPath = ()
-        # These are the parts of the dotted key in the current header or statement.
-        self._key: list[str] = []
-        self._item_index = 0
-        # This many brackets of the current value are open.
-        self._depth = 0
-        self._is_value = False
-        self._line = 1
+        self._tokens = _tokenize(text)
 
-    def take(self, kind: str, token: str) -> None:
-        if kind == "newline" and not self._depth:
-            self._end_statement()
-        elif self._is_value:
-            self._take_value(kind, token)
-        elif kind in ("text", "word"):
-            self._key.append(_plain_key(token))
-        elif token == "=":
-            self._is_value = True
-            for end in range(1, len(self._key) + 1):
-                self._record_line((*self._table, *self._key[:end]))
-        self._line += token.count("\n")
+    def read_all(self) -> None:
+        table: KeyPath = ()
+        dotted_key: list[str] = []
+        for token in self._tokens:
+            if token.kind in ("text", "word"):
+                dotted_key.append(_plain_key(token.text))
+            elif token.text == "=":
+                for end in range(1, len(dotted_key) + 1):
+                    self.lines.setdefault((*table, *dotted_key[:end]), token.line)
+                path = (*table, *dotted_key)
+                last_line = self._read_value(path)
+                if dotted_key and last_line is not None:
+                    self.statements[path] = range(self.lines[path], last_line + 1)
+                dotted_key = []
+            elif token.kind == "newline" and dotted_key:
+                # A key without a value is a table's header.
+                table = tuple(dotted_key)
+                self.lines.setdefault(table, token.line)
+                dotted_key = []
 
-    def _end_statement(self) -> None:
-        if self._key and not self._is_value:  # it was a header
-            self._table = tuple(self._key)
-            self._record_line(self._table)
-        elif self._key:
-            path = (*self._table, *self._key)
-            self.statements[path] = range(self.lines[path], self._line + 1)
-        self._key = []
-        self._is_value = False
-        self._item_index = 0
-
-    def _take_value(self, kind: str, token: str) -> None:
-        if kind in ("text", "multiline", "word"):
-            self._record_line((*self._table, *self._key, str(self._item_index)))
-            self._item_index += 1
-        elif token in ("[", "{"):
-            self._depth += 1
-        elif token in ("]", "}"):
-            self._depth -= 1
-
-    def _record_line(self, path: KeyPath) -> None:
-        self.lines.setdefault(path, self._line)
+    def _read_value(self, path: KeyPath) -> int | None:
+        """Consume the tokens of a value, and record its items. Returns its last line, or None if it never ends."""
+        open_brackets = 0
+        item_index = 0
+        for token in self._tokens:
+            if token.kind == "newline" and not open_brackets:
+                return token.line
+            if token.kind in ("text", "multiline", "word"):
+                self.lines.setdefault((*path, str(item_index)), token.line)
+                item_index += 1
+            elif token.text in ("[", "{"):
+                open_brackets += 1
+            elif token.text in ("]", "}"):
+                open_brackets -= 1
+        return None
 
 
 def _plain_key(token: str) -> str:
@@ -501,16 +509,23 @@ class _Reader:
         Further problems would not be shown, and each is expensive, because its "did you mean" searches all names.
         """
         enough = len(self.problems) + MAX_PROBLEMS
-        return takewhile(lambda _: len(self.problems) < enough, items)
+        for item in items:
+            if len(self.problems) >= enough:
+                return
+            yield item
 
     def _check_names(self) -> None:
+        names = [grant.target for grant in self._grants if grant.act is Act.OFFER]
+        offered = PatternIndex(words_of(Act.OFFER, name) for name in names)
+        self._check_grants(offered, names)
+        self._check_member_capabilities(offered, names)
+
+    def _check_grants(self, offered: PatternIndex, names: list[str]) -> None:
         """Report rules that name an undefined section, or need a capability that nobody may offer.
 
         Also report ``may.offer`` and ``may.administer`` in a section that selects its members by capability.
         """
         known = dict.fromkeys((*self._parties, EVERYONE))
-        names = [grant.target for grant in self._grants if grant.act is Act.OFFER]
-        offered = PatternIndex(words_of(Act.OFFER, name) for name in names)
         for grant in self._while_few_problems(self._grants):
             party = self._parties.get(grant.party)
             if grant.act is Act.SEND and grant.target not in known:
@@ -528,6 +543,9 @@ class _Reader:
             else:
                 continue
             self.problems.append(PolicyProblem(grant.line, text))
+
+    def _check_member_capabilities(self, offered: PatternIndex, names: list[str]) -> None:
+        """Report sections that select their members by a capability that nobody may offer."""
         for party in self._parties.values():
             for number, name in self._while_few_problems(enumerate(party.capabilities)):
                 if offered.covering(words_of(Act.OFFER, name)) is None:

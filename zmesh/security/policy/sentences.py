@@ -148,28 +148,42 @@ class PolicyAnswer(Struct, frozen=True):
 @exported_from("zmesh.security")
 def ask_policy(policy: Policy, sentence: PolicySentence, actor: Actor | None = None) -> PolicyAnswer:
     """Check a sentence against a policy. ``actor`` is its subject, if that is known. Raises ``UsageError``."""
-    actor = actor_named(sentence.who, policy) if actor is None else actor
-    if (grant := policy.find(actor, sentence.act, sentence.target)) is not None:
+    subject = actor_named(sentence.who, policy) if actor is None else actor
+    if (grant := policy.find(subject, sentence.act, sentence.target)) is not None:
         return PolicyAnswer(True, (grant,))
     # No grant covers the whole target, but some may cover a part, as "news.sport" does of "news.>".
-    partial_grants = tuple(policy.grants_of(actor, sentence.act, sentence.target))
-    # A party that may send to agents can also ask them for any of their capabilities.
-    send_grants = policy.grants_of(actor, Act.SEND) if sentence.act is Act.ASK else []
-    offering_parties: set[Party] = set()
-    if send_grants:
-        offering_parties = {policy.parties[grant.party] for grant in policy.offers_of(sentence.target)}
-    if offering_parties:
-        for grant in send_grants:
-            receivers = policy.parties[grant.target]
-            # Two parties *meet* if they list a common node, role or capability. The unnamed party below stands for all
-            # agents with the capability.
-            # The grant suffices if its receivers include every agent with the capability. If they only overlap with a
-            # party that offers the capability, the grant allows a part of the sentence.
-            if receivers.meets(Party("", capabilities=(sentence.target,))) or {receivers} == offering_parties:
-                return PolicyAnswer(True, (grant,))
-            if any(map(receivers.meets, offering_parties)):
-                partial_grants += (grant,)
-    return PolicyAnswer(False, partial_grants, _suggest_lines(policy, sentence, actor))
+    partial_grants = tuple(policy.grants_of(subject, sentence.act, sentence.target))
+    if sentence.act is Act.ASK:
+        by_sending = _ask_by_sending(policy, subject, capability=sentence.target)
+        if by_sending.is_allowed:
+            return by_sending
+        partial_grants += by_sending.grants
+    return PolicyAnswer(False, partial_grants, _suggest_lines(policy, sentence, subject))
+
+
+def _ask_by_sending(policy: Policy, actor: Actor, capability: str) -> PolicyAnswer:
+    """Answer "may ask" from the ``may.send-to`` grants, since whoever may send to an agent can also ask it.
+
+    For example, ``may.send-to = ["robots"]`` allows "ask clean" if [robots] selects its members by that capability, or
+    is the only party that may offer it. If [staff] may offer it too, the grant allows only a part of the sentence.
+    """
+    send_grants = policy.grants_of(actor, Act.SEND)
+    if not send_grants:
+        return PolicyAnswer(False, ())
+    offering_parties = {policy.parties[grant.party] for grant in policy.offers_of(capability)}
+    if not offering_parties:
+        return PolicyAnswer(False, ())
+
+    agents_with_capability = Party("", capabilities=(capability,))
+    partial_grants = []
+    for grant in send_grants:
+        receivers = policy.parties[grant.target]
+        # Two parties *meet* if they list a common node, role or capability, or if one is [everyone].
+        if receivers.meets(agents_with_capability) or offering_parties == {receivers}:
+            return PolicyAnswer(True, (grant,))
+        if any(receivers.meets(party) for party in offering_parties):
+            partial_grants.append(grant)
+    return PolicyAnswer(False, tuple(partial_grants))
 
 
 def _suggest_lines(policy: Policy, sentence: PolicySentence, actor: Actor) -> str:
@@ -188,16 +202,23 @@ def line_for(act: Act, target: str) -> str:
     key = next(key for key, key_act in KEYS.items() if key_act is act)
     if act is Act.ADMINISTER:
         return f"may.{key} = true"
-    words = list(words_of(act, target))
-    if ANYTHING in words:
-        del words[words.index(ANYTHING) + 1 :]
-    # The odd positions hold the separators between the words.
-    for at in range(0, len(words), 2):
-        word = words[at]
-        is_padded = (at == 0 and word != word.lstrip()) or (at == len(words) - 1 and word != word.rstrip())
-        if is_padded or not word.isprintable() or (act is not Act.SEND and target_problem(act, word)):
-            words[at] = ONE
-    return f"may.{key} = [{json.dumps(''.join(words), ensure_ascii=False)}]"
+    return f"may.{key} = [{json.dumps(_spell_target(act, target), ensure_ascii=False)}]"
+
+
+def _spell_target(act: Act, target: str) -> str:
+    """Widen a target to what a policy can spell: "rooms.a*b.light" becomes "rooms.*.light", and "a.>.b" "a.>"."""
+    # Words and separators alternate, as in ["rooms", ".", "hall"].
+    parts = list(words_of(act, target))
+    if ANYTHING in parts:
+        del parts[parts.index(ANYTHING) + 1 :]
+    for index in range(0, len(parts), 2):
+        word = parts[index]
+        has_leading_space = index == 0 and word != word.lstrip()
+        has_trailing_space = index == len(parts) - 1 and word != word.rstrip()
+        is_invalid = not word.isprintable() or (act is not Act.SEND and target_problem(act, word))
+        if has_leading_space or has_trailing_space or is_invalid:
+            parts[index] = ONE
+    return "".join(parts)
 
 
 def other_lines_for(policy: Policy, act: Act, target: str) -> str:
