@@ -36,7 +36,7 @@ from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.json_arguments import arguments_json
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, seconds
-from zmesh.tools.framework.output import clock_time
+from zmesh.tools.framework.output import clock_time, warning_reports
 from zmesh.tools.framework.times import future_time
 from zmesh.tools.framework.value_parser import (
     Assignment,
@@ -50,7 +50,7 @@ from zmesh.tools.framework.value_parser import (
 
 if TYPE_CHECKING:
     from zmesh import FunctionInfo
-    from zmesh.gateway.services.jobs import SpawnOptions
+    from zmesh.gateway.services.jobs import ClientJob, SpawnOptions
 
 # A description lists at most this many nodes, and this many values of an enumeration.
 SHOWN_NODES: Final = 5
@@ -196,14 +196,16 @@ async def _call(
             f"{name} returns a stream, which could block this prompt: run 'zmesh call {target}' in a shell"
         )
     arguments = arguments_of(name, info.arguments, assignments, files)
-    warnings = ignored_fields(info.arguments, arguments) + json_as_text_warnings(info.arguments, assignments, arguments)
-    if warnings:
-        yield Report("", warnings, beside_output=True, is_for_logs=True)
+    for warning in _argument_warnings(info.arguments, assignments, arguments):
+        yield warning
 
     payload = arguments_json(arguments)
-    timeouts: dict[str, Any] = {"timeout_s": context.timeout_s}
+    timeouts: dict[str, Any]
     if info.stream or idle_timeout is not None:
+        # The call may take any time, as long as items or progress reports keep arriving.
         timeouts = {"idle_timeout_s": idle_timeout or context.timeout_s}
+    else:
+        timeouts = {"timeout_s": context.timeout_s}
     try:
         async with context.agent() as agent:
             if not info.stream:
@@ -242,10 +244,9 @@ async def _spawn(
         schema: Schema = (await _fetch_description(context, name)).arguments
     except UnknownFunction:
         # A job can be queued without a running worker, if the store already knows its function.
-        if name not in [counts.function for counts in await jobs.counts()]:
-            to = context.capability_of(name)
-            if to.node is not None and context.has_agent(Capability(to.name)):
-                raise UsageError(f"a job runs on any free worker: omit '@{to.node}', or omit --spawn") from None
+        stored_functions = [counts.function for counts in await jobs.counts()]
+        if name not in stored_functions:
+            _refuse_job_for_one_node(context, name)
             raise
         schema = _untyped_schema(name, assignments)
         line = (
@@ -254,20 +255,37 @@ async def _spawn(
         )
         yield Report("", [line], beside_output=True, is_for_logs=True)
     arguments = arguments_of(name, schema, assignments, files)
-    warnings = ignored_fields(schema, arguments) + json_as_text_warnings(schema, assignments, arguments)
-    if warnings:
-        yield Report("", warnings, beside_output=True, is_for_logs=True)
+    for warning in _argument_warnings(schema, assignments, arguments):
+        yield warning
 
     job = await jobs.spawn(name, arguments_json(arguments), job_id=job_id, **options)
-    state = job.status_at_lookup.state.value
+    for report in _spawn_reports(name, job, has_start_time=options["start_at"] is not None):
+        yield report
+
+
+def _spawn_reports(name: str, job: ClientJob, *, has_start_time: bool) -> Iterator[Report]:
+    """Report the job's id, with a hint if the job existed already or has a start time."""
+    status = job.status_at_lookup
+    state = status.state.value
     yield Report("job_spawned", [job.id], {"function": name, "id": job.id, "is_new": job.is_new, "state": state})
     if not job.is_new:
         yield Report("", [f"a job with this id already exists, and is {state}"], beside_output=True)
-    elif job.status_at_lookup.start_ms > job.status_at_lookup.created_ms:
-        yield Report("", [f"the job starts at {clock_time(job.status_at_lookup.start_ms)}"], beside_output=True)
-    elif options["start_at"] is not None:
-        line = f"the start time {clock_time(job.status_at_lookup.start_ms)} has passed, so the job starts now"
+    elif status.start_ms > status.created_ms:
+        yield Report("", [f"the job starts at {clock_time(status.start_ms)}"], beside_output=True)
+    elif has_start_time:
+        line = f"the start time {clock_time(status.start_ms)} has passed, so the job starts now"
         yield Report("", [line], beside_output=True, is_for_logs=True)
+
+
+def _refuse_job_for_one_node(context: CommandContext, target: str) -> None:
+    """Raise ``UsageError`` if ``target`` is FUNCTION@NODE, and that function is served."""
+    to = context.capability_of(target)
+    if to.node is not None and context.has_agent(Capability(to.name)):
+        raise UsageError(f"a job runs on any free worker: omit '@{to.node}', or omit --spawn") from None
+
+
+def _argument_warnings(schema: Schema, assignments: Sequence[Assignment], arguments: Mapping[str, Any]) -> list[Report]:
+    return warning_reports(ignored_fields(schema, arguments) + json_as_text_warnings(schema, assignments, arguments))
 
 
 def check_job_files(files: Mapping[str, bytes]) -> None:
@@ -317,21 +335,26 @@ async def _fetch_description(context: CommandContext, name: str) -> FunctionInfo
 
 def result_report(event: str, schema: Schema, payload: bytes) -> Report:
     """The report of a result. A string or bytes are printed as they are, and everything else as JSON."""
-    try:
-        value = msgspec.json.decode(payload)
-        # Check that the value can cross the command socket, which carries MessagePack.
-        msgspec.msgpack.encode(value)
-    except (msgspec.DecodeError, RecursionError, OverflowError):
-        value = payload.decode(errors="backslashreplace").rstrip("\n")
-
+    value = _decode_result(payload)
+    if value is None and schema.get("type") == "null":
+        return Report(event, fields={event: None})
     data = _output_bytes(value, payload, schema)
     if len(data) < PROMPT_BYTES:
         lines = data.decode(errors="backslashreplace").splitlines()
     else:
         lines = [f"{len(data):,} bytes"]
-    if value is None and schema.get("type") == "null":
-        return Report(event, fields={event: None})
     return Report(event, lines, {event: value}, data=data)
+
+
+def _decode_result(payload: bytes) -> object:
+    """Decode a result's JSON. Returns its text instead if it is invalid, or cannot cross the command socket."""
+    try:
+        value = msgspec.json.decode(payload)
+        # The command socket carries MessagePack, which has no room for very large integers, for example.
+        msgspec.msgpack.encode(value)
+    except (msgspec.DecodeError, RecursionError, OverflowError):
+        return payload.decode(errors="backslashreplace").rstrip("\n")
+    return value
 
 
 def _output_bytes(value: object, payload: bytes, schema: Schema) -> bytes:
@@ -456,10 +479,12 @@ def _field_lines(schema: object, level: int, seen: set[int]) -> Iterator[str]:
     if not isinstance(schema, dict) or level > SHOWN_LEVELS:
         return
     for member in alternatives(schema):
-        parts = member.get("properties") or member.get("items")
-        if not parts or id(parts) in seen:
+        # An object has "properties", and a list has "items". Their identity shows whether a type has occurred before.
+        contents = member.get("properties") or member.get("items")
+        if not contents or id(contents) in seen:
             continue
-        seen.add(id(parts))
+        seen.add(id(contents))
+        # A list has no line of its own: ``list[Point]`` is described by the fields of ``Point``.
         yield from _field_lines(member.get("items"), level, seen)
         for name, field in member.get("properties", {}).items():
             remarks = _remarks(field)

@@ -4,8 +4,7 @@ A job is a stored call that survives crashes. Each run of its function is an *at
 a *step*. A job is *asking* while it waits for a user's answer to its *question*. Its *obstacle* is the reason why it
 cannot continue. The commands use ``ClientJobs``, as the gateway does, and only parse arguments and format the results.
 
-A ``ClientJob`` is a handle to one job. In a status,
-``starts`` is the number of attempts so far.
+A ``ClientJob`` is a handle to one job. In a status, ``starts`` is the number of attempts so far.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from zmesh.tools.framework.json_arguments import arguments_json
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, check_utf_8, network_command, whole_number
 from zmesh.tools.framework.output import clock_time, payload_text, table
 from zmesh.tools.framework.times import past_time
-from zmesh.tools.framework.value_parser import Assignment, Schema, arguments_of, ignored_fields, parse_assignment
+from zmesh.tools.framework.value_parser import Schema, arguments_of, ignored_fields, parse_assignment
 
 if TYPE_CHECKING:
     from zmesh import JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep
@@ -101,6 +100,9 @@ JOB_OR_FILTERS: Final = (
 )
 
 
+# -- finding a job -----------------------------------------------------------------------------------------------------
+
+
 async def _jobs(context: CommandContext) -> ClientJobs:
     await context.wait_for_sync()
     from zmesh.gateway.services.jobs import ClientJobs
@@ -109,17 +111,14 @@ async def _jobs(context: CommandContext) -> ClientJobs:
 
 
 async def _find_job(
-    context: CommandContext, job_id: str, function: str | None, *, any_prefix: bool = False
+    context: CommandContext, reference: str, named_function: str | None, *, any_prefix: bool = False
 ) -> ClientJob:
     """Find a job by its id, or by the beginning of its id.
 
     Without ``any_prefix``, only random ids can be abbreviated. Abbreviating an id that a user has chosen is unsafe:
     once the job ``order-1`` has expired, a command for it would act on ``order-12``.
     """
-    # Accept FUNCTION/ID, the form in which a job's parent is printed.
-    has_function_prefix = job_id.count("/") == 1 and job_id == job_id.strip("/")
-    if function is None and has_function_prefix:
-        function, job_id = job_id.split("/")
+    function, job_id = _split_reference(reference, named_function)
     jobs = await _jobs(context)
     try:
         return await jobs.job(job_id, function)
@@ -138,13 +137,28 @@ async def _find_job(
         is_safe_abbreviation = len(job_id) >= MIN_PREFIX_CHARS and _RANDOM_ID.fullmatch(only.id)
         if any_prefix or is_safe_abbreviation:
             return await jobs.job(only.id, only.function)
+    raise _incomplete_id_error(job_id, found)
+
+
+def _split_reference(reference: str, named_function: str | None) -> tuple[str | None, str]:
+    """Return a job's function and id. Without --function, accept FUNCTION/ID, as a job's parent is printed."""
+    function, _, job_id = reference.partition("/")
+    if named_function is None and function and job_id and "/" not in job_id:
+        return function, job_id
+    return named_function, reference
+
+
+def _incomplete_id_error(job_id: str, found: Sequence[JobStatus]) -> UnknownJob:
     candidates = ", ".join(
         f"{status.id} ({status.function}, {status.state.value})" for status in found[:MAX_CANDIDATES]
     )
     if len(found) == 1:
-        raise UnknownJob(f"job {job_id!r} was not found: if you mean {candidates}, give its whole id")
+        return UnknownJob(f"job {job_id!r} was not found: if you mean {candidates}, give its whole id")
     more = " and others" if len(found) > MAX_CANDIDATES else ""
-    raise UnknownJob(f"several job ids begin with {job_id!r}, so give more of the id: {candidates}{more}")
+    return UnknownJob(f"several job ids begin with {job_id!r}, so give more of the id: {candidates}{more}")
+
+
+# -- listing jobs ------------------------------------------------------------------------------------------------------
 
 
 @network_command(
@@ -161,8 +175,6 @@ async def list_jobs(
     # The function can be given by position, or with --function, whose value is in ``named``.
     function = _one_function(function, named)
     jobs = await _jobs(context)
-    state = filters.get("state")
-    has_period = bool(filters.get("since") or filters.get("until"))
     all_counts = await jobs.counts()
     counts = [counted for counted in all_counts if function in (None, counted.function)]
     for report in _count_reports(counts):
@@ -183,22 +195,33 @@ async def list_jobs(
             break
         before = page[-1].cursor
 
-    # End with a hint if the list is cut off or empty.
-    selected_states = [state] if state else STATES
-    total = sum(getattr(counted, name) for counted in counts for name in selected_states)
+    total = _total_in_state(counts, filters.get("state"))
     is_cut_off = listed == count and count < total
+    is_unknown_function = bool(all_counts) and not counts
     if is_cut_off:
-        more = "there may be" if has_period else f"{total - listed:,}"
+        # The total includes the jobs outside the period.
+        more = "there may be" if _has_period(filters) else f"{total - listed:,}"
         yield Report("", [f"{more} more: use --count N to list them"], beside_output=True)
-    elif function is not None and all_counts and not counts:
+    elif function is not None and is_unknown_function:
         yield Report("", [f"{function!r} has no jobs{nearest(function, [counted.function for counted in all_counts])}"])
     elif not listed:
-        yield Report("", [_no_jobs_line(state, has_period=has_period)], beside_output=True)
+        yield Report("", [_no_jobs_line(filters)], beside_output=True)
 
 
-def _no_jobs_line(state: JobState | str | None, *, has_period: bool) -> str:
+def _total_in_state(counts: Sequence[JobCounts], state: JobState | str | None) -> int:
+    """Count the jobs in one state, or in all. ``JobCounts`` has a field for each state."""
+    states = [state] if state else STATES
+    return sum(getattr(counted, name) for counted in counts for name in states)
+
+
+def _has_period(filters: ClientFilters) -> bool:
+    return bool(filters.get("since") or filters.get("until"))
+
+
+def _no_jobs_line(filters: ClientFilters) -> str:
+    state = filters.get("state")
     line = f"no {state} jobs" if state else "no jobs"
-    if has_period:
+    if _has_period(filters):
         line += " were spawned in that period"
     elif not state:
         line += ": start one with 'zmesh call --spawn FUNCTION'"
@@ -256,6 +279,9 @@ def _progress(status: JobStatus) -> str:
     if status.fraction is None:
         return status.text
     return f"{status.fraction:.0%} {status.text}"
+
+
+# -- showing one job ---------------------------------------------------------------------------------------------------
 
 
 @network_command(
@@ -395,6 +421,9 @@ def _is_bool(schema: Schema) -> bool:
     return schema.get("type") == "boolean"
 
 
+# -- results and output ------------------------------------------------------------------------------------------------
+
+
 async def _find_job_with_retries(context: CommandContext, job_id: str, function: str | None) -> tuple[ClientJob, float]:
     """Find a job, and retry while the store is unavailable, as ``Job.result`` does. Also returns the time left."""
     clock = asyncio.get_running_loop().time
@@ -442,6 +471,9 @@ async def output(context: CommandContext, job_id: str, function: str | None, aft
             yield Report("job_output", [f"{item.position}  {item.step or '-'}  {text}"], fields)
 
 
+# -- answering a question ----------------------------------------------------------------------------------------------
+
+
 @network_command(
     "jobs answer",
     "send input to a job that is waiting for it",
@@ -459,7 +491,7 @@ async def output(context: CommandContext, job_id: str, function: str | None, aft
         "ID",
     ),
     Argument("--early", "store the answer even if the job has not asked yet; needs --question", options=SWITCH),
-    files=lambda arguments: [word.text for word in map(_parse_word, arguments["words"]) if word.is_file],
+    files=lambda arguments: _files_of_answer(arguments["words"]),
 )
 async def answer(
     context: CommandContext,
@@ -476,12 +508,7 @@ async def answer(
     job = await _find_job(context, job_id, function)
     status = job.status_at_lookup
     if early and question != status.question_id:
-        # The job has not asked yet, so the answer's type is unknown. Words of the form NAME=VALUE suggest an object.
-        schema: Schema = {"type": "object"} if parse_assignment(words[0]).name else {}
-        data = arguments_json(answer_of(job.function, schema, words, files))
-        await job.answer_json(data, question, early=True)
-        line = f"stored the answer {payload_text(data)} to the question {question!r}"
-        yield Report("job_answered", [line], {"function": job.function, "id": job.id, "question_id": question})
+        yield await _answer_early(job, question, words, files)
         return
 
     if status.state != "asking":
@@ -496,9 +523,21 @@ async def answer(
     yield Report("job_answered", [line], {"function": job.function, "id": job.id, "question_id": status.question_id})
 
 
-def _parse_word(word: str) -> Assignment:
-    """Parse one word of an answer. Unlike in a call, ``:=`` needs no name before it."""
-    return parse_assignment(ANSWER + word if word.startswith(":=") else word)
+async def _answer_early(
+    job: ClientJob, question: str | None, words: Sequence[str], files: Mapping[str, bytes]
+) -> Report:
+    # The job has not asked yet, so the answer's type is unknown. Words of the form NAME=VALUE suggest an object.
+    schema: Schema = {"type": "object"} if parse_assignment(words[0]).name else {}
+    data = arguments_json(answer_of(job.function, schema, words, files))
+    await job.answer_json(data, question, early=True)
+    line = f"stored the answer {payload_text(data)} to the question {question!r}"
+    return Report("job_answered", [line], {"function": job.function, "id": job.id, "question_id": question})
+
+
+def _files_of_answer(words: Sequence[str]) -> list[str]:
+    """The paths of each ``@FILE``. They are read before the answer's type is known."""
+    assignments = [parse_assignment(ANSWER + word if word.startswith(":=") else word) for word in words]
+    return [assignment.text for assignment in assignments if assignment.is_file]
 
 
 def answer_of(function: str, schema: Schema, words: Sequence[str], files: Mapping[str, bytes]) -> object:
@@ -507,20 +546,29 @@ def answer_of(function: str, schema: Schema, words: Sequence[str], files: Mappin
     NAME=VALUE sets a field only if the type is an object. For a string, several words are joined with spaces.
     """
     # Resolve each ``$ref``, and collect the JSON types that the answer may have.
-    schema = linked(schema)
-    kinds = {member.get("type") for member in alternatives(schema)} - {"null"}
+    answer_schema = linked(schema)
+    kinds = {member.get("type") for member in alternatives(answer_schema)} - {"null"}
     if kinds == {"string"} and len(words) > 1:
         # A leading @ normally names a file, so users write @@ for a literal one.
         return " ".join(word.removeprefix("@") if word.startswith("@@") else word for word in words)
-    given = []
-    for word in words:
-        if "object" in kinds and parse_assignment(word).name:
-            given.append(parse_assignment(f"{ANSWER}.{word}"))
-        elif word.startswith(":="):
-            given.append(parse_assignment(ANSWER + word))
-        else:
-            given.append(parse_assignment(f"{ANSWER}={word}"))
-    return arguments_of(function, {"type": "object", "properties": {ANSWER: schema}}, given, files)[ANSWER]
+    assignments = [parse_assignment(_as_argument(word, has_fields="object" in kinds)) for word in words]
+    parameters = {"type": "object", "properties": {ANSWER: answer_schema}}
+    return arguments_of(function, parameters, assignments, files)[ANSWER]
+
+
+def _as_argument(word: str, *, has_fields: bool) -> str:
+    """Rewrite a word for the parser of ``zmesh call``, as if for a function whose only parameter is ``answer``.
+
+    So ``size=3`` becomes ``answer.size=3``, ``:=[1]`` becomes ``answer:=[1]``, and ``yes`` becomes ``answer=yes``.
+    """
+    if has_fields and parse_assignment(word).name:
+        return f"{ANSWER}.{word}"
+    if word.startswith(":="):
+        return ANSWER + word
+    return f"{ANSWER}={word}"
+
+
+# -- cancelling, retrying and unblocking -------------------------------------------------------------------------------
 
 
 def _check_selection(job_id: str | None, every: bool, dry_run: bool, filters: ClientFilters) -> None:
@@ -620,6 +668,9 @@ async def unblock(context: CommandContext, job_id: str, function: str | None) ->
     await job.unblock()
     line = f"job {job.id!r} continues with the present code"
     yield Report("job_unblocked", [line], {"function": job.function, "id": job.id})
+
+
+# -- schedules ---------------------------------------------------------------------------------------------------------
 
 
 @network_command("jobs schedules", "list the cron schedules, with their next and last runs")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -37,9 +37,7 @@ from zmesh.tools.framework.output import (
 )
 
 if TYPE_CHECKING:
-    from zmesh import (
-        RouteInfo,
-    )
+    from zmesh import RouteInfo
 
 
 # -- nodes and agents --------------------------------------------------------------------------------------------------
@@ -49,16 +47,11 @@ if TYPE_CHECKING:
 async def members(context: CommandContext, every: bool = False) -> Reports:
     """List the nodes. The JSON has all fields of ``NodeInfo``."""
     await context.wait_for_sync()
-    nodes = [node for node in context.network.registry.nodes() if not (context.is_client and node.is_self)]
-    # In a shell, the answering node is listed like any other, and the clients of earlier commands are hidden.
-    if context.is_shell:
-        nodes = [node for node in nodes if not node.is_client or node.status is NodeStatus.ACTIVE]
-        nodes = [replace(node, is_self=False, last_heartbeat=now_ms()) if node.is_self else node for node in nodes]
-
+    known = _visible_nodes(context)
     status = context.network.coordinator.status()
     missing = {node.node_id for node in status.missing}
     path_problems = await _path_problems(context)
-    nodes = _with_unreachable(nodes, path_problems)
+    nodes = _with_unreachable(known, path_problems)
     # A node is "cut off", and shown as unreachable, if a partition or a problem with the route separates it from us.
     cut_off = missing | path_problems.keys()
     reports = table_reports("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in cut_off))
@@ -76,6 +69,17 @@ async def members(context: CommandContext, every: bool = False) -> Reports:
         yield Report("", [f"! {line}" for line in lines], beside_output=True)
     if warnings:
         yield Report("", warnings, beside_output=True, is_for_logs=True)
+
+
+def _visible_nodes(context: CommandContext) -> list[NodeInfo]:
+    """The registry's nodes, without the traces that commands themselves leave in it."""
+    nodes = [node for node in context.network.registry.nodes() if not (context.is_client and node.is_self)]
+    if not context.is_shell:
+        return nodes
+    # Hide the clients of earlier commands.
+    nodes = [node for node in nodes if not node.is_client or node.status is NodeStatus.ACTIVE]
+    # A shell has no "this node", so the node that executes the command is listed like any other.
+    return [replace(node, is_self=False, last_heartbeat=now_ms()) if node.is_self else node for node in nodes]
 
 
 def _nodes_summary(context: CommandContext, nodes: list[NodeInfo], cut_off: set[str]) -> list[str]:
@@ -107,23 +111,32 @@ async def _path_problems(context: CommandContext) -> dict[str, str]:
 
     A command that has joined as a client ends before it could find that out, so it asks a node of its machine.
     """
-    network = context.network
-    problems = list(network.problems())
+    problems = list(context.network.problems())
     if context.is_client:
-        keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
-        local = {node.node_id for node in await asyncio.to_thread(keystore.running)}
-        up = [node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client)]
-        asked = next((node.node_id for node in up if node.node_id in local), None)
-        if asked is not None:
-            timeout_s = max(LOCAL_ANSWER_S, network.config.effective_timings.least_wait_s)
+        local_node = await _find_local_node(context)
+        if local_node is not None:
+            timeout_s = max(LOCAL_ANSWER_S, context.network.config.effective_timings.least_wait_s)
             with suppress(NetworkError):
-                activity = await network.activity(asked, timeout_s)
+                activity = await context.network.activity(local_node, timeout_s)
                 problems += activity.problems or ()
     return {problem.source: problem.reason for problem in problems if problem.kind in PATH_PROBLEMS and problem.source}
 
 
+async def _find_local_node(context: CommandContext) -> str | None:
+    """The name of another active node on this machine that is not a client."""
+    network = context.network
+    keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
+    local = {node.node_id for node in await asyncio.to_thread(keystore.running)}
+    for node in network.registry.nodes(NodeStatus.ACTIVE):
+        if node.node_id in local and not (node.is_self or node.is_client):
+            return node.node_id
+    return None
+
+
 def _with_unreachable(nodes: list[NodeInfo], path_problems: dict[str, str]) -> list[NodeInfo]:
-    """Add the members that the registry lacks, because there has never been a route to them. None of them is active."""
+    """List each member with a path problem, and never as active. The registry lacks those that it has never reached."""
+    if not path_problems:
+        return nodes
     listed = {node.node_id: node for node in nodes}
     for name in path_problems:
         if name not in listed:
@@ -132,7 +145,7 @@ def _with_unreachable(nodes: list[NodeInfo], path_problems: dict[str, str]) -> l
             )
         elif listed[name].status is NodeStatus.ACTIVE:
             listed[name] = replace(listed[name], status=NodeStatus.INACTIVE)
-    return sorted(listed.values(), key=lambda node: node.node_id) if path_problems else nodes
+    return sorted(listed.values(), key=lambda node: node.node_id)
 
 
 # The keys are values of ``NodeInfo.connection``, which is empty if nothing was sent to the node recently.
@@ -141,18 +154,18 @@ CONNECTIONS = {"unix": ", by Unix socket", "tls": ", by TLS", "tcp": ", by ZeroM
 
 def node_row(node: NodeInfo, *, is_cut_off: bool = False) -> list[str]:
     """The columns of ``members``."""
+    agent_ids = ", ".join(map(str, node.agents)) or "no agents"
+    return [node.node_id, _node_status(node, is_cut_off=is_cut_off), _route(node), agent_ids]
+
+
+def _node_status(node: NodeInfo, *, is_cut_off: bool) -> str:
+    if node.is_self:
+        return node.status.value
     if is_cut_off:
-        status_text = "unreachable"
-    elif node.has_left:
-        status_text = "left"
-    else:
-        status_text = _status_text(node)
-    return [
-        node.node_id,
-        node.status.value if node.is_self else status_text,
-        _route(node),
-        ", ".join(map(str, node.agents)) or "no agents",
-    ]
+        return "unreachable"
+    if node.has_left:
+        return "left"
+    return _status_text(node)
 
 
 def _route(node: NodeInfo) -> str:
@@ -173,43 +186,59 @@ def _route(node: NodeInfo) -> str:
 async def agents(context: CommandContext, capability: str | None = None, every: bool = False) -> Reports:
     """List the agents. The JSON has all fields of ``AgentNode``, and the agent's routing data."""
     await context.wait_for_sync()
-    network = context.network
-    routes = {(route.agent_id, route.node_id): route for route in network.routes(capability)}
-    found = network.registry.agents(capability=capability)
-    id_counts = Counter(agent.agent_id for agent in found if agent.status is not NodeStatus.DISCONNECTED)
-
-    def route_of(agent: AgentNode) -> RouteInfo | None:
-        return routes.get((agent.agent_id, agent.node_id))
-
-    def row(agent: AgentNode) -> list[str]:
-        *columns, status_text = agent_row(agent, route_of(agent))
-        if id_counts[agent.agent_id] > 1:
-            status_text += ", on two nodes"
-        return [*columns, status_text, "built-in" if is_builtin(agent) else ""]
-
-    # The text lists the user's agents first, while JSON keeps the order of the registry. So a report's line and its
-    # fields may describe different agents. That is harmless, because only one of the two forms is printed.
-    lines = table([row(agent) for agent in sorted(found, key=is_builtin)])
-    reports: Iterable[Report] = [
-        Report("agent", [line], _agent_fields(agent, route_of(agent))) for line, agent in zip(lines, found, strict=True)
-    ]
-
-    node_count = len({agent.node_id for agent in found})
-    if node_count > MAX_LISTED and not every:
-        unhealthy = [agent for agent in found if agent.status is not NodeStatus.ACTIVE or id_counts[agent.agent_id] > 1]
-        summary = [
-            f"{len(found):,} agents on {node_count:,} nodes: {counts_text(agent.status.value for agent in found)}",
-            f"built-in agents: {sum(is_builtin(agent) for agent in found):,}",
-            f"capabilities: {counts_text(name for agent in found for name in agent.capabilities or ['none'])}",
-        ]
-        if unhealthy:
-            summary += ["these need attention:", *first_rows([row(agent) for agent in unhealthy])]
-        reports = summarized(reports, summary, "agents")
+    routes = context.network.routes(capability)
+    found = context.network.registry.agents(capability=capability)
+    listing = _AgentListing(found, routes)
+    reports = listing.reports()
+    if listing.node_count > MAX_LISTED and not every:
+        reports = summarized(reports, listing.summary(), "agents")
     for report in reports:
         yield report
     if capability is not None and not found:
         warning = f"no agent has the capability {capability!r:.200}{context.did_you_mean(Capability(capability))}"
         yield Report("", [warning], beside_output=True, is_for_logs=True)
+
+
+class _AgentListing:
+    """Formats agents with their routing data, in full or as a summary."""
+
+    def __init__(self, found: Sequence[AgentNode], routes: Iterable[RouteInfo]) -> None:
+        self._agents = found
+        self._routes = {(route.agent_id, route.node_id): route for route in routes}
+        id_counts = Counter(agent.agent_id for agent in found if agent.status is not NodeStatus.DISCONNECTED)
+        self._duplicate_ids = {agent_id for agent_id, count in id_counts.items() if count > 1}
+        self.node_count = len({agent.node_id for agent in found})
+
+    def reports(self) -> Iterable[Report]:
+        """One report per agent. The text lists the user's agents first, while JSON keeps the order of the registry."""
+        lines = table([self._row(agent) for agent in sorted(self._agents, key=is_builtin)])
+        json_objects = [_agent_fields(agent, self._route_of(agent)) for agent in self._agents]
+        # A report's line and fields may describe different agents. That is harmless: only one form is printed.
+        return [Report("agent", [line], fields) for line, fields in zip(lines, json_objects, strict=True)]
+
+    def summary(self) -> list[str]:
+        found = self._agents
+        statuses = counts_text(agent.status.value for agent in found)
+        lines = [
+            f"{len(found):,} agents on {self.node_count:,} nodes: {statuses}",
+            f"built-in agents: {sum(is_builtin(agent) for agent in found):,}",
+            f"capabilities: {counts_text(name for agent in found for name in agent.capabilities or ['none'])}",
+        ]
+        unhealthy = [
+            agent for agent in found if agent.status is not NodeStatus.ACTIVE or agent.agent_id in self._duplicate_ids
+        ]
+        if unhealthy:
+            lines += ["these need attention:", *first_rows([self._row(agent) for agent in unhealthy])]
+        return lines
+
+    def _row(self, agent: AgentNode) -> list[str]:
+        *columns, status_text = agent_row(agent, self._route_of(agent))
+        if agent.agent_id in self._duplicate_ids:
+            status_text += ", on two nodes"
+        return [*columns, status_text, "built-in" if is_builtin(agent) else ""]
+
+    def _route_of(self, agent: AgentNode) -> RouteInfo | None:
+        return self._routes.get((agent.agent_id, agent.node_id))
 
 
 def agent_row(agent: AgentNode, route: RouteInfo | None = None) -> list[str]:

@@ -57,6 +57,8 @@ from zmesh.tools.framework.output import (
 from zmesh.topics.backend import PublishOptions, SubscribeOptions, publish_options
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from zmesh import Explanation
     from zmesh.frontend.topics import TopicSummary
 
@@ -135,15 +137,15 @@ async def send(
     name = to.name if isinstance(to, Capability) else str(to)
     async with context.agent() as agent:
         if durable:
-            to = context.resolve(to)
+            receipt = await agent.send(context.resolve(to), payload, durable=True, encoding=encoding)
+            outcome = f"stored {len(payload):,} bytes for {name}"
         else:
-            to = await context.wait_for_agent(to)
-            context.check_alive(to)
-        receipt = await agent.send(to, payload, durable=durable, encoding=encoding)
-        if not durable:
+            receiver = await context.wait_for_agent(to)
+            context.check_alive(receiver)
+            receipt = await agent.send(receiver, payload, durable=False, encoding=encoding)
             await receipt.delivered(context.timeout_s)
-    done = "stored" if durable else "delivered"
-    line = f"{done} {len(payload):,} bytes {'for' if durable else 'to'} {name}, as message {receipt.message_id}"
+            outcome = f"delivered {len(payload):,} bytes to {name}"
+    line = f"{outcome}, as message {receipt.message_id}"
     yield Report("sent", [line], {"to": name, "message_id": receipt.message_id})
 
 
@@ -199,7 +201,7 @@ async def request(
 # -- publishing --------------------------------------------------------------------------------------------------------
 
 
-def _files_to_publish(arguments: Mapping[str, Any]) -> list[str]:
+def _check_form_and_list_files(arguments: Mapping[str, Any]) -> list[str]:
     """Check the arguments of ``publish``, and return the files that it reads. Raises ``UsageError``.
 
     The command has three forms: ``GROUP TEXT``, ``GROUP --clear-retained``, and ``--replay FILE``.
@@ -269,7 +271,7 @@ def _check_replay_form(arguments: Mapping[str, Any]) -> None:
         "FACTOR",
         parse_as(lambda text: math.inf if text == "max" else positive(text), "a positive number, or max"),
     ),
-    files=_files_to_publish,
+    files=_check_form_and_list_files,
 )
 async def publish(
     context: CommandContext,
@@ -420,18 +422,20 @@ async def listen(
         if len(patterns) != 1 or agent_id is not None or queue is None:
             raise UsageError("--queue needs one topic and no --id, and --durable needs --queue")
         _check_can_store(context, durable)
+        # --queue implies --lossless unless --newest is given, so a member of a queue group is never an observer.
         agent_id = subscriber_id(context.network, subscriptions[0])
 
     async with context.listener(agent_id, {"name": "zmesh listen"}) as agent, contextlib.AsyncExitStack() as stack:
-        items: AsyncIterator[AgentMessage | MissedMessages] = agent
+        items: AsyncIterator[AgentMessage | MissedMessages]
         if newest or lossless:
-            # Subscribe as any other agent does.
+            # Subscribe as any other agent does. The agent yields the messages, and a callback reports gaps.
+            items = agent
             agent.on_missed(lambda missed: context.show(missed_report(missed)))
             for options in subscriptions:
                 await join_topic(context.network, agent, options)
         else:
-            # An observer skips messages when it is slow, so that publishers never wait for it. With --id, durable
-            # messages are exempt from that.
+            # An observer skips messages when it is slow, so that publishers never wait for it. It yields each gap as
+            # ``MissedMessages``. With --id, it skips no durable messages.
             has_id = agent_id is not None
             items = await stack.enter_async_context(
                 observing(
@@ -505,10 +509,7 @@ TOPIC_COLUMNS = ("TOPIC", "MSG/S", "KB/S", "PUBLISHERS", "SUBSCRIBERS", "SLOW")
 
 
 def _topic_reports(found: Sequence[TopicSummary], pattern: str, *, may_summarize: bool) -> Iterable[Report]:
-    """Format the table of topics.
-
-    With ``may_summarize``, a long table is shortened. Topics with slow subscribers come first, then the busiest.
-    """
+    """Format the table of topics. A topic that ``pattern`` names exactly is followed by its details."""
     heading, *lines = table([TOPIC_COLUMNS, *map(_topic_row, found)])
     matching = "" if pattern == ">" else f" that matches {pattern!r}"
     reports = [Report("", [heading if lines else f"no topic{matching} has publishers or subscribers"])]
@@ -520,19 +521,22 @@ def _topic_reports(found: Sequence[TopicSummary], pattern: str, *, may_summarize
         details += rows
     if not may_summarize or len(found) + len(details) <= MAX_LISTED:
         return reports
+    return summarized(reports, _topics_summary(found, details), "topics")
+
+
+def _topics_summary(found: Sequence[TopicSummary], details: Sequence[list[str]]) -> list[str]:
+    """Shorten the table and the details. Topics with slow subscribers come first, then the busiest."""
 
     def urgency(topic: TopicSummary) -> tuple[bool, float]:
         has_slow_subscriber = any(subscriber.is_slow for subscriber in topic.subscribers)
         return has_slow_subscriber, topic.messages_per_s
 
     ranked = sorted(found, key=urgency, reverse=True)
-    # The rows of slow subscribers come first too.
-    details.sort(key=lambda row: not row[-1].endswith("slow"))
+    slow_first = sorted(details, key=lambda row: not row[-1].endswith("slow"))
     total = (
         f"{show_count(len(found), 'topic')}, {sum(topic.messages_per_s for topic in found):,.1f} messages per second"
     )
-    summary = [total, *first_rows([TOPIC_COLUMNS, *map(_topic_row, ranked)]), *first_rows(details)]
-    return summarized(reports, summary, "topics")
+    return [total, *first_rows([TOPIC_COLUMNS, *map(_topic_row, ranked)]), *first_rows(slow_first)]
 
 
 def _topic_row(topic: TopicSummary) -> list[str]:
@@ -618,43 +622,35 @@ def why_on_disk(settings: ClientSettings, message_id: str, node: str | None) -> 
 
     Raises ``UsageError``, ``JournalError``.
     """
-    config = settings.network_config()
-    keystore = keystore_of(config)
-    journals = keystore.journals()
-    running = [each.node_id for each in keystore.running()]
-    if node is not None:
-        if node in running:
-            raise UsageError(f"the node {node!r} is running: omit --node to query it over the mesh")
-        if node not in journals:
-            raise UsageError(
-                f"there is no node {node!r} with stored messages on this machine (known: {', '.join(journals) or '-'})"
-            )
-        journals = {node: journals[node]}
     accounts = []
-    for name, path in journals.items():
-        if name in running:
-            continue
+    for name, path in _journals_of_stopped_nodes(settings, node).items():
         account = zmesh.why_in_journal(path, name, message_id)
         if account is not None:
             accounts.append(account)
-    if not accounts and node is None:
-        return None
     if not accounts:
-        accounts = [
-            zmesh.NodeAccount(
-                node_id=node or "",
-                state="unknown",
-                detail="the message is not in this node's journal, or has been removed from it",
-            )
-        ]
-    first_account = accounts[0]
-    return [
-        _why_report(
-            zmesh.Explanation(
-                message_id=message_id, state=first_account.state, cause=first_account.cause, accounts=tuple(accounts)
-            ),
+        if node is None:
+            return None
+        detail = "the message is not in this node's journal, or has been removed from it"
+        accounts.append(zmesh.NodeAccount(node_id=node, state="unknown", detail=detail))
+    first = accounts[0]
+    found = zmesh.Explanation(message_id=message_id, state=first.state, cause=first.cause, accounts=tuple(accounts))
+    return [_why_report(found)]
+
+
+def _journals_of_stopped_nodes(settings: ClientSettings, node: str | None) -> dict[str, Path]:
+    """The journals to search, by node: that of ``node``, or else those of all stopped nodes of this machine."""
+    keystore = keystore_of(settings.network_config())
+    journals = keystore.journals()
+    running = [each.node_id for each in keystore.running()]
+    if node is None:
+        return {name: path for name, path in journals.items() if name not in running}
+    if node in running:
+        raise UsageError(f"the node {node!r} is running: omit --node to query it over the mesh")
+    if node not in journals:
+        raise UsageError(
+            f"there is no node {node!r} with stored messages on this machine (known: {', '.join(journals) or '-'})"
         )
-    ]
+    return {node: journals[node]}
 
 
 @network_command(

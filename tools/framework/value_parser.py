@@ -109,39 +109,21 @@ def arguments_of(
     function: str, schema: Schema, assignments: Sequence[Assignment], files: Mapping[str, bytes]
 ) -> dict[str, Any]:
     """The arguments, ready for JSON. Positional values fill the unnamed parameters. Raises ``UsageError``."""
-    schema = linked(schema)
-    parameters = list(schema.get("properties", ()))
+    resolved = linked(schema)
+    parameters = list(resolved.get("properties", ()))
     words_by_path = _group_by_path(function, parameters, assignments)
     positional = [assignment for assignment in assignments if not assignment.name]
     named_parameters = {path.partition(".")[0] for path in words_by_path}
     unassigned = [name for name in parameters if name not in named_parameters]
 
-    from_file: dict[str, Any] = {}
-    if positional and parameters:
-        # Even if words name all parameters, the value may be a file of arguments, which those words override.
-        parameter = unassigned[0] if unassigned else parameters[0]
-        from_file = _arguments_in_first_value(function, schema, parameter, positional, files)
-        if from_file:
-            # The file was the only positional value, and is now used up.
-            positional = []
-
-    if len(positional) > len(unassigned):
-        surplus = positional[len(unassigned)].text
-        raise InvalidArguments(
-            f"{function}: too many arguments at {surplus!r:.60}: it takes {', '.join(parameters) or 'none'}; "
-            "quote values that contain spaces"
-        )
-    words_by_path |= {name: [assignment] for name, assignment in zip(unassigned, positional, strict=False)}
-
-    from_words: dict[str, Any] = {}
-    for path, given in words_by_path.items():
-        try:
-            _set_at_path(from_words, path.split("."), _parameter_value(_schema_at(schema, path), given, files))
-        except ValueError as error:
-            raise InvalidArguments.at(function, path, str(error)) from None
-    merged: dict[str, Any] = _merged(from_file, from_words)
-    _refuse_misspelt_fields(function, schema, merged)
-    return merged
+    # The positional words are either one file of arguments, or the values of the unassigned parameters.
+    from_file = _arguments_from_file(function, resolved, unassigned, positional, files)
+    if not from_file:
+        words_by_path |= _assign_positional(function, parameters, unassigned, positional)
+    from_words = _convert_words(function, resolved, words_by_path, files)
+    arguments: dict[str, Any] = _merged(from_file, override=from_words)
+    _refuse_misspelt_fields(function, resolved, arguments)
+    return arguments
 
 
 def _group_by_path(
@@ -161,6 +143,32 @@ def _group_by_path(
             )
         by_path.setdefault(parameter + dot + field_path, []).append(assignment)
     return by_path
+
+
+def _assign_positional(
+    function: str, parameters: Sequence[str], unassigned: Sequence[str], positional: Sequence[Assignment]
+) -> dict[str, list[Assignment]]:
+    if len(positional) > len(unassigned):
+        surplus = positional[len(unassigned)].text
+        raise InvalidArguments(
+            f"{function}: too many arguments at {surplus!r:.60}: it takes {', '.join(parameters) or 'none'}; "
+            "quote values that contain spaces"
+        )
+    return {name: [assignment] for name, assignment in zip(unassigned, positional, strict=False)}
+
+
+def _convert_words(
+    function: str, schema: Schema, words_by_path: Mapping[str, Sequence[Assignment]], files: Mapping[str, bytes]
+) -> dict[str, Any]:
+    """Convert and nest the values: ``options.depth=10`` gives ``{"options": {"depth": 10}}``."""
+    arguments: dict[str, Any] = {}
+    for path, words in words_by_path.items():
+        try:
+            value = _parameter_value(_schema_at(schema, path), words, files)
+            _set_at_path(arguments, path.split("."), value)
+        except ValueError as error:
+            raise InvalidArguments.at(function, path, str(error)) from None
+    return arguments
 
 
 def _set_at_path(parent: Any, path: Sequence[str], value: Any) -> None:
@@ -209,13 +217,29 @@ def json_as_text_warnings(schema: Schema, assignments: Sequence[Assignment], arg
 # -- all arguments in one JSON object ----------------------------------------------------------------------------------
 
 
-def _arguments_in_first_value(
-    function: str, schema: Schema, parameter: str, positional: Sequence[Assignment], files: Mapping[str, bytes]
+def _arguments_from_file(
+    function: str,
+    schema: Schema,
+    unassigned: Sequence[str],
+    positional: Sequence[Assignment],
+    files: Mapping[str, bytes],
 ) -> dict[str, Any]:
-    """Return the arguments in the first positional value, or {} if that is just the value of ``parameter``.
+    """Return the arguments in a file that is the only positional word, or {} if there are none.
 
-    Only a file can hold arguments, and only if it is the sole positional value.
+    Such a file could also be the value of one parameter, so its contents decide. For ``f(text: str, depth: int)``:
+
+        {"text": "a", "depth": 1}   arguments, because all keys are parameters
+        {"text": "a", "detph": 1}   an error: misspelt arguments
+        {"text": "a", "depth":      an error: malformed arguments, even if they are typed instead of in a file
+        {"colour": "red"}           the value of ``text``, like any other contents
+
+    If ``text`` were a dict, or a class with these keys as fields, each valid object would be its value.
     """
+    parameters = list(schema.get("properties", ()))
+    if not positional or not parameters:
+        return {}
+    # Even if words name all parameters, there may be a file of arguments, which those words override.
+    parameter = unassigned[0] if unassigned else parameters[0]
     first = positional[0]
     _refuse_malformed_arguments(function, schema, parameter, first, files)
     if len(positional) == 1 and first.is_file:
@@ -335,8 +359,13 @@ def _decode_file(data: bytes, file: str) -> str:
 def _convert_text(schema: Schema, text: str) -> Any:
     """Convert a word by the first member of the schema's union that it fits. Otherwise it stays a string.
 
-    If the union allows a string, the other members are matched strictly. So ``yes`` is True for ``bool``, but stays a
-    string for ``bool | str``.
+    If the union allows any string, the other members match only exact JSON:
+
+        type         word    value
+        bool         yes     True
+        bool | str   yes     "yes"
+        bool | str   true    True
+        int          many    "many", which the function's node refuses
     """
     members = alternatives(schema)
     allows_string = _allows_free_text(schema)
@@ -381,9 +410,12 @@ def _parse_exact_json(schema: Schema, text: str) -> Any:
             raise ValueError(f"{_syntax_problem(error, text)} ({_AS_STRING_ADVICE})") from None
         return _NO_MATCH
 
-    # The second spelling lets "7" stand for the float 7.0.
-    is_exact = text.strip() in (msgspec.json.encode(value).decode(), f"{value}".removesuffix(".0"))
-    return value if is_exact and not isinstance(value, str) else _NO_MATCH
+    if isinstance(value, str):
+        # A word in double quotes keeps them.
+        return _NO_MATCH
+    as_json = msgspec.json.encode(value).decode()
+    as_whole_number = str(value).removesuffix(".0")  # "7" may stand for the float 7.0.
+    return value if text.strip() in (as_json, as_whole_number) else _NO_MATCH
 
 
 def _parse_leniently(schema: Schema, text: str) -> Any:
@@ -407,12 +439,15 @@ def _parse_leniently(schema: Schema, text: str) -> Any:
 def _normalized_time(members: Sequence[Schema], text: str) -> str:
     """Rewrite a time such as ``2030-12-31 9:30`` or ``1h30m`` in ISO 8601. Other text is returned as it is."""
     string_members = [member for member in members if _allows_type(member, "string")]
-    time_format = str(string_members[0].get("format")).removeprefix("iso-") if len(string_members) == 1 else ""
+    if len(string_members) != 1:
+        return text
+    time_format = str(string_members[0].get("format")).removeprefix("iso-")
     word = text.strip()
     with suppress(ValueError, OverflowError):
         # Digits alone are left as they are, because they may be seconds since 1970.
         if time_format in _TIME_CLASSES and not word.isdigit():
-            return _TIME_CLASSES[time_format].fromisoformat(_ONE_DIGIT_HOUR.sub(r"0\g<0>", word)).isoformat()
+            padded = _ONE_DIGIT_HOUR.sub(r"0\g<0>", word)
+            return _TIME_CLASSES[time_format].fromisoformat(padded).isoformat()
         if time_format == "duration":
             if clock := _CLOCK_DURATION.fullmatch(word):
                 word = clock.expand(r"\1h\2m\3s")
@@ -481,20 +516,24 @@ def _is_sentence(array: Schema, word: str) -> bool:
 
 def _schema_at(schema: Schema, path: str) -> Schema:
     """The schema of the field at a dotted path. Raises ``ValueError`` if a class has no such field."""
-    for step in path.split("."):
-        objects = [member for member in alternatives(schema) if member.get("type") == "object"]
-        found = [member["properties"][step] for member in objects if step in member.get("properties", ())]
-        has_fixed_fields = bool(objects) and all("properties" in member for member in objects)
-        if has_fixed_fields and not found:
-            # The function would ignore it, and the user would believe that it had an effect.
-            raise ValueError(f"unknown{nearest(step, [name for member in objects for name in member['properties']])}")
-        if found:
-            schema = {"anyOf": found}
-        elif objects:
-            schema = _subschema(objects[0], "additionalProperties")
-        else:
-            schema = {}
-    return schema
+    field = schema
+    for name in path.split("."):
+        field = _field_schema(field, name)
+    return field
+
+
+def _field_schema(schema: Schema, name: str) -> Schema:
+    """The schema of one field. An object with "properties" is a class, and any other is a dict."""
+    objects = [member for member in alternatives(schema) if member.get("type") == "object"]
+    if not objects:
+        return {}
+    declared = [member["properties"][name] for member in objects if name in member.get("properties", ())]
+    if declared:
+        return {"anyOf": declared}
+    if all("properties" in member for member in objects):
+        # The function would ignore the field, and the user would believe that it had an effect.
+        raise ValueError(f"unknown{nearest(name, [known for member in objects for known in member['properties']])}")
+    return _subschema(objects[0], "additionalProperties")
 
 
 def _subschema(schema: Schema, key: str) -> Schema:

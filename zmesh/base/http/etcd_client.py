@@ -94,6 +94,54 @@ def _describe(reasons: Reasons) -> str:
     return "; ".join(map(str, reasons.values())) or "no etcd member is responding"
 
 
+class _PathProgress:
+    """When the requests for one path last made progress, on the event loop's clock."""
+
+    def __init__(self) -> None:
+        self.succeeded_at = NEVER
+        self.large_transfer_advanced_at = NEVER
+
+
+class _RequestTimer:
+    """The timeout of one request, which first queues for a concurrency slot, and is then sent.
+
+    A timeout that the user has chosen is a strict limit for both stages together. A ``DefaultTimeout``, which zmesh has
+    chosen, should expire only if etcd makes no progress on the request's path. So it restarts:
+
+    - in the queue, whenever another request succeeds or a large transfer advances.
+    - afterwards, only when a large transfer advances. That adds at most ``MAX_TRANSFER_S``.
+    """
+
+    def __init__(self, timeout_s: float, attempt_s: float, progress: _PathProgress) -> None:
+        self._timeout_s = timeout_s
+        self._attempt_s = attempt_s
+        self._progress = progress
+        self._restarts = isinstance(timeout_s, DefaultTimeout)
+        self._loop = asyncio.get_running_loop()
+        self._started_at = self._loop.time()
+        self.is_queued = True
+
+    def remaining_s(self) -> float:
+        """Return the time left. ``sliding_timeout`` asks again before it expires, so the deadline can move."""
+        progress = self._progress
+        if not self._restarts:
+            restarted_at = NEVER
+        elif self.is_queued:
+            restarted_at = max(progress.succeeded_at, progress.large_transfer_advanced_at)
+        else:
+            restarted_at = min(progress.large_transfer_advanced_at, self._started_at + MAX_TRANSFER_S)
+        left_s = max(self._started_at, restarted_at) + self._timeout_s - self._loop.time()
+        # A queued request gives up when there is no time for a whole attempt, which would only waste a connection.
+        return left_s - self._attempt_s if self.is_queued else left_s
+
+    def leave_queue(self) -> None:
+        """Begin the second stage, which counts from the last restart in the queue."""
+        if self._restarts:
+            progress = self._progress
+            self._started_at = max(self._started_at, progress.succeeded_at, progress.large_transfer_advanced_at)
+        self.is_queued = False
+
+
 class EtcdClient:
     """Sends requests to the members of an etcd cluster, and fails over until one answers or the time is over.
 
@@ -102,8 +150,8 @@ class EtcdClient:
     than once. The header ``hasleader`` makes a member without a leader fail at once, because another member may have
     one.
 
-    Large transfers get more time. The timeout of a large request is extended while its member answers small ones, and
-    the timeout of a large response is extended while its bytes arrive.
+    A request passes through three methods: ``ask_for_bytes`` limits concurrency and the total time,
+    ``_ask_with_failover`` chooses the members, and ``_ask_one`` makes one attempt.
     """
 
     def __init__(
@@ -124,7 +172,7 @@ class EtcdClient:
         self._session = HttpSession(address.endpoints[0], address.tls)
         self._streams: dict[aiohttp.StreamReader, None] = {}
         # Once the client is closed, all calls raise this error.
-        self._error: NetworkError | None = None
+        self._close_error: NetworkError | None = None
 
         # -- authentication
         # The token is None until the next login, and empty if the cluster has no users.
@@ -144,9 +192,7 @@ class EtcdClient:
         # Each path has its own slots, so that the renewal of a lease never waits behind a burst of transactions.
         self._slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_REQUESTS))
         self._large_slots = asyncio.Semaphore(MAX_LARGE_REQUESTS)
-        # For each path, these have the event loop's time of the last success, and of a large transfer's last progress.
-        self._path_succeeded_at: dict[str, float] = {}
-        self._path_transferred_at: dict[str, float] = {}
+        self._progress = defaultdict[str, _PathProgress](_PathProgress)
 
     # -- the current member --------------------------------------------------------------------------------------------
 
@@ -178,56 +224,19 @@ class EtcdClient:
         return decode(await self.ask_for_bytes(path, encode(request), timeout_s), kind)
 
     async def ask_for_bytes(self, path: str, request: bytes, timeout_s: float) -> bytes:
-        """Like ``ask``, with JSON for the request and the response.
-
-        The request first queues for a concurrency slot, and is then sent. A timeout that the user has chosen is a
-        strict limit for both stages together. A ``DefaultTimeout``, which zmesh has chosen, should expire only if etcd
-        makes no progress. It therefore restarts:
-
-        - while the request is queued, whenever another request on its path succeeds.
-        - whenever a large transfer on its path advances. Once the request has a slot, this adds at most
-          ``MAX_TRANSFER_S``.
-        """
+        """Like ``ask``, with JSON for the request and the response. ``_RequestTimer`` explains the timeout."""
         self._check_open()
+        # The timeout cancels ``_ask_with_failover``, which therefore cannot return these reasons, and fills them in.
         reasons: Reasons = {}
         attempt_s = min(self._attempt_s, timeout_s / 2)
-        loop = asyncio.get_running_loop()
-        timer_started_at = loop.time()
-        is_queued = True
-
-        def restart_if_queue_moved() -> None:
-            """While queued, restart a default timeout whenever a request on its path makes progress."""
-            nonlocal timer_started_at
-            if is_queued and isinstance(timeout_s, DefaultTimeout):
-                timer_started_at = max(
-                    timer_started_at,
-                    self._path_transferred_at.get(path, NEVER),
-                    self._path_succeeded_at.get(path, NEVER),
-                )
-
-        def remaining_s() -> float:
-            """Return the time left. ``sliding_timeout`` asks again before it expires, so the deadline can move."""
-            restart_if_queue_moved()
-            counted_from = timer_started_at
-            if isinstance(timeout_s, DefaultTimeout):
-                # A large transfer restarts the timeout even after the request has left the queue, but not forever.
-                latest_restart_at = timer_started_at + MAX_TRANSFER_S
-                transferred_at = min(self._path_transferred_at.get(path, NEVER), latest_restart_at)
-                counted_from = max(timer_started_at, transferred_at)
-            deadline = counted_from + timeout_s
-            if is_queued:
-                # Give up while there is still time for one attempt. A later start would only waste a connection.
-                return deadline - loop.time() - attempt_s
-            return deadline - loop.time()
-
+        timer = _RequestTimer(timeout_s, attempt_s, self._progress[path])
         slots = self._large_slots if len(request) > LARGE_BYTES else self._slots[path]
         try:
-            async with sliding_timeout(remaining_s), slots:
-                restart_if_queue_moved()  # This records the progress that has freed the slot.
-                is_queued = False
+            async with sliding_timeout(timer.remaining_s), slots:
+                timer.leave_queue()
                 return await self._ask_with_failover(path, request, attempt_s, reasons)
         except TimeoutError:
-            if is_queued and not self.is_failing:
+            if timer.is_queued and not self.is_failing:
                 raise self._unanswered("etcd is busy with earlier requests of this node") from None
             self.is_failing = True
             raise self._unanswered(f"etcd did not answer in time: {_describe(reasons)}") from None
@@ -237,36 +246,24 @@ class EtcdClient:
 
     async def _ask_with_failover(self, path: str, request: bytes, attempt_s: float, reasons: Reasons) -> bytes:
         """Try the members in turn until one answers, and record in ``reasons`` why the others have failed."""
-        attempts = 0
-        rounds = 1
+        round_number = 1
         # ``Backoff`` only does the doubling here: its ``pause_s`` is used as the timeout of a round's attempts.
         doubling_timeout = Backoff(attempt_s)
         while True:
-            endpoint = self.endpoint
-            attempts += 1
-            try:
-                timeout_s = doubling_timeout.pause_s(rounds)
-                return await self._ask_one(endpoint, path, request, timeout_s)
-            except LeaseGone:
-                raise LeaseGone(is_repeated=attempts > 1) from None
-            except MemberUnavailable as error:
-                reasons[endpoint] = error
-            self.give_up(endpoint)
-            is_round_complete = attempts % len(self._address.endpoints) == 0
-            if is_round_complete:
-                self.check_usable(reasons)
-                self._check_leader(reasons)
-                await asyncio.sleep(RETRY.pause_s(rounds))
-                rounds += 1
-
-    async def ask_once(self, path: str, timeout_s: float) -> bytes:
-        """Ask the current member once, for optional information. A failure returns b"", and causes no failover."""
-        endpoint = self.endpoint
-        with suppress(aiohttp.ClientError, OSError, MemberUnavailable, NetworkError):
-            async with asyncio.timeout(timeout_s):
-                async with await self.post(endpoint, path, b"{}", await self._token_from(endpoint)) as response:
-                    return await response.read() if response.status == OK else b""
-        return b""
+            for _ in self._address.endpoints:
+                # All requests share the current member, which ``give_up`` advances.
+                endpoint = self.endpoint
+                try:
+                    return await self._ask_one(endpoint, path, request, doubling_timeout.pause_s(round_number))
+                except LeaseGone:
+                    raise LeaseGone(is_repeated=bool(reasons)) from None
+                except MemberUnavailable as error:
+                    reasons[endpoint] = error
+                self.give_up(endpoint)
+            self.check_usable(reasons)
+            self._check_leader(reasons)
+            await asyncio.sleep(RETRY.pause_s(round_number))
+            round_number += 1
 
     def check_usable(self, reasons: Reasons) -> None:
         """If every member has a permanent fault, such as a wrong TLS setup, raise the first one's error."""
@@ -279,7 +276,9 @@ class EtcdClient:
         if not any(isinstance(reason, Leaderless) for reason in reasons.values()):
             return
         now = self._clock()
-        if now - self._last_leaderless_report_at > LEADERLESS_RESET_S:
+        # A successful request also ends an outage, by setting the time of the last report to ``NEVER``.
+        is_new_outage = now - self._last_leaderless_report_at > LEADERLESS_RESET_S
+        if is_new_outage:
             self._leaderless_since = now
         self._last_leaderless_report_at = now
         if now - self._leaderless_since > max(ELECTION_S, self._least_wait_s):
@@ -288,19 +287,22 @@ class EtcdClient:
             )
 
     async def _ask_one(self, endpoint: str, path: str, request: bytes, timeout_s: float) -> bytes:
-        """Make one attempt with one member. Raises ``MemberUnavailable`` if another member should be tried."""
-        token = self.token
+        """Make one attempt with one member. Raises ``MemberUnavailable`` if another member should be tried.
+
+        A large transfer may be slow only because of its size, so its deadline is postponed: for a large request while
+        the member answers small ones, and for a large response while its bytes arrive.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
 
         def postpone() -> None:
             nonlocal deadline
-            self._path_transferred_at[path] = loop.time()
+            self._progress[path].large_transfer_advanced_at = loop.time()
             deadline = loop.time() + max(timeout_s, QUIET_S)
 
-        checking = None
+        liveness_checks = None
         if len(request) > LARGE_BYTES:
-            checking = asyncio.create_task(self._postpone_while_alive(endpoint, postpone))
+            liveness_checks = asyncio.create_task(self._postpone_while_alive(endpoint, postpone))
         body = bytearray()
         try:
             async with sliding_timeout(lambda: deadline - loop.time()):
@@ -316,8 +318,8 @@ class EtcdClient:
             self._check_open()  # aiohttp raises this for the rest of an answer if ``close`` has closed the connection.
             raise
         finally:
-            if checking is not None:
-                await cancel_and_wait([checking])
+            if liveness_checks is not None:
+                await cancel_and_wait([liveness_checks])
 
         data = bytes(body)
         self._member_answered_at[endpoint] = self._clock()
@@ -327,17 +329,35 @@ class EtcdClient:
             raise self._handle_token_failure(failure_of(endpoint, last_line), token)
         self._last_leaderless_report_at = NEVER
         self.is_failing = False
-        self._path_succeeded_at[path] = loop.time()
+        self._progress[path].succeeded_at = loop.time()
         return data
 
     async def _postpone_while_alive(self, endpoint: str, postpone: Callable[[], None]) -> None:
         """Call ``postpone`` whenever a member answers a check. The progress of an upload cannot be seen directly."""
         until = self._clock() + MAX_TRANSFER_S
-        while self._error is None and self._clock() < until:
+        while self._close_error is None and self._clock() < until:
             await asyncio.sleep(ATTEMPT_S / 4)
             with suppress(MemberUnavailable):
                 await self._check_alive(endpoint, ATTEMPT_S / 4)
                 postpone()
+
+    async def _check_alive(self, endpoint: str, recent_s: float = QUIET_S) -> None:
+        """Raise ``MemberUnavailable`` unless the member answered recently, or answers now."""
+        if self._clock() - self._member_answered_at.get(endpoint, 0.0) <= recent_s:
+            return
+        try:
+            await self._ask_one(endpoint, "/v3/kv/range", encode(RangeRequest(b"\0", keys_only=True)), self._attempt_s)
+        except NetworkError:
+            return  # A refusal shows that the member is alive.
+
+    async def ask_once(self, path: str, timeout_s: float) -> bytes:
+        """Ask the current member once, for optional information. A failure returns b"", and causes no failover."""
+        endpoint = self.endpoint
+        with suppress(aiohttp.ClientError, OSError, MemberUnavailable, NetworkError):
+            async with asyncio.timeout(timeout_s):
+                async with await self.post(endpoint, path, b"{}", await self._token_from(endpoint)) as response:
+                    return await response.read() if response.status == OK else b""
+        return b""
 
     async def post(self, endpoint: str, path: str, request: bytes, token: str) -> aiohttp.ClientResponse:
         headers = REQUIRE_LEADER
@@ -403,7 +423,7 @@ class EtcdClient:
         self.token = None
 
     def _handle_token_failure(self, failure: Exception, token: str) -> Exception:
-        """If the token has expired, let the next attempt log in again."""
+        """Return the error to raise. A refused token is forgotten, and causes another attempt, with a new login."""
         if isinstance(failure, TokenRefused) and self._address.user:
             # Another request may have obtained a new token already.
             if token == self.token:
@@ -509,25 +529,16 @@ class EtcdClient:
             except TimeoutError:
                 await self._check_alive(endpoint)
 
-    async def _check_alive(self, endpoint: str, recent_s: float = QUIET_S) -> None:
-        """Raise ``MemberUnavailable`` unless the member answered recently, or answers now."""
-        if self._clock() - self._member_answered_at.get(endpoint, 0.0) <= recent_s:
-            return
-        try:
-            await self._ask_one(endpoint, "/v3/kv/range", encode(RangeRequest(b"\0", keys_only=True)), self._attempt_s)
-        except NetworkError:
-            return  # A refusal shows that the member is alive.
-
     # -- closing -------------------------------------------------------------------------------------------------------
 
     def _check_open(self) -> None:
         self._thread.check()
-        if self._error is not None:
-            raise type(self._error)(*self._error.args)
+        if self._close_error is not None:
+            raise type(self._close_error)(*self._close_error.args)
 
     async def close(self, error: NetworkError) -> None:
         """Raise this error in all waiting and all future calls."""
-        self._error = error
+        self._close_error = error
         # aiohttp closes the connections of streams, but would leave their readers waiting.
         for content in self._streams:
             content.set_exception(aiohttp.ClientConnectionError("closed"))

@@ -12,10 +12,8 @@ each task, so that a failure undoes only that task's own writes.
 After a time without writes, the thread returns the file's free pages to the disk. Between transactions, it also makes
 *copies* (online backups, see ``JournalCopy``) and runs *scrubs*, which erase the remains of deleted rows.
 
-Even deleting needs disk space, so a file beside the journal, the *reserve*, occupies some. ``JournalReserve.lent``
-frees that space for one transaction. A task that adds data first *claims* room, which fails if it would need the
-reserve. When the disk is full, a group is tried again in ever smaller parts, so that only such tasks fail. So a task
-may be executed again after its effect was undone.
+On a full disk, a group is tried again in smaller parts (``_commit_on_full_disk``). So a task may be executed again
+after its effect was undone.
 
 Tasks are reported as done after the COMMIT, and so after the fsync, in the order of submission. There is one call for
 the whole group: if ``call`` is an event loop's ``call_soon_threadsafe``, the loop wakes up once.
@@ -38,7 +36,7 @@ from itertools import chain
 from math import inf
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Literal, TypeVar
 from weakref import WeakValueDictionary
 
 from zmesh.base.sqlite.files import JournalLoss, Schema, explain, is_of_full_disk, open_file, spare_pages
@@ -57,6 +55,8 @@ Done = Callable[[T | None, Exception | None], None]
 Settled = Callable[[Exception | None], None]
 # A *sink* is a function that inserts rows into one table.
 Sink = Callable[[sqlite3.Connection, Sequence[Row]], None]
+# A transaction ends in one of these ways. Unless it has committed, all its tasks have an error, and nothing is stored.
+TransactionOutcome = Literal["committed", "disk_full", "failed"]
 
 # A group has a limited size, so that the first of many tasks need not wait for all of them.
 MAX_GROUP_TASKS: Final = 4096
@@ -81,6 +81,76 @@ SMALL_BYTES: Final = 4096
 # These errors fail the whole transaction, whichever statement caused them.
 _TRANSACTION_ERRORS: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_NOMEM, sqlite3.SQLITE_READONLY}
 _open_journals: WeakValueDictionary[Path, Journal] = WeakValueDictionary()
+
+
+class JournalTask(Generic[T]):
+    """Work for a transaction: a function of the connection, or rows for a sink.
+
+    ``settled`` is called on the journal's own thread, before any later task begins; ``done`` is called where the
+    journal runs callbacks.
+    """
+
+    __slots__ = ("done", "error", "function", "is_atomic", "may_wait", "rows", "settled", "sink", "value")
+
+    def __init__(
+        self,
+        function: Callable[[sqlite3.Connection], T],
+        done: Done[T] | None,
+        *,
+        sink: Sink | None = None,
+        rows: Sequence[Row] = (),
+        settled: Settled | None = None,
+        may_wait: bool = False,
+        is_atomic: bool = False,
+    ) -> None:
+        self.function = function
+        self.is_atomic = is_atomic
+        self.may_wait = may_wait
+        self.sink = sink
+        self.rows = rows
+        self.done = done
+        self.settled = settled
+        self.value: T | None = None
+        self.error: Exception | None = None
+
+
+class RemovalTask(JournalTask[int], Generic[Item]):
+    """A task that deletes items, and can be done in parts."""
+
+    __slots__ = ("items", "work")
+
+    def __init__(
+        self,
+        work: Callable[[sqlite3.Connection, Sequence[Item]], int],
+        items: Sequence[Item],
+        done: Done[int] | None,
+        *,
+        may_wait: bool = False,
+    ) -> None:
+        super().__init__(lambda connection: work(connection, items), done, may_wait=may_wait)
+        self.work = work
+        self.items = items
+
+
+class _SpaceClaims:
+    """Decides whether a task may add data. New data must leave the reserve (``reserve.py``) free for deletions."""
+
+    def __init__(self, reserve: JournalReserve) -> None:
+        self._reserve = reserve
+        # A task of the current transaction has asked the reserve for room, with or without success.
+        self.transaction_adds_data = False
+        # Once a task's data has not fitted even alone, the rest of its group gets that error without a check of the
+        # disk. Claims that may use the headroom are still checked.
+        self.refusal: Exception | None = None
+
+    def claim(self, size: int, *, may_use_headroom: bool) -> None:
+        if self.refusal is not None and not may_use_headroom:
+            raise self.refusal.with_traceback(None)
+        self.transaction_adds_data = True
+        if not self._reserve.covers(size, may_use_headroom=may_use_headroom):
+            error = sqlite3.OperationalError("the write would use up the reserved disk space")
+            error.sqlite_errorcode = sqlite3.SQLITE_FULL
+            raise error
 
 
 class Journal:
@@ -117,18 +187,15 @@ class Journal:
         self.reason = opened.reason
         self.connection = opened.connection
         self._reserve = JournalReserve(path, opened.connection)
-        # Once a claim for space has failed, later claims of the group get this error, unless they may use the headroom.
-        self._disk_full_error: Exception | None = None
-        # A task has claimed space in the current transaction.
-        self._has_claimed_space = False
+        self._claims = _SpaceClaims(self._reserve)
         self._call = call or _at_once
         self._on_loss = on_loss
         self.queue: SimpleQueue[JournalTask[Any] | None] = SimpleQueue()
         # The lock ensures that no task is queued behind the None with which ``close`` ends the queue.
         self._lock = threading.Lock()
         self.is_closed = False
-        # Only the journal's thread uses this flag.
-        self._is_ending = False
+        # The journal's thread has reached that None. No other thread uses this flag.
+        self._has_queue_ended = False
         # The thread waits this long for a task before it releases pages. None means that there is nothing to release.
         self._release_after_s: float | None = RELEASE_AFTER_S
         self._checkpoint_at = COMMITS_PER_CHECKPOINT
@@ -197,16 +264,7 @@ class Journal:
 
         The headroom is the disk space that normally stays free for the node's other files (``reserve.py``).
         """
-        self._claim(size, may_use_headroom=may_use_headroom or size <= SMALL_BYTES)
-
-    def _claim(self, size: int, *, may_use_headroom: bool) -> None:
-        if self._disk_full_error is not None and not may_use_headroom:
-            raise self._disk_full_error.with_traceback(None)
-        self._has_claimed_space = True
-        if not self._reserve.covers(size, may_use_headroom=may_use_headroom):
-            error = sqlite3.OperationalError("the write would use up the reserved disk space")
-            error.sqlite_errorcode = sqlite3.SQLITE_FULL
-            raise error
+        self._claims.claim(size, may_use_headroom=may_use_headroom or size <= SMALL_BYTES)
 
     def run(self, work: Callable[[sqlite3.Connection], T]) -> T:
         """Execute ``work``, and block until its commit. Raises the error of ``work``, or ``JournalError``."""
@@ -254,23 +312,6 @@ class Journal:
         """
         self.submit(_do_nothing, settled=lambda _error: self._scrubs.append((rewrites, done)))
 
-    def _scrub(self, *, rewrites: bool) -> Exception | None:
-        try:
-            self.connection.execute("PRAGMA secure_delete = ON")
-            if rewrites:
-                with self._reserve.lent():
-                    self.connection.execute("VACUUM")
-            self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-        except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
-            return self._explained(error)
-        return None
-
-    def _explained(self, error: Exception) -> Exception:
-        """Turn an error of SQLite into one that says what to do. Any other error is returned unchanged."""
-        if isinstance(error, sqlite3.Error):
-            return explain(error, self.path)
-        return error
-
     def report_loss(self, loss: JournalLoss) -> None:
         """Report damage found by a task. Call it in the task; the loss is reported and counted after the commit."""
         self._new_losses.append(loss)
@@ -293,9 +334,9 @@ class Journal:
 
     def _run(self) -> None:
         """Commit groups of tasks until the journal is closed. Copies and scrubs run between transactions."""
-        while not self._is_ending:
+        while not self._has_queue_ended:
             try:
-                self._step()
+                self._commit_or_shrink()
             except Exception as error:  # noqa: BLE001  # without this thread, all later tasks would wait forever
                 # The error may have come from ``_release_pages``, which must not be repeated in a loop.
                 self._release_after_s = None
@@ -310,30 +351,9 @@ class Journal:
             # The final checkpoint has failed. The log has all data, and the next start reads it.
             self.commits_failed += 1
 
-    def _run_next_copy(self) -> None:
-        requested = self._copies.popleft()
-        error = self.copy(requested)
-        requested.end(error)
-        requested.pause_until_released()
-
-    def _run_next_scrub(self) -> None:
-        rewrites, done = self._scrubs.popleft()
-        # This task is never executed. It only carries the outcome to ``done``.
-        scrub = JournalTask(_do_nothing, done)
-        scrub.error = self._scrub(rewrites=rewrites)
-        self._schedule_callbacks([scrub], [])
-
-    def _report_unexpected(self, error: Exception) -> None:
-        try:
-            self._call(_raise, error)
-        except Exception:  # There is no event loop, or it is closed.
-            logger.error(
-                "unexpected error in the writer thread of the journal %s; it keeps running", self.path, exc_info=error
-            )
-
-    def _step(self) -> None:
+    def _commit_or_shrink(self) -> None:
         """Wait for a group of tasks and commit it. If none arrives in time, return free pages to the disk instead."""
-        group, self._is_ending = self._collect_group()
+        group, self._has_queue_ended = self._collect_group()
         if group:
             self.commit(group)
             self._release_after_s = RELEASE_AFTER_S
@@ -342,83 +362,9 @@ class Journal:
                 # If this fails, for example on a full disk, the log keeps its pages.
                 with suppress(sqlite3.Error):
                     self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-        elif not self._is_ending:
+        elif not self._has_queue_ended:
             has_more_pages = self._release_pages()
             self._release_after_s = 0 if has_more_pages else None
-
-    def _release_pages(self) -> bool:
-        """Return some free pages to the disk. Returns whether there are more."""
-        try:
-            before = spare_pages(self.connection)
-            if before <= 0:
-                return False
-            self._vacuum_pages(min(before, RETURNED_PAGES))
-            left = spare_pages(self.connection)
-            if 0 < left < before:
-                return True
-        except sqlite3.Error as error:
-            logger.warning("could not shrink the journal %s: %s", self.path, explain(error, self.path))
-        # The file shrinks only when the log is checkpointed.
-        self._reserve.empty_log()
-        return False
-
-    def _vacuum_pages(self, count: int) -> None:
-        # Run as a script, because ``execute`` ends this statement after its first page.
-        try:
-            self.connection.executescript(f"PRAGMA incremental_vacuum({count})")
-        except sqlite3.Error as error:
-            if not is_of_full_disk(error):
-                raise
-            self._reserve.empty_log()
-            with self._reserve.lent():
-                self.connection.executescript(f"PRAGMA incremental_vacuum({min(count, FEW_PAGES)})")
-
-    def copy(self, copy: JournalCopy) -> Exception | None:
-        """Copy the file step by step, and commit tasks between the steps. The last step waits for ``copy.finish``.
-
-        The same connection does both, so SQLite puts those commits into the copy too.
-        """
-        fewest_pages_left = inf
-
-        def on_progress(status: int, pages_left: int, total_pages: int) -> None:
-            nonlocal fewest_pages_left
-            if status == sqlite3.SQLITE_DONE:
-                return
-            # Commits can grow the file, so a copy might never end. Commit only when fewer pages are left than at the
-            # previous commit.
-            if pages_left < fewest_pages_left:
-                self._check_not_abandoned(copy)
-                if not copy.is_due and not self.queue.empty():
-                    fewest_pages_left = pages_left
-                    self._step()
-            self._delay_last_step(copy, copied_pages=total_pages - pages_left)
-
-        try:
-            # SQLite calls back only after a step. In a small file, the first step is also the last, and must wait too.
-            on_progress(sqlite3.SQLITE_OK, self._page_count(), self._page_count())
-            self.connection.backup(copy.target, pages=COPIED_PAGES, progress=on_progress)
-        except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
-            if is_of_full_disk(error):
-                return JournalError(f"cannot copy {self.path}, because the disk is full: free some space")
-            return self._explained(error)
-        return None
-
-    def _delay_last_step(self, copy: JournalCopy, copied_pages: int) -> None:
-        """While only one step of a copy is left, keep committing tasks until ``copy.finish`` is called."""
-        while True:
-            self._check_not_abandoned(copy)
-            if copy.is_due or self._page_count() - copied_pages > COPIED_PAGES:
-                return
-            copy.ready.set()
-            self._step()
-
-    def _check_not_abandoned(self, copy: JournalCopy) -> None:
-        if self._is_ending or copy.is_released:
-            raise JournalError(f"the journal {self.path} was closed before the copy was complete: copy it again")
-
-    def _page_count(self) -> int:
-        (count,) = self.connection.execute("PRAGMA page_count").fetchone()
-        return int(count)
 
     # -- committing a group of tasks -----------------------------------------------------------------------------------
 
@@ -452,73 +398,16 @@ class Journal:
 
     def commit(self, group: list[JournalTask[Any]]) -> None:
         """Commit a group in one transaction, or in parts if the disk is full, and report its results."""
-        had_room = self._transact(group)
-        if had_room:
+        outcome = self._transact(group)
+        if outcome == "disk_full":
+            self._commit_on_full_disk(group)
+        else:
             self.report_results(group)
-            return
-        finished: list[JournalTask[Any]] = []
-        try:
-            self._reserve.empty_log()
-            self._commit_in_parts(group, finished)
-        finally:
-            self._disk_full_error = None
-            # Normally all tasks are reported by now. After an exception, the others get their last attempt's outcome.
-            self.report_results(group[len(finished) :])
 
-    def _commit_in_parts(self, group: list[JournalTask[Any]], finished: list[JournalTask[Any]]) -> None:
-        """Commit what a full disk allows, in order, and add the finished tasks to ``finished``.
-
-        A group that does not fit is halved, until each part fits or consists of a single task.
-        """
-        first = group[0]
-        had_room = self._transact_with_reserve(group)
-        if not had_room:
-            if len(group) > 1:
-                middle = len(group) // 2
-                self._commit_in_parts(group[:middle], finished)
-                self._commit_in_parts(group[middle:], finished)
-                return
-            if isinstance(first, RemovalTask):
-                self._remove_in_parts(first)
-            elif self._has_claimed_space:
-                # This task adds data, and does not fit even alone. Let the group's later claims fail without a try.
-                self._disk_full_error = first.error
-        finished += group
-        self.report_results(group)
-
-    def _remove_in_parts(self, removal: RemovalTask[Any]) -> None:
-        """Delete a task's items in parts, halving the size until a part fits. A failure undoes no earlier part."""
-        removed = 0
-        start = 0
-        part_size = len(removal.items) // 2
-        losses: list[JournalLoss] = []
-        # If not even one item fits, the loop ends, and the task keeps its "disk full" error.
-        while part_size > 0:
-            if start >= len(removal.items):
-                removal.value = removed
-                removal.error = None
-                break
-            part = RemovalTask(removal.work, removal.items[start : start + part_size], None)
-            had_room = self._transact_with_reserve([part])
-            if not had_room:
-                part_size //= 2
-                continue
-            if part.error is not None:
-                removal.error = part.error
-                break
-            removed += part.value or 0
-            start += part_size
-            losses += self._new_losses
-        self._new_losses = losses
-
-    def _transact_with_reserve(self, group: list[JournalTask[Any]]) -> bool:
-        with self._reserve.lent():
-            return self._transact(group)
-
-    def _transact(self, group: list[JournalTask[Any]]) -> bool:
-        """Give each task its value or its error. Returns False if all have failed because the disk is full."""
+    def _transact(self, group: list[JournalTask[Any]]) -> TransactionOutcome:
+        """Execute a group in one transaction, and give each task its value or its error."""
         self._new_losses = []
-        self._has_claimed_space = False
+        self._claims.transaction_adds_data = False
         try:
             if len(group) == 1 and group[0].is_atomic:
                 group[0].value = self._execute(group[0])
@@ -531,8 +420,8 @@ class Journal:
         except Exception as error:  # noqa: BLE001  # handed to all submitters; the thread continues
             self.commits_failed += 1
             self._abort(group, error)
-            return not is_of_full_disk(error)
-        return True
+            return "disk_full" if is_of_full_disk(error) else "failed"
+        return "committed"
 
     def _abort(self, group: list[JournalTask[Any]], error: Exception) -> None:
         """Fail all tasks of a group, of which nothing was stored. The next group is tried normally."""
@@ -559,7 +448,7 @@ class Journal:
                     task.value = value
                     task.error = None
         except Exception as error:  # noqa: BLE001  # handed to the submitter
-            failure = self._task_error(error)
+            failure = self._task_error_or_raise(error)
         else:
             return
         self._repeat_with_savepoints(group, failed_tasks=running, failure=failure)
@@ -583,7 +472,7 @@ class Journal:
         if task.sink is None:
             return task.function(self.connection)
         rows = [row for part in (task, *of_same_sink) for row in part.rows]
-        self._claim(sum([len(head) + len(payload) for _, head, payload in rows]), may_use_headroom=False)
+        self._claims.claim(sum([len(head) + len(payload) for _, head, payload in rows]), may_use_headroom=False)
         task.sink(self.connection, rows)
         return None
 
@@ -594,7 +483,7 @@ class Journal:
         try:
             value = self._execute(task)
         except Exception as error:  # noqa: BLE001  # handed to the submitter
-            failure = self._task_error(error)
+            failure = self._task_error_or_raise(error)
             self.connection.execute("ROLLBACK TO work")
             self.connection.execute("RELEASE work")
             del self._new_losses[earlier_losses:]
@@ -602,11 +491,81 @@ class Journal:
         self.connection.execute("RELEASE work")
         return value, None
 
-    def _task_error(self, error: Exception) -> Exception:
+    def _task_error_or_raise(self, error: Exception) -> Exception:
         """The error for the submitter of a task that has failed. Raises errors that end the whole transaction."""
         if not self.connection.in_transaction or _primary_error_code(error) in _TRANSACTION_ERRORS:
             raise error
         return self._explained(error)
+
+    def _explained(self, error: Exception) -> Exception:
+        """Turn an error of SQLite into one that says what to do. Any other error is returned unchanged."""
+        if isinstance(error, sqlite3.Error):
+            return explain(error, self.path)
+        return error
+
+    # -- a full disk ---------------------------------------------------------------------------------------------------
+
+    def _commit_on_full_disk(self, group: list[JournalTask[Any]]) -> None:
+        """Commit and report a group in parts, in order, so that only the tasks that do not fit fail.
+
+        Even deleting needs disk space, so each part may use the space of the reserve, a file beside the journal. A part
+        that still does not fit is halved. If B is too large in the group ABCD, the attempts are ABCD, AB,
+        A (committed), B (failed) and CD (committed, if they only delete).
+        """
+        unreported_parts = [group]
+        try:
+            self._reserve.empty_log()
+            while unreported_parts:
+                part = unreported_parts[0]
+                outcome = self._transact_with_reserve(part)
+                if outcome == "disk_full" and len(part) > 1:
+                    middle = len(part) // 2
+                    unreported_parts[:1] = [part[:middle], part[middle:]]
+                    continue
+                if outcome == "disk_full":
+                    self._handle_oversized_task(part[0])
+                del unreported_parts[0]
+                self.report_results(part)
+        finally:
+            self._claims.refusal = None
+            # Parts are left only after an exception. Their tasks get the outcome of their last attempt.
+            self.report_results([task for part in unreported_parts for task in part])
+
+    def _handle_oversized_task(self, task: JournalTask[Any]) -> None:
+        """Handle a task that does not fit even alone. A removal is split, and any other task keeps its error."""
+        if isinstance(task, RemovalTask):
+            self._remove_in_parts(task)
+        elif self._claims.transaction_adds_data:
+            self._claims.refusal = task.error
+
+    def _remove_in_parts(self, removal: RemovalTask[Any]) -> None:
+        """Delete a task's items in parts, halving the size until a part fits. A failure undoes no earlier part."""
+        removed = 0
+        start = 0
+        part_size = len(removal.items) // 2
+        losses: list[JournalLoss] = []
+        # If not even one item fits, the loop ends, and the task keeps its "disk full" error.
+        while part_size > 0:
+            if start >= len(removal.items):
+                removal.value = removed
+                removal.error = None
+                break
+            part = RemovalTask(removal.work, removal.items[start : start + part_size], None)
+            outcome = self._transact_with_reserve([part])
+            if outcome == "disk_full":
+                part_size //= 2
+                continue
+            if part.error is not None:
+                removal.error = part.error
+                break
+            removed += part.value or 0
+            start += part_size
+            losses += self._new_losses
+        self._new_losses = losses
+
+    def _transact_with_reserve(self, group: list[JournalTask[Any]]) -> TransactionOutcome:
+        with self._reserve.lent():
+            return self._transact(group)
 
     # -- reporting results ---------------------------------------------------------------------------------------------
 
@@ -656,6 +615,118 @@ class Journal:
         self._new_losses = losses
         self.report_results([])
 
+    def _report_unexpected(self, error: Exception) -> None:
+        try:
+            self._call(_raise, error)
+        except Exception:  # There is no event loop, or it is closed.
+            logger.error(
+                "unexpected error in the writer thread of the journal %s; it keeps running", self.path, exc_info=error
+            )
+
+    # -- between transactions: shrinking, scrubbing and copying --------------------------------------------------------
+
+    def _release_pages(self) -> bool:
+        """Return some free pages to the disk. Returns whether there are more."""
+        try:
+            before = spare_pages(self.connection)
+            if before <= 0:
+                return False
+            self._vacuum_pages(min(before, RETURNED_PAGES))
+            left = spare_pages(self.connection)
+            if 0 < left < before:
+                return True
+        except sqlite3.Error as error:
+            logger.warning("could not shrink the journal %s: %s", self.path, explain(error, self.path))
+        # The file shrinks only when the log is checkpointed.
+        self._reserve.empty_log()
+        return False
+
+    def _vacuum_pages(self, count: int) -> None:
+        # Run as a script, because ``execute`` ends this statement after its first page.
+        try:
+            self.connection.executescript(f"PRAGMA incremental_vacuum({count})")
+        except sqlite3.Error as error:
+            if not is_of_full_disk(error):
+                raise
+            self._reserve.empty_log()
+            with self._reserve.lent():
+                self.connection.executescript(f"PRAGMA incremental_vacuum({min(count, FEW_PAGES)})")
+
+    def _run_next_scrub(self) -> None:
+        rewrites, done = self._scrubs.popleft()
+        # This task is never executed. It only carries the outcome to ``done``.
+        scrub = JournalTask(_do_nothing, done)
+        scrub.error = self._scrub(rewrites=rewrites)
+        self._schedule_callbacks([scrub], [])
+
+    def _scrub(self, *, rewrites: bool) -> Exception | None:
+        try:
+            self.connection.execute("PRAGMA secure_delete = ON")
+            if rewrites:
+                with self._reserve.lent():
+                    self.connection.execute("VACUUM")
+            self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
+            return self._explained(error)
+        return None
+
+    def _run_next_copy(self) -> None:
+        requested = self._copies.popleft()
+        error = self.copy(requested)
+        requested.end(error)
+        requested.pause_until_released()
+
+    def copy(self, copy: JournalCopy) -> Exception | None:
+        """Copy the file in steps of ``COPIED_PAGES``, and return the error if that fails.
+
+        SQLite's ``backup`` occupies the journal's thread until the copy is whole, so its callback stands in for the
+        loop of ``_run``, and commits the queued tasks. No transaction is open between two steps, and SQLite puts these
+        commits into the copy too, because they use the same connection.
+
+        With 150 pages, for example: copy 64, commit a group, copy 64, keep committing until ``copy.finish`` is called,
+        and copy the last 22.
+        """
+        pages_left_at_last_commit = inf
+
+        def between_steps(status: int, pages_left: int, total_pages: int) -> None:
+            nonlocal pages_left_at_last_commit
+            if status == sqlite3.SQLITE_DONE:
+                return
+            # A commit can grow the file. The copy must catch up with that before the next one, or it might never end.
+            if pages_left < pages_left_at_last_commit:
+                self._check_not_abandoned(copy)
+                if not copy.may_finish and not self.queue.empty():
+                    pages_left_at_last_commit = pages_left
+                    self._commit_or_shrink()
+            self._delay_last_step(copy, copied_pages=total_pages - pages_left)
+
+        try:
+            # SQLite calls back only after a step. In a small file, the first step is also the last, and must wait too.
+            between_steps(sqlite3.SQLITE_OK, self._page_count(), self._page_count())
+            self.connection.backup(copy.target, pages=COPIED_PAGES, progress=between_steps)
+        except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
+            if is_of_full_disk(error):
+                return JournalError(f"cannot copy {self.path}, because the disk is full: free some space")
+            return self._explained(error)
+        return None
+
+    def _delay_last_step(self, copy: JournalCopy, copied_pages: int) -> None:
+        """While only one step of a copy is left, keep committing tasks until ``copy.finish`` is called."""
+        while True:
+            self._check_not_abandoned(copy)
+            if copy.may_finish or self._page_count() - copied_pages > COPIED_PAGES:
+                return
+            copy.ready.set()
+            self._commit_or_shrink()
+
+    def _check_not_abandoned(self, copy: JournalCopy) -> None:
+        if self._has_queue_ended or copy.is_released:
+            raise JournalError(f"the journal {self.path} was closed before the copy was complete: copy it again")
+
+    def _page_count(self) -> int:
+        (count,) = self.connection.execute("PRAGMA page_count").fetchone()
+        return int(count)
+
 
 class JournalCopy:
     """A copy of a journal that is made while the journal keeps committing. Any thread may use this object.
@@ -667,7 +738,7 @@ class JournalCopy:
     def __init__(self, target: sqlite3.Connection, journal: Journal) -> None:
         self.target = target
         # ``finish`` has been called, so the last step may run.
-        self.is_due = False
+        self.may_finish = False
         # This event is set once only one short step is left, or the copy has failed.
         self.ready = threading.Event()
         self._journal = journal
@@ -689,7 +760,7 @@ class JournalCopy:
     def finish(self, *, holds: bool = True) -> None:
         """Let the last step run. With ``holds``, the journal then commits nothing until ``release``."""
         self._pauses_commits = holds
-        self.is_due = True
+        self.may_finish = True
         self._wake()
 
     def wait_until_whole(self) -> None:
@@ -768,55 +839,6 @@ def _primary_error_code(error: Exception) -> int:
     return getattr(error, "sqlite_errorcode", 0) & 0xFF
 
 
-class JournalTask(Generic[T]):
-    """Work for a transaction: a function of the connection, or rows for a sink.
-
-    ``settled`` is called on the journal's own thread, before any later task begins; ``done`` is called where the
-    journal runs callbacks.
-    """
-
-    __slots__ = ("done", "error", "function", "is_atomic", "may_wait", "rows", "settled", "sink", "value")
-
-    def __init__(
-        self,
-        function: Callable[[sqlite3.Connection], T],
-        done: Done[T] | None,
-        *,
-        sink: Sink | None = None,
-        rows: Sequence[Row] = (),
-        settled: Settled | None = None,
-        may_wait: bool = False,
-        is_atomic: bool = False,
-    ) -> None:
-        self.function = function
-        self.is_atomic = is_atomic
-        self.may_wait = may_wait
-        self.sink = sink
-        self.rows = rows
-        self.done = done
-        self.settled = settled
-        self.value: T | None = None
-        self.error: Exception | None = None
-
-
-class RemovalTask(JournalTask[int], Generic[Item]):
-    """A task that deletes items, and can be done in parts."""
-
-    __slots__ = ("items", "work")
-
-    def __init__(
-        self,
-        work: Callable[[sqlite3.Connection, Sequence[Item]], int],
-        items: Sequence[Item],
-        done: Done[int] | None,
-        *,
-        may_wait: bool = False,
-    ) -> None:
-        super().__init__(lambda connection: work(connection, items), done, may_wait=may_wait)
-        self.work = work
-        self.items = items
-
-
 class DependentWrites:
     """Submits tasks that depend on earlier ones: after a failure, all later tasks fail too.
 
@@ -830,18 +852,22 @@ class DependentWrites:
         # The lock guards ``_waiting``, because tasks may be submitted on one thread and reported on another.
         self._lock = threading.Lock()
         self._waiting = 0
-        # Tasks are numbered in order. Those after the first failed one are skipped, but earlier ones may run again.
         self._last_number = 0
-        self._first_failed: float = inf
+        # The task with this number has raised an error. Later tasks are skipped. Earlier ones are not, because the
+        # journal undoes their transaction and executes them again.
+        self._skip_after: int | None = None
+        # A task's failure is final. All earlier tasks have ended by then, so every remaining task is skipped.
+        self._skips_all = False
 
     def submit(
         self, work: Callable[[sqlite3.Connection], T], done: Done[T] | None = None, *, is_atomic: bool = False
     ) -> None:
         """Like ``Journal.submit``."""
         with self._lock:
-            # With no task queued, the journal's thread does not read the number, so it is safe to reset.
+            # With no task queued, the journal's thread does not read these fields, so they are safe to reset.
             if self._waiting == 0:
-                self._first_failed = inf
+                self._skip_after = None
+                self._skips_all = False
             self._waiting += 1
             self._last_number += 1
             number = self._last_number
@@ -857,7 +883,7 @@ class DependentWrites:
         )
 
     def _execute(self, number: int, work: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
-        if number > self._first_failed:
+        if self._skips_all or (self._skip_after is not None and number > self._skip_after):
             raise JournalError(
                 "this journal write was skipped, because it depends on an earlier write that failed: retry both"
             )
@@ -867,13 +893,12 @@ class DependentWrites:
             # Later tasks of the same transaction must fail too. A disk error instead ends the whole transaction, which
             # may be retried.
             if _primary_error_code(error) not in _TRANSACTION_ERRORS:
-                self._first_failed = number
+                self._skip_after = number
             raise
 
     def _record_outcome(self, error: Exception | None) -> None:
         if error is not None:
-            # The failure is final, so every task that is still queued must be skipped. All have numbers above 0.
-            self._first_failed = 0
+            self._skips_all = True
 
 
 # Statements exist only for these numbers of rows, so that SQLite can keep all of them prepared.
