@@ -86,102 +86,6 @@ def validity_s_of(dead_after_s: float) -> float:
     return max(VALIDITY_S, VALIDITY_FRACTION * dead_after_s)
 
 
-class OfferRetry:
-    """The pauses between attempts to offer work. It warns once when a policy begins to refuse the work."""
-
-    def __init__(self, name: str, store: StrongStore) -> None:
-        self._name = name
-        self._store = store
-        self._is_refused = False
-        self._waited_s = 0.0
-
-    async def pause(self, error: NetworkError) -> None:
-        was_refused = self._is_refused
-        self._is_refused = isinstance(error, Refused)
-        level = logging.WARNING if self._is_refused and not was_refused else logging.DEBUG
-        logger.log(level, "cannot register this node as a candidate to run %s right now: %s", self._name, error)
-        if self._is_refused:
-            self._waited_s = await self._store.wait_after_refusal(self._waited_s)
-        else:
-            await asyncio.sleep(RETRY_S)
-
-
-def with_term(work: object) -> Work:
-    """Adapt the work so that it can always be called with its term. Raises ``UsageError`` if it is unsuitable."""
-    if not callable(work):
-        raise UsageError(f"a singleton must be a function, not {work!r:.80}")
-    if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
-        raise UsageError(f"{work!r:.80} is a generator function, so its body would never run: remove the 'yield'")
-    try:
-        parameters = inspect.signature(work).parameters.values()
-    except (TypeError, ValueError):
-        # Some built-in functions have no signature.
-        return work
-    needed = [param for param in parameters if param.default is param.empty and param.kind is not param.VAR_KEYWORD]
-    if len(needed) > 1:
-        raise UsageError(
-            f"the singleton {work!r:.80} takes {len(needed)} arguments, but must take either one (its leadership "
-            "term) or none"
-        )
-    return work if needed else lambda _term: work()
-
-
-async def while_held(work: Callable[[Lock], Coroutine[Any, Any, None]], term: Lock) -> None:
-    """Run ``work``, and start each of its steps only while the term is held.
-
-    The work pauses while its lease is not renewed in time, and is cancelled once the term is lost.
-    """
-    await LeasedWork(work(term), term)
-
-
-class LeasedWork(Awaitable[T]):
-    """Awaits a coroutine under the rules of ``while_held``."""
-
-    def __init__(self, work: Coroutine[Any, Any, T], term: Lock) -> None:
-        self._work = work
-        self._term = term
-        self.has_begun = False
-
-    def __await__(self) -> Generator[Any, Any, T]:
-        """Drive the coroutine step by step, and check the lease before each step.
-
-        Once the work has been cancelled, it runs without that check, so that it can clean up.
-        """
-        error: BaseException | None = None
-        is_cleaning_up = False
-        try:
-            while True:
-                if is_cleaning_up and not is_cancelled() and not self._term.is_lost:
-                    # The work has cancelled itself, as ``asyncio.timeout`` does, so the lease applies again.
-                    is_cleaning_up = False
-                if error is None and not is_cleaning_up and not self._term.is_held:
-                    error = yield from self._until_held().__await__()
-                is_cleaning_up = is_cleaning_up or isinstance(error, asyncio.CancelledError)
-                self.has_begun = self.has_begun or error is None
-                waits_for = self._work.send(None) if error is None else self._work.throw(error)
-                error = None
-                try:
-                    yield waits_for
-                except BaseException as raised:  # noqa: BLE001  # all exceptions are passed on to the work
-                    error = raised
-        except StopIteration as done:
-            result: T = done.value
-            return result
-        finally:
-            self._work.close()
-
-    async def _until_held(self) -> BaseException | None:
-        """Wait until the term is held again. Returns the error that ends the work, if the term is lost instead."""
-        try:
-            while not self._term.is_held:
-                if self._term.is_lost:
-                    return asyncio.CancelledError("the singleton's lease has expired")
-                await asyncio.sleep(RENEWAL_POLL_S)
-        except asyncio.CancelledError as cancelled:
-            return cancelled
-        return None
-
-
 class SingletonWork(Protocol):
     """What the holder of a singleton does."""
 
@@ -190,93 +94,6 @@ class SingletonWork(Protocol):
 
     async def settle(self, timeout_s: float) -> None:
         """Record in the store what became of the last ``run``, with or without the lease. Raises ``NetworkError``."""
-
-
-class ContinuousWork:
-    """The ``SingletonWork`` of a plain singleton: one call of the user's function in each term.
-
-    Each call is recorded in the store as an *attempt*, so that other nodes can tell if it has crashed its process (see
-    ``CrashBackoff``). Earlier crashes are forgiven in three cases:
-
-    - The function returns while this node holds the term.
-    - It ends in another way after at least ``HARMLESS_AFTER_S``, and has neither blocked nor ended its process.
-    - It keeps running for ``HEALTHY_AFTER_S``.
-    """
-
-    def __init__(self, work: Work, store: StrongStore, backoff: CrashBackoff, incidents: IncidentLog) -> None:
-        self._work = work
-        self._store = store
-        # The backoff's ``is_at_fault`` says that the last call blocked beyond the lease, or ended the process.
-        self._backoff = backoff
-        self._tasks = Tasks(incidents)
-        # The work has ended harmlessly, and ``settle`` has yet to record that in the store.
-        self._should_reset_backoff = False
-        # A function may block the event loop until its lease has expired, and then return. Its term ends, and the next
-        # one would repeat work that is already finished. This flag prevents that.
-        self._skips_next_term = False
-
-    async def run(self, term: Lock, ending: asyncio.Event) -> None:
-        backoff = self._backoff
-        if self._skips_next_term:
-            self._skips_next_term = False
-            return
-
-        await backoff.reload()
-        helpers = [self._tasks.spawn(backoff.report_hanging())]
-        has_started = False
-        try:
-            await backoff.wait_for_backoff()
-            await self._record_attempt(term)
-            helpers.append(self._tasks.spawn(self._reset_backoff_later()))
-            has_started = True
-            await self._call(term, ending)
-        except LockLost:
-            if has_started:
-                # The user's function has started, so the error comes from that function.
-                raise
-            # The store has rejected the attempt. Wait until this node also notices that the term is lost.
-            await term.lost()
-            return
-        finally:
-            for task in helpers:
-                task.cancel()
-
-        has_returned_normally = not is_cancelled() and not term.is_lost
-        if has_returned_normally:
-            self._should_reset_backoff = True
-            self._skips_next_term = backoff.is_at_fault
-            await retry_until_available(self.settle, ANSWER_S, backoff=STEADY_BACKOFF)
-
-    async def _record_attempt(self, term: Lock) -> None:
-        """Store that this node is about to call the function. Raises ``LockLost`` if the term has ended."""
-        writes = self._backoff.start_writes(term)
-        await retry_until_available(change, self._store, (), writes, ANSWER_S, term.fence, backoff=STEADY_BACKOFF)
-
-    async def _call(self, term: Lock, ending: asyncio.Event) -> None:
-        began = self._store.clock()
-        try:
-            await self._backoff.call(self._work, term, ending)
-        finally:
-            took_s = self._store.clock() - began
-            self._should_reset_backoff = took_s >= HARMLESS_AFTER_S and not self._backoff.is_at_fault
-
-    async def _reset_backoff_later(self) -> None:
-        await asyncio.sleep(HEALTHY_AFTER_S)
-        # A refusal needs no handling here, because it ends the term.
-        with suppress(NetworkError):
-            reset = partial(self._reset_backoff, ANSWER_S, has_ended=False)
-            await retry_until_available(reset, backoff=STEADY_BACKOFF)
-
-    async def _reset_backoff(self, timeout_s: float, *, has_ended: bool) -> None:
-        if operations := self._backoff.clearing_writes(has_ended=has_ended):
-            await self._store.transact(Txn((), operations), timeout_s)
-            self._backoff.cleared(has_ended=has_ended)
-
-    async def settle(self, timeout_s: float) -> None:
-        if self._should_reset_backoff:
-            await self._reset_backoff(timeout_s, has_ended=True)
-            self._should_reset_backoff = False
-        await self._backoff.settle(timeout_s)
 
 
 @exported_from("zmesh")
@@ -316,7 +133,6 @@ class Singleton:
         self._own_process = own
         self._ttl_s = checked_lock_ttl(ttl_s)
         self._validity_s = min(trust_s, self._ttl_s)
-        self._is_gone = is_gone
         self._incidents = incidents
         self._queue = f"{WORK}{name}{QUEUE}/"
         self._marker_key = f"{WORK}{name}/at-work"
@@ -327,13 +143,10 @@ class Singleton:
         self._settling_task: asyncio.Task[None] | None = None
         # This task queues for the lock and runs the work. It is None while the singleton is paused.
         self._competing_task: asyncio.Task[None] | None = None
-        self._revoking_task: asyncio.Task[None] | None = None
-        # While this node waits in the queue, this holds the entry before its own.
-        self._predecessor: KeyValue | None = None
         # This is resolved when the first attempt to join the queue has succeeded or failed.
         self._registered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._failure_backoff_s = FAILURE_BACKOFF.first_s
-        self._recovery_timer: asyncio.TimerHandle | None = None
+        self._revoker = PredecessorRevoker(self.name, store, is_gone, self._tasks)
+        self._restart_backoff = RestartBackoff(self.name, incidents)
 
     async def node(self) -> str | None:
         """Return the node that runs the task, or is about to. Raises ``MinorityPartition``."""
@@ -345,27 +158,6 @@ class Singleton:
         self.is_offered = False
         await self.pause()
 
-    async def pause(self) -> None:
-        """Internal. Stop offering the work until ``begin`` is called, and wait until it has ended on this node."""
-        tasks = [task for task in (self._competing_task, self._revoking_task) if task is not None]
-        self._competing_task = None
-        self._revoking_task = None
-        for task in tasks:
-            task.cancel()
-        if self._set_blocked_reason in self._store.on_absence:
-            self._store.on_absence.remove(self._set_blocked_reason)
-        self._set_blocked_reason("")
-        self._end_failure_incident()
-        if tasks:
-            await finished(asyncio.wait(tasks))
-            if self._competing_task is None:
-                self._settling_task = self._node_tasks.spawn(self._settle_later())
-
-    async def _settle_later(self) -> None:
-        """Record in the store that the work has ended here, if this node was cut off when it did."""
-        with suppress(NetworkError):
-            await retry_until_available(self._work.settle, ANSWER_S, backoff=STEADY_BACKOFF)
-
     def begin(self) -> None:
         """Internal. Offer the work, unless it is offered already or was stopped."""
         if self._competing_task is None and self.is_offered:
@@ -376,13 +168,6 @@ class Singleton:
             self._store.on_absence.append(self._set_blocked_reason)
             self._set_blocked_reason(self._store.absence)
 
-    def _set_blocked_reason(self, why: str) -> None:
-        """Report why the work is blocked, or with "" that it no longer is."""
-        if why:
-            self._incidents.begin(IncidentKind.WORK_WAITS, source=self.name, reason=f"{self.name} cannot run: {why}")
-        else:
-            self._incidents.end(IncidentKind.WORK_WAITS, source=self.name)
-
     async def known(self) -> None:
         """Internal. Wait until this node is in the queue, or the Raft store could not be reached.
 
@@ -390,9 +175,37 @@ class Singleton:
         """
         await self._registered
 
+    async def pause(self) -> None:
+        """Internal. Stop offering the work until ``begin`` is called, and wait until it has ended on this node."""
+        tasks = [task for task in (self._competing_task, self._revoker.take_task()) if task is not None]
+        self._competing_task = None
+        for task in tasks:
+            task.cancel()
+        if self._set_blocked_reason in self._store.on_absence:
+            self._store.on_absence.remove(self._set_blocked_reason)
+        self._set_blocked_reason("")
+        self._restart_backoff.end_incident()
+        if tasks:
+            await finished(asyncio.wait(tasks))
+            has_begun_again = self._competing_task is not None
+            if not has_begun_again:
+                self._settling_task = self._node_tasks.spawn(self._settle_later())
+
+    async def _settle_later(self) -> None:
+        """Record in the store that the work has ended here, if this node was cut off when it did."""
+        with suppress(NetworkError):
+            await retry_until_available(self._work.settle, ANSWER_S, backoff=STEADY_BACKOFF)
+
+    def _set_blocked_reason(self, why: str) -> None:
+        """Report why the work is blocked, or with "" that it no longer is."""
+        if why:
+            self._incidents.begin(IncidentKind.WORK_WAITS, source=self.name, reason=f"{self.name} cannot run: {why}")
+        else:
+            self._incidents.end(IncidentKind.WORK_WAITS, source=self.name)
+
     def _on_queued(self, predecessor: KeyValue | None) -> None:
         """Handle the lock's notice that this node is in the queue, directly behind ``predecessor``."""
-        self._predecessor = predecessor
+        self._revoker.set_predecessor(predecessor)
         self._set_blocked_reason("")
         self.nodes_changed()
         self._finish_registration()
@@ -429,16 +242,16 @@ class Singleton:
                 adaptive_lease = await self._begin_term(term)
                 failure = await self._run_term(term, adaptive_lease)
             except NetworkError as error:
-                await self._pause_after(error, retry)
+                await self._wait_after_store_error(error, retry)
             finally:
-                self._predecessor = None
+                self._revoker.set_predecessor(None)
                 await finished(term.release())
             if failure is None:
-                self._failure_backoff_s = FAILURE_BACKOFF.first_s
+                self._restart_backoff.reset()
             else:
-                await self._back_off(failure)
+                await self._restart_backoff.report_and_wait(failure)
 
-    async def _pause_after(self, error: NetworkError, retry: OfferRetry) -> None:
+    async def _wait_after_store_error(self, error: NetworkError, retry: OfferRetry) -> None:
         """Report an error of the store, and wait before this node queues again."""
         is_later_refusal = isinstance(error, Refused) and self._registered.done()
         if isinstance(error, MinorityPartition) or is_later_refusal:
@@ -452,30 +265,8 @@ class Singleton:
 
     def nodes_changed(self) -> None:
         """Internal. Remove this node's predecessor from the queue if it is dead. The one before it is checked next."""
-        if self._competing_task is None:
-            return
-        is_revoking = self._revoking_task is not None and not self._revoking_task.done()
-        if not is_revoking and self._dead_predecessor():
-            self._revoking_task = self._tasks.spawn(self._revoke_with_retries(), f"queue for {self.name}")
-
-    def _dead_predecessor(self) -> KeyValue | None:
-        entry = self._predecessor
-        return entry if entry is not None and self._is_gone(process_of(entry)) else None
-
-    async def _revoke_with_retries(self) -> None:
-        # If the store refuses to revoke the leases, they expire by themselves.
-        with suppress(NetworkError):
-            await retry_until_available(self._revoke_dead_predecessors, backoff=STEADY_BACKOFF)
-
-    async def _revoke_dead_predecessors(self) -> None:
-        while entry := self._dead_predecessor():
-            process = process_of(entry)
-            logger.info(
-                "the process %s has exited, and is no longer a candidate to run the singleton %s", process, self.name
-            )
-            await self._store.revoke(entry.lease, ANSWER_S)
-            if self._predecessor is entry:
-                self._predecessor = None
+        if self._competing_task is not None:
+            self._revoker.revoke_if_dead()
 
     # -- one term ------------------------------------------------------------------------------------------------------
 
@@ -568,30 +359,283 @@ class Singleton:
                 self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self.name, reason=reason)
         self._incidents.end(IncidentKind.WORK_GOES_ON, source=self.name)
 
-    # -- failures of the work ------------------------------------------------------------------------------------------
 
-    async def _back_off(self, failure: BaseException) -> None:
+async def while_held(work: Callable[[Lock], Coroutine[Any, Any, None]], term: Lock) -> None:
+    """Run ``work``, and start each of its steps only while the term is held.
+
+    The work pauses while its lease is not renewed in time, and is cancelled once the term is lost.
+    """
+    await LeasedWork(work(term), term)
+
+
+class LeasedWork(Awaitable[T]):
+    """Awaits a coroutine under the rules of ``while_held``."""
+
+    def __init__(self, work: Coroutine[Any, Any, T], term: Lock) -> None:
+        self._work = work
+        self._term = term
+        self.has_begun = False
+
+    def __await__(self) -> Generator[Any, Any, T]:
+        """Drive the coroutine as ``await`` would, but check the lease before each step.
+
+        Two kinds of steps skip the check: one that receives an exception, and the cleanup after a cancellation.
+
+        Suppose that an ``asyncio.timeout`` within the work expires. That cancels the task, so the cleanup begins. At
+        the end of its block, the timeout withdraws the cancellation. The work continues, so the check applies again.
+        """
+        error_to_throw: BaseException | None = None
+        is_cleaning_up = False
+        try:
+            while True:
+                if is_cleaning_up and not is_cancelled() and not self._term.is_lost:
+                    is_cleaning_up = False
+                if error_to_throw is None and not is_cleaning_up and not self._term.is_held:
+                    error_to_throw = yield from self._until_held().__await__()
+
+                # Run one step. The last one raises ``StopIteration``.
+                if error_to_throw is None:
+                    self.has_begun = True
+                    awaited = self._work.send(None)
+                else:
+                    if isinstance(error_to_throw, asyncio.CancelledError):
+                        is_cleaning_up = True
+                    awaited = self._work.throw(error_to_throw)
+                    error_to_throw = None
+
+                # Suspend the task on behalf of the work.
+                try:
+                    yield awaited
+                except BaseException as raised:  # noqa: BLE001  # all exceptions are passed on to the work
+                    error_to_throw = raised
+        except StopIteration as done:
+            result: T = done.value
+            return result
+        finally:
+            self._work.close()
+
+    async def _until_held(self) -> BaseException | None:
+        """Wait until the term is held again. Returns the error that ends the work, if the term is lost instead."""
+        try:
+            while not self._term.is_held:
+                if self._term.is_lost:
+                    return asyncio.CancelledError("the singleton's lease has expired")
+                await asyncio.sleep(RENEWAL_POLL_S)
+        except asyncio.CancelledError as cancelled:
+            return cancelled
+        return None
+
+
+class ContinuousWork:
+    """The ``SingletonWork`` of a plain singleton: one call of the user's function in each term.
+
+    Each call is recorded in the store as an *attempt*, so that other nodes can tell if it has crashed its process (see
+    ``CrashBackoff``). Earlier crashes are forgiven in three cases:
+
+    - The function returns while this node holds the term.
+    - It ends in another way after at least ``HARMLESS_AFTER_S``, and has neither blocked nor ended its process.
+    - It keeps running for ``HEALTHY_AFTER_S``.
+    """
+
+    def __init__(self, work: Work, store: StrongStore, backoff: CrashBackoff, incidents: IncidentLog) -> None:
+        self._work = work
+        self._store = store
+        # The backoff's ``is_at_fault`` says that the last call blocked beyond the lease, or ended the process.
+        self._backoff = backoff
+        self._tasks = Tasks(incidents)
+        # The work has ended harmlessly, and ``settle`` has yet to record that in the store.
+        self._should_reset_backoff = False
+        # A function may block the event loop until its lease has expired, and then return. Its term ends, and the next
+        # one would repeat work that is already finished. This flag prevents that.
+        self._skips_next_term = False
+
+    async def run(self, term: Lock, ending: asyncio.Event) -> None:
+        backoff = self._backoff
+        if self._skips_next_term:
+            self._skips_next_term = False
+            return
+
+        await backoff.reload()
+        helpers = [self._tasks.spawn(backoff.report_hanging())]
+        has_started = False
+        try:
+            await backoff.wait_for_backoff()
+            await self._record_attempt(term)
+            helpers.append(self._tasks.spawn(self._reset_backoff_later()))
+            has_started = True
+            await self._call(term, ending)
+        except LockLost:
+            if has_started:
+                # The user's function has started, so the error comes from that function.
+                raise
+            # The store has rejected the attempt. Wait until this node also notices that the term is lost.
+            await term.lost()
+            return
+        finally:
+            for task in helpers:
+                task.cancel()
+
+        has_returned_normally = not is_cancelled() and not term.is_lost
+        if has_returned_normally:
+            self._should_reset_backoff = True
+            has_blocked_past_lease = backoff.is_at_fault
+            self._skips_next_term = has_blocked_past_lease
+            await retry_until_available(self.settle, ANSWER_S, backoff=STEADY_BACKOFF)
+
+    async def _record_attempt(self, term: Lock) -> None:
+        """Store that this node is about to call the function. Raises ``LockLost`` if the term has ended."""
+        writes = self._backoff.start_writes(term)
+        await retry_until_available(change, self._store, (), writes, ANSWER_S, term.fence, backoff=STEADY_BACKOFF)
+
+    async def _call(self, term: Lock, ending: asyncio.Event) -> None:
+        began = self._store.clock()
+        try:
+            await self._backoff.call(self._work, term, ending)
+        finally:
+            took_s = self._store.clock() - began
+            self._should_reset_backoff = took_s >= HARMLESS_AFTER_S and not self._backoff.is_at_fault
+
+    async def _reset_backoff_later(self) -> None:
+        await asyncio.sleep(HEALTHY_AFTER_S)
+        # A refusal needs no handling here, because it ends the term.
+        with suppress(NetworkError):
+            reset = partial(self._reset_backoff, ANSWER_S, has_ended=False)
+            await retry_until_available(reset, backoff=STEADY_BACKOFF)
+
+    async def _reset_backoff(self, timeout_s: float, *, has_ended: bool) -> None:
+        if operations := self._backoff.clearing_writes(has_ended=has_ended):
+            await self._store.transact(Txn((), operations), timeout_s)
+            self._backoff.cleared(has_ended=has_ended)
+
+    async def settle(self, timeout_s: float) -> None:
+        if self._should_reset_backoff:
+            await self._reset_backoff(timeout_s, has_ended=True)
+            self._should_reset_backoff = False
+        await self._backoff.settle(timeout_s)
+
+
+class OfferRetry:
+    """The pauses between attempts to offer work. It warns once when a policy begins to refuse the work."""
+
+    def __init__(self, name: str, store: StrongStore) -> None:
+        self._name = name
+        self._store = store
+        self._is_refused = False
+        self._waited_s = 0.0
+
+    async def pause(self, error: NetworkError) -> None:
+        was_refused = self._is_refused
+        self._is_refused = isinstance(error, Refused)
+        level = logging.WARNING if self._is_refused and not was_refused else logging.DEBUG
+        logger.log(level, "cannot register this node as a candidate to run %s right now: %s", self._name, error)
+        if self._is_refused:
+            self._waited_s = await self._store.wait_after_refusal(self._waited_s)
+        else:
+            await asyncio.sleep(RETRY_S)
+
+
+class PredecessorRevoker:
+    """Revokes the lease of the node directly before this one in the queue, if that node counts as dead.
+
+    Suppose that the queue is A, B, C, and that A and B die. C revokes the lease of B. The lock then reports A as the
+    predecessor of C, so C revokes that lease too, and holds the lock.
+    """
+
+    def __init__(self, name: str, store: StrongStore, is_gone: Callable[[str], bool], tasks: Tasks) -> None:
+        self._name = name
+        self._store = store
+        self._is_gone = is_gone
+        self._tasks = tasks
+        self._predecessor: KeyValue | None = None
+        self._task: asyncio.Task[None] | None = None
+
+    def set_predecessor(self, predecessor: KeyValue | None) -> None:
+        self._predecessor = predecessor
+
+    def revoke_if_dead(self) -> None:
+        is_revoking = self._task is not None and not self._task.done()
+        if not is_revoking and self._dead_predecessor():
+            self._task = self._tasks.spawn(self._revoke_with_retries(), f"queue for {self._name}")
+
+    def take_task(self) -> asyncio.Task[None] | None:
+        """Hand over the revoking task, if there is one, for the caller to cancel."""
+        task = self._task
+        self._task = None
+        return task
+
+    def _dead_predecessor(self) -> KeyValue | None:
+        entry = self._predecessor
+        return entry if entry is not None and self._is_gone(process_of(entry)) else None
+
+    async def _revoke_with_retries(self) -> None:
+        # If the store refuses to revoke the leases, they expire by themselves.
+        with suppress(NetworkError):
+            await retry_until_available(self._revoke_dead_predecessors, backoff=STEADY_BACKOFF)
+
+    async def _revoke_dead_predecessors(self) -> None:
+        while entry := self._dead_predecessor():
+            process = process_of(entry)
+            logger.info(
+                "the process %s has exited, and is no longer a candidate to run the singleton %s", process, self._name
+            )
+            await self._store.revoke(entry.lease, ANSWER_S)
+            if self._predecessor is entry:
+                self._predecessor = None
+
+
+class RestartBackoff:
+    """Delays work that has raised an exception, and keeps an incident open until the work has recovered."""
+
+    def __init__(self, name: str, incidents: IncidentLog) -> None:
+        self._name = name
+        self._incidents = incidents
+        self._delay_s = FAILURE_BACKOFF.first_s
+        # The timer exists exactly while the incident is open.
+        self._recovery_timer: asyncio.TimerHandle | None = None
+
+    def reset(self) -> None:
+        self._delay_s = FAILURE_BACKOFF.first_s
+
+    async def report_and_wait(self, failure: BaseException) -> None:
         """Report that the work has raised an exception, and pause before this node queues again."""
-        logger.error("the singleton %s has failed", self.name, exc_info=failure)
+        logger.error("the singleton %s has failed", self._name, exc_info=failure)
         release_locals(failure)
         reason = (
-            f"{self.name} has failed on this node, and will restart on another node, or here in "
-            f"{self._failure_backoff_s:g} s: {type(failure).__name__}: {failure}"
+            f"{self._name} has failed on this node, and will restart on another node, or here in "
+            f"{self._delay_s:g} s: {type(failure).__name__}: {failure}"
         )
-        self._incidents.begin(IncidentKind.WORK_FAILED, source=self.name, reason=reason)
+        self._incidents.begin(IncidentKind.WORK_FAILED, source=self._name, reason=reason)
         if self._recovery_timer is not None:
             self._recovery_timer.cancel()
-        self._recovery_timer = asyncio.get_running_loop().call_later(
-            self._failure_backoff_s + RECOVERED_S, self._end_failure_incident
-        )
-        await asyncio.sleep(self._failure_backoff_s)
-        self._failure_backoff_s = FAILURE_BACKOFF.longer(self._failure_backoff_s)
+        self._recovery_timer = asyncio.get_running_loop().call_later(self._delay_s + RECOVERED_S, self.end_incident)
+        await asyncio.sleep(self._delay_s)
+        self._delay_s = FAILURE_BACKOFF.longer(self._delay_s)
 
-    def _end_failure_incident(self) -> None:
+    def end_incident(self) -> None:
         if self._recovery_timer is not None:
             self._recovery_timer.cancel()
             self._recovery_timer = None
-            self._incidents.end(IncidentKind.WORK_FAILED, source=self.name)
+            self._incidents.end(IncidentKind.WORK_FAILED, source=self._name)
+
+
+def with_term(work: object) -> Work:
+    """Adapt the work so that it can always be called with its term. Raises ``UsageError`` if it is unsuitable."""
+    if not callable(work):
+        raise UsageError(f"a singleton must be a function, not {work!r:.80}")
+    if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
+        raise UsageError(f"{work!r:.80} is a generator function, so its body would never run: remove the 'yield'")
+    try:
+        parameters = inspect.signature(work).parameters.values()
+    except (TypeError, ValueError):
+        # Some built-in functions have no signature.
+        return work
+    needed = [param for param in parameters if param.default is param.empty and param.kind is not param.VAR_KEYWORD]
+    if len(needed) > 1:
+        raise UsageError(
+            f"the singleton {work!r:.80} takes {len(needed)} arguments, but must take either one (its leadership "
+            "term) or none"
+        )
+    return work if needed else lambda _term: work()
 
 
 def _failure_of(work: asyncio.Task[None]) -> BaseException | None:

@@ -256,22 +256,6 @@ class Caller(ClientRights):
         """Whether both callers use the same token, before or after a renewal. Different tokens can share a name."""
         return self._token.identity == other._token.identity
 
-    def renew(self, other: Caller) -> None:
-        """Switch to the token of ``other``. All open requests are checked again."""
-        self._set_token(other._token)
-
-    def _set_token(self, token: Token | None) -> None:
-        """Switch to ``token``, or become invalid for None. The listeners are notified of any change."""
-        is_valid = token is not None
-        is_unchanged = is_valid == self._is_valid and token in (None, self._token)
-        if is_unchanged:
-            return
-        self._is_valid = is_valid
-        if token is not None:
-            self._token = token
-            self._limits = token.limits()
-        self._notify_listeners()
-
     # -- checks --------------------------------------------------------------------------------------------------------
 
     def may(self, act: str, target: str | int) -> bool:
@@ -329,9 +313,9 @@ class Caller(ClientRights):
         token = self._token
         at_ms = now_ms()
         # ``known`` has the same objects until the file is read again, so comparing by identity is a cheap test.
-        is_unchanged = self._is_valid and known.get(token.digest) is token
-        if not is_unchanged or at_ms >= token.expires_ms:
-            self.refresh(known, at_ms)
+        if self._is_valid and known.get(token.digest) is token and at_ms < token.expires_ms:
+            return True
+        self.refresh(known, at_ms)
         return self._is_valid
 
     def refresh(self, known: Mapping[bytes, Token], at_ms: int) -> None:
@@ -340,11 +324,28 @@ class Caller(ClientRights):
         if self.follows_renewals and (token is None or at_ms >= token.expires_ms):
             token = self._other_valid_secret(known, at_ms)
         if token is None or at_ms >= token.expires_ms:
-            self._set_token(None)
+            self._invalidate()
         elif token is not self._token or not self._is_valid:
-            self._set_token(token)
-            # ``_set_token`` keeps the old object if the new one is equal, but ``is_valid`` needs the current object.
+            self._switch_to(token)
+            # ``_switch_to`` keeps the old object if the new one is equal, but ``is_valid`` needs the current object.
             self._token = token
+
+    def renew(self, other: Caller) -> None:
+        """Switch to the token of ``other``. All open requests are checked again."""
+        self._switch_to(other._token)
+
+    def _switch_to(self, token: Token) -> None:
+        if self._is_valid and token == self._token:
+            return
+        self._is_valid = True
+        self._token = token
+        self._limits = token.limits()
+        self._notify_listeners()
+
+    def _invalidate(self) -> None:
+        if self._is_valid:
+            self._is_valid = False
+            self._notify_listeners()
 
     def _other_valid_secret(self, known: Mapping[bytes, Token], at_ms: int) -> Token | None:
         """Return an unexpired secret of this caller's token, or None if there is none."""
@@ -369,44 +370,31 @@ class Caller(ClientRights):
         return stop_both
 
 
-def act_to_join(queue: str | None) -> str:
-    """Return the permission that a subscription needs: in this queue group, or in none."""
-    return WATCH if queue is None else SUBSCRIBE
-
-
-def _described(act: str, target: str | int) -> str:
-    if isinstance(target, int):
-        return f"{act} agent {target}"
-    verb = SUBSCRIBE if act == WATCH else act
-    return f"{verb} {target}"
-
-
-def _missing_right(act: str, target: str | int) -> str:
-    """Return the option of ``zmesh token`` that would allow an action."""
-    if isinstance(target, int):
-        return "--may 'ask CAPABILITY', for a capability of this agent"
-    right = act if act == "administer" else f"{act} {target}"
-    option = f"--may {shlex.quote(right)}"
-    return f"{_missing_right(SUBSCRIBE, target)}, or the narrower {option}" if act == WATCH else option
-
-
-def _advice(frontend: Frontend) -> str:
-    return KEY_ADVICE if frontend is Frontend.ZEROMQ else TOKEN_ADVICE
-
-
-def _why_invalid(token: Token) -> str:
-    return "the token has expired" if now_ms() >= token.expires_ms else "the token was revoked"
-
-
 class AuthorizedRequest:
     """A context manager that aborts a request when the client loses the right to make it.
 
     A streaming request can last for hours, so one check at its start is not enough. The request's checks are repeated
     whenever the policy or the token changes. If a check fails, the request's task is cancelled, and the ``with`` block
     raises ``Refused``.
+
+    Suppose that the token is revoked while the request waits for a reply:
+
+    1. The ``TokenValidator`` polls the token file, and calls ``Caller.refresh``, which notifies the caller's listeners.
+    2. One of them is ``_recheck``. Its check fails, so ``_abort`` stores the ``refusal``, and cancels the task.
+    3. The ``CancelledError`` reaches ``__exit__``, which raises the refusal instead, as ``asyncio.timeout`` raises
+       ``TimeoutError``.
     """
 
-    __slots__ = ("_is_cancelling", "_may_cancel", "_needs_token", "_task", "checks", "is_open", "refusal", "rights")
+    __slots__ = (
+        "_has_cancelled_task",
+        "_may_cancel",
+        "_needs_token",
+        "_task",
+        "checks",
+        "is_open",
+        "refusal",
+        "rights",
+    )
 
     def __init__(self, rights: ClientRights, *, needs_token: bool = True) -> None:
         """Prepare one request of the client with these rights.
@@ -420,7 +408,7 @@ class AuthorizedRequest:
         self.refusal: Refused | None = None
         self._needs_token = needs_token
         self._may_cancel = True
-        self._is_cancelling = False
+        self._has_cancelled_task = False
         self.is_open = True
 
     def __enter__(self) -> Self:
@@ -437,7 +425,7 @@ class AuthorizedRequest:
         self._task = None
         self.is_open = False
         # Turn our own cancellation into ``Refused``, unless something else has cancelled the task too.
-        if self._is_cancelling and task is not None:
+        if self._has_cancelled_task and task is not None:
             other_cancellations = task.uncancel()
             if not other_cancellations and self.refusal is not None:
                 raise self.refusal from None
@@ -463,51 +451,14 @@ class AuthorizedRequest:
             self._abort(error)
 
     def _abort(self, error: Refused) -> None:
-        # The request may be aborted already, because checking the token can call ``_recheck`` recursively.
+        # If ``check_valid`` was the first to find the token invalid, it has notified the listeners before raising. A
+        # nested ``_recheck`` has then aborted the request already.
         if self.refusal is not None:
             return
         self.refusal = error
         # If the request's own task has detected the invalid token, do not cancel the task: it raises the error itself.
         if self._may_cancel and self._task is not None and self._task is not asyncio.current_task():
-            self._is_cancelling = self._task.cancel()
-
-
-async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
-    """Yield each item of the generator ``items``, and close the generator at the end.
-
-    Between items, yield None whenever the client's rights may have changed.
-    """
-    wakeup = asyncio.Event()
-    has_changed = False
-
-    def on_change() -> None:
-        nonlocal has_changed
-        has_changed = True
-        wakeup.set()
-
-    next_item = None
-    stop = rights.listen(on_change)
-    try:
-        while True:
-            next_item = asyncio.ensure_future(anext(items, None))
-            next_item.add_done_callback(lambda _: wakeup.set())
-            while has_changed or not next_item.done():
-                if has_changed:
-                    has_changed = False
-                    yield None
-                else:
-                    await wakeup.wait()
-                    wakeup.clear()
-            item = next_item.result()
-            if item is None:
-                return
-            yield item
-    finally:
-        stop()
-        if next_item is not None:
-            next_item.cancel()
-            await asyncio.gather(next_item, return_exceptions=True)
-        await cast("AsyncGenerator[T]", items).aclose()
+            self._has_cancelled_task = self._task.cancel()
 
 
 class TokenValidator:
@@ -553,17 +504,20 @@ class TokenValidator:
     def _authenticate(self, digest: bytes, frontend: Frontend, address: str) -> Caller:
         """Return the caller for a digest, which is empty if no token was sent. A refusal is recorded and raised."""
         token = self.known().get(digest)
-        address = address or "an unknown address"
-        problem = "this token is not valid: it is unknown, expired or revoked" if digest else "a token is required"
-        advice = _advice(frontend)
         if token is not None:
             self._expiry.note_use(digest)
             if now_ms() < token.expires_ms:
                 return Caller(self._network, frontend, self, token)
+
+        origin = address or "an unknown address"
+        if token is not None:
             problem = f"this token is not valid: {token.name!r} has expired"
             advice = f"use its latest secret, or run 'zmesh renew-token {token.name}' on the gateway's machine"
-            self._expiry.log_refusal(token, address, advice)
-        self._audit_failed_login(token or self._revoked.get(digest), digest, frontend, address)
+            self._expiry.log_refusal(token, origin, advice)
+        else:
+            problem = "this token is not valid: it is unknown, expired or revoked" if digest else "a token is required"
+            advice = _advice(frontend)
+        self._audit_failed_login(token or self._revoked.get(digest), digest, frontend, origin)
         error = Unauthenticated(f"{problem}: {advice}")
         _recorded.add(error)
         raise error
@@ -613,3 +567,70 @@ class TokenValidator:
         self._expiry.close()
         if self._poll_timer is not None:
             self._poll_timer.cancel()
+
+
+async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> AsyncGenerator[T | None]:
+    """Yield each item of the generator ``items``, and close the generator at the end.
+
+    Between items, yield None whenever the client's rights may have changed.
+    """
+    wakeup = asyncio.Event()
+    has_changed = False
+
+    def on_change() -> None:
+        nonlocal has_changed
+        has_changed = True
+        wakeup.set()
+
+    next_item = None
+    stop = rights.listen(on_change)
+    try:
+        while True:
+            next_item = asyncio.ensure_future(anext(items, None))
+            next_item.add_done_callback(lambda _: wakeup.set())
+            while has_changed or not next_item.done():
+                if has_changed:
+                    has_changed = False
+                    yield None
+                else:
+                    await wakeup.wait()
+                    wakeup.clear()
+            item = next_item.result()
+            if item is None:
+                return
+            yield item
+    finally:
+        stop()
+        if next_item is not None:
+            next_item.cancel()
+            await asyncio.gather(next_item, return_exceptions=True)
+        await cast("AsyncGenerator[T]", items).aclose()
+
+
+def act_to_join(queue: str | None) -> str:
+    """Return the permission that a subscription needs: in this queue group, or in none."""
+    return WATCH if queue is None else SUBSCRIBE
+
+
+def _described(act: str, target: str | int) -> str:
+    if isinstance(target, int):
+        return f"{act} agent {target}"
+    verb = SUBSCRIBE if act == WATCH else act
+    return f"{verb} {target}"
+
+
+def _missing_right(act: str, target: str | int) -> str:
+    """Return the option of ``zmesh token`` that would allow an action."""
+    if isinstance(target, int):
+        return "--may 'ask CAPABILITY', for a capability of this agent"
+    right = act if act == "administer" else f"{act} {target}"
+    option = f"--may {shlex.quote(right)}"
+    return f"{_missing_right(SUBSCRIBE, target)}, or the narrower {option}" if act == WATCH else option
+
+
+def _advice(frontend: Frontend) -> str:
+    return KEY_ADVICE if frontend is Frontend.ZEROMQ else TOKEN_ADVICE
+
+
+def _why_invalid(token: Token) -> str:
+    return "the token has expired" if now_ms() >= token.expires_ms else "the token was revoked"

@@ -96,6 +96,12 @@ class EventBuffer:
     A message that is addressed to the client's agent is never dropped. This covers direct, durable and queue group
     messages. For such a message, ``add`` returns a future, which the agent's handler awaits until ``end`` is called. So
     the agent's mailbox limits the number of these messages, and the mesh learns whether the client has handled them.
+
+    A gap is reported where it occurs. Suppose that there is room for two events, and that A, B, C and D arrive:
+
+    - With ``DROP_OLDEST``, ``take`` returns the number 2, then C and D.
+    - With ``DROP_NEWEST``, it returns A and B, then the number 2. If E arrives after A was taken, the gap is no longer
+      at the back of the queue, and becomes the ``missed_before`` of E.
     """
 
     def __init__(
@@ -119,11 +125,12 @@ class EventBuffer:
         # These two queues hold the entries that ``take`` has not returned yet.
         self._ordinary: OrderedDict[BufferedMessage, None] = OrderedDict()
         self._urgent: OrderedDict[BufferedMessage, None] = OrderedDict()
-        # These two count the published events in the buffer, apart from borrowed ones and those with a future.
+        # These two count the droppable events that use the buffer's own room, and not borrowed memory.
         self._event_count = 0
         self._event_bytes = 0
-        # This many dropped events are neither reported yet, nor noted in the ``missed_before`` of an entry.
-        self._missed = 0
+        # The unreported gaps before all queued entries (only with ``DROP_OLDEST``), and after them (``DROP_NEWEST``).
+        self._missed_at_front = 0
+        self._missed_at_back = 0
         self._wakeup = asyncio.Event()
 
     # -- the agent's side ----------------------------------------------------------------------------------------------
@@ -140,18 +147,16 @@ class EventBuffer:
         else:
             # Find room for a droppable event: in the buffer, in the pool, or by dropping an event.
             while self._is_full(len(message.payload)):
-                is_borrowed = self._quota.borrow(message)
-                if is_borrowed:
+                if self._quota.borrow(message):
+                    is_borrowed = True
                     break
                 if not self._drops_oldest:
                     self.miss(1)
                     return None
                 self._drop_oldest()
 
-        # The client learns of dropped events at the place where they are missing. With ``DROP_NEWEST``, that is just
-        # before this message. With ``DROP_OLDEST``, it is at the front of the queue, where ``take`` reports them.
-        missed_before = 0 if self._drops_oldest else self.take_missed()
-        entry = BufferedMessage(next(self._numbers), message, outcome, missed_before)
+        entry = BufferedMessage(next(self._numbers), message, outcome, missed_before=self._missed_at_back)
+        self._missed_at_back = 0
         self.entries[entry.number] = entry
         is_urgent = self._sorts_by_priority and message.priority >= MessagePriority.HIGH
         queue = self._urgent if is_urgent else self._ordinary
@@ -186,13 +191,17 @@ class EventBuffer:
 
     def miss(self, count: int) -> None:
         """Count events that the client will not get."""
-        self._missed += count
+        if self._drops_oldest:
+            self._missed_at_front += count
+        else:
+            self._missed_at_back += count
         self._wakeup.set()
 
     def take_missed(self) -> int:
-        """The number of missed events that have not been reported yet."""
-        missed = self._missed
-        self._missed = 0
+        """Return the number of events that are missing at either end of the queue, and reset it."""
+        missed = self._missed_at_front + self._missed_at_back
+        self._missed_at_front = 0
+        self._missed_at_back = 0
         return missed
 
     # -- the client's side ---------------------------------------------------------------------------------------------
@@ -200,20 +209,18 @@ class EventBuffer:
     @property
     def is_ready(self) -> bool:
         """Whether ``take`` would return at once."""
-        return bool(self._ordinary or self._urgent or self._missed)
+        return bool(self._ordinary or self._urgent or self._missed_at_front or self._missed_at_back)
 
     async def take(self) -> BufferedMessage | int:
         """Wait for the next message, and return it. The caller must call ``end`` for each message.
 
         If events were dropped at this point of the sequence, return how many instead.
         """
-        while not (self._urgent or self._ordinary or self._missed):
+        while not (self._urgent or self._ordinary or self._missed_at_front or self._missed_at_back):
             self._wakeup.clear()
             await self._wakeup.wait()
         queue = self._urgent or self._ordinary
-        # The events in ``_missed`` are older than all queued ones with ``DROP_OLDEST``, and otherwise newer.
-        is_gap_next = self._drops_oldest or not queue
-        if self._missed and is_gap_next:
+        if self._missed_at_front or not queue:
             return self.take_missed()
         entry = next(iter(queue))
         missed = entry.missed_before
@@ -224,6 +231,7 @@ class EventBuffer:
         del queue[entry]
         entry.is_read = True
         if entry.outcome is None:
+            # No handler waits for a droppable event, so its room is freed now. The caller's ``end`` does nothing.
             self.end(entry)
         return entry
 
@@ -234,6 +242,7 @@ class EventBuffer:
         self._ordinary.pop(entry, None)
         self._urgent.pop(entry, None)
         if entry.missed_before:
+            # The entry ends before its gap was reported, so the gap moves to the back of the queue.
             self.miss(entry.missed_before)
 
         # A droppable event only gives back its room.

@@ -88,31 +88,6 @@ def hash_of(description: bytes) -> str:
     return hashlib.sha256(description).hexdigest()[:32]
 
 
-def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
-    """Return the error for a name that nobody serves, with the nearest of the known names."""
-    # The import is deferred, because only errors need it.
-    import difflib
-
-    folded = {candidate.casefold(): candidate for candidate in sorted(known)}
-    close = [folded[candidate] for candidate in difflib.get_close_matches(name[:200].casefold(), folded, n=3)]
-    summary = f"no node serves the function {name!r:.200}"
-    if close:
-        advice = f"; did you mean {' or '.join(map(repr, close))}?"
-    elif known:
-        more = f", and {len(known) - MAX_NAMED} more" if len(known) > MAX_NAMED else ""
-        advice = f"; the mesh has {', '.join(map(repr, sorted(known)[:MAX_NAMED]))}{more}"
-    else:
-        advice = ", nor any other: start a worker with 'zmesh-node --agent MODULE', or run 'zmesh doctor' if you have"
-        return UnknownFunction.with_ending(summary, advice)
-    return UnknownFunction(summary + advice)
-
-
-def _discovery_timeout(name: str, timeout_s: float, nodes: Collection[str], *, is_served: bool) -> RequestTimeout:
-    listed = ", ".join(sorted(nodes)[:MAX_NAMED])
-    why = "its workers are not responding" if is_served else "nodes that may serve it have not responded"
-    return RequestTimeout(f"{timed_out(name, timeout_s)}: {why} ({listed}), so the call did not run")
-
-
 class Catalog:
     """The functions of the mesh, as one node sees them.
 
@@ -129,13 +104,11 @@ class Catalog:
         self._registry = registry
         # This returns the local agent that sends the catalog's requests.
         self._caller = caller
-        self._descriptions: dict[Version, FunctionInfo] = {}
-        self._size_after_pruning = 0
+        self._descriptions = DescriptionCache(runtime, caller)
         # The cache of ``recent`` and ``parameters``, by function name.
         self._recent: dict[str, FunctionInfo] = {}
         self._recent_parameters: dict[str, list[str]] = {}
         self._recent_until = 0.0
-        self._fetches: dict[Version, _DescriptionFetch] = {}
 
     def workers(self, name: str | None = None, node: str | None = None) -> list[FunctionInstance]:
         """List the agents that serve the function ``name``, or any function, the oldest first.
@@ -176,43 +149,117 @@ class Catalog:
         new = {worker.node_id for worker in self.workers(name) if abs(now_ms - worker.since_ms) < 1000 * within_s}
         return any(self._registry.table.nodes[node_id].status is NodeStatus.ACTIVE for node_id in new)
 
-    def denied(self, name: str) -> UnknownFunction | None:
-        """Return the error for a function that has no worker, if that is because the policy has paused one."""
-        reason = why_denied(self._runtime, self._registry, name)
-        return UnknownFunction(f"the function {name!r:.200} is paused, because {reason}") if reason else None
+    # -- descriptions --------------------------------------------------------------------------------------------------
 
-    def unknown(self, name: str) -> UnknownFunction:
-        """Return the error for a function that has no worker."""
-        error = self.denied(name) or unknown_function(name, {worker.function for worker in self.workers()} - {name})
-        why = self._registry.table.why_missing()
-        if why:
-            error.args = (f"{error} ({why})",)
-        error.missing_function = name
-        return error
+    async def describe(self, name: str | None = None, timeout_s: float | None = None) -> list[FunctionInfo]:
+        """Return the descriptions of all functions that this node may call, or only that of ``name``.
 
-    def unavailable(self, name: str, error: UnknownAgent) -> UnknownFunction:
-        """Return the error for a function that is served, but whose workers cannot take the call."""
-        agents = self._registry.agents(name)
-        why = str(error)
-        if agents and all(agent.status is NodeStatus.MAINTENANCE for agent in agents):
-            nodes = ", ".join(sorted({agent.node_id for agent in agents})[:MAX_NAMED])
-            why = f"its workers are shutting down or in maintenance ({nodes})"
-        failure = UnknownFunction(f"no worker is accepting calls of {name!r} right now: {why}")
-        failure.missing_function = name
-        return failure
+        Missing descriptions are fetched. This waits for them up to ``timeout_s``, or by default ``LIST_WAIT_S``.
+        """
+        deadline = None if timeout_s is None else self._runtime.clock() + timeout_s
+        if name:
+            await self._wait_for_young_nodes(name, timeout_s or inf)
 
-    def unavailable_on(self, name: str, error: UnknownAgent) -> UnknownFunction:
-        """Return the error for a call to a named node. ``error`` already names the function and the node."""
-        failure = UnknownFunction(str(error))
-        failure.missing_function = name
-        return failure
+        cache = self._descriptions
+        missing: dict[Version, list[FunctionInstance]] = {}
+        for worker in self.workers(name):
+            if worker.version not in cache.by_version:
+                missing.setdefault(worker.version, []).append(worker)
+        # Pruning scans all agents, so the lookup of a single function prunes only when the cache has doubled in size.
+        if name is None or len(cache.by_version) > 2 * cache.size_after_pruning:
+            cache.prune(served={worker.version for worker in self.workers()})
 
-    def check_available_on(self, name: str, node: str) -> None:
-        """Raise ``UnknownFunction`` unless this node or machine accepts calls of the function."""
-        try:
-            named_nodes.capable(self._registry, name, node)
-        except UnknownAgent as error:
-            raise self.unavailable_on(name, error) from None
+        fetches = [cache.ensure_fetch(version, workers) for version, workers in missing.items()]
+        for fetch in fetches:
+            left_s = (deadline or fetch.wait_until) - self._runtime.clock()
+            await asyncio.wait([fetch.task], timeout=max(0.0, left_s))
+
+        # During a deploy, a function has several versions. The one with the most workers is listed.
+        by_name: dict[str, list[FunctionInstance]] = {}
+        for worker in filter(cache.may_ask, self.workers(name)):
+            by_name.setdefault(worker.function, []).append(worker)
+        descriptions = [cache.most_common(by_name[function]) for function in sorted(by_name)]
+        return [info for info in descriptions if info is not None]
+
+    def recent(self, name: str) -> FunctionInfo | None:
+        """A function's description as it was up to ``RECENT_TTL_S`` ago; None until ``describe`` has fetched it."""
+        now = self._runtime.clock()
+        if now >= self._recent_until:
+            self._recent = {}
+            self._recent_parameters = {}
+            self._recent_until = now + RECENT_TTL_S
+        if name not in self._recent:
+            workers = self.workers(name)
+            info = self._descriptions.most_common(workers)
+            if info is not None:
+                self._recent[name] = info
+                self._recent_parameters[name] = self._descriptions.longest_parameters(info, workers)
+        return self._recent.get(name)
+
+    def parameters(self, name: str) -> list[str] | None:
+        """The names of a function's parameters, in order; None until ``describe`` has fetched them."""
+        return None if self.recent(name) is None else list(self._recent_parameters[name])
+
+    # -- waiting for workers -------------------------------------------------------------------------------------------
+
+    async def discover(self, name: str, timeout_s: float, elapsed_s: float = 0.0, node: str | None = None) -> bool:
+        """Return True once a responsive node serves the function, or False once it is clear that none does.
+
+        The answer stays open while there are *slow* nodes: silent ones that serve the function, or else undiscovered
+        ones that might. When the last of them has answered or gone, one final round of waiting follows. A node that
+        has answered may have named further nodes, and one that has gone may be replaced by its supervisor.
+
+        ``timeout_s`` is that of the call, which has already used ``elapsed_s`` of it. With ``node``, only the workers
+        of that node or machine count. Raises ``RequestTimeout``.
+        """
+        clock = self._runtime.clock
+        allowed_s = timeout_s
+        deadline = clock() + timeout_s - elapsed_s
+        # A call from within a handler must also end by the deadline of that handler's request.
+        inherited = DEADLINE.get()
+        if inherited is not None and inherited < deadline:
+            allowed_s -= deadline - inherited
+            deadline = inherited
+
+        if not named_nodes.is_offered(self._registry, name, node):
+            await self._initial_sync.wait_for_agent(Capability(name, node=node), deadline - clock())
+        await self._wait_for_young_nodes(name, max(deadline - clock(), 0.0), node)
+
+        had_slow_nodes = False
+        while not self._is_served(name, node):
+            # No responsive node serves the function, so any worker that the registry lists is silent.
+            silent_nodes = {worker.node_id for worker in self.workers(name, node)}
+            slow_nodes = silent_nodes or self._undiscovered(node)
+            left_s = deadline - clock()
+            if slow_nodes and left_s <= 0:
+                raise _discovery_timeout(name, allowed_s, slow_nodes, is_served=bool(silent_nodes))
+            if not slow_nodes:
+                needs_final_round = had_slow_nodes and left_s > 0
+                if not needs_final_round:
+                    return False
+                await self._initial_sync.wait_for_reload(Capability(name, node=node), left_s)
+            had_slow_nodes = bool(slow_nodes)
+            with suppress(RequestTimeout):
+                await self._registry.table.wait(
+                    lambda: self._is_served(name, node), min(POLL_INTERVAL_S, left_s), error_text=""
+                )
+        return True
+
+    def _is_served(self, name: str, node: str | None) -> bool:
+        """Whether an agent with this capability is on a responsive node. It may still refuse calls."""
+        table = self._registry.table
+        agents = named_nodes.offering(self._registry, name, node)
+        return any(table.nodes[node_id].status not in UNRESPONSIVE for _, node_id in agents)
+
+    def _undiscovered(self, node: str | None) -> set[str]:
+        """Return the nodes that have not responded yet, and that a call to ``node`` must wait for.
+
+        Some of them are known only by address. So if no known node has the name ``node``, any of them could be the one.
+        """
+        undiscovered = self._initial_sync.undiscovered()
+        if node is None or not self._registry.table.nodes_named(node):
+            return undiscovered
+        return {name for name in sorted(undiscovered) if node in names_of(name)}
 
     async def _wait_for_young_nodes(self, name: str, timeout_s: float, node: str | None = None) -> None:
         """If the function is not served, wait a moment for nodes that have only just started."""
@@ -252,130 +299,11 @@ class Catalog:
         young = {node.node_id for node in peers if abs(now_ms - node.incarnation) < 1000 * YOUNG_S}
         return not young or young <= {worker.node_id for worker in self.workers()}
 
-    async def discover(self, name: str, timeout_s: float, elapsed_s: float = 0.0, node: str | None = None) -> bool:
-        """Return True once a responsive node serves the function, or False once it is clear that none does.
-
-        ``timeout_s`` is that of the call, which has already used ``elapsed_s`` of it. With ``node``, only the workers
-        of that node or machine count. Raises ``RequestTimeout``.
-        """
-        clock = self._runtime.clock
-        deadline = clock() + timeout_s - elapsed_s
-        # A call from within a handler must also end by the deadline of that handler's request.
-        inherited = DEADLINE.get()
-        if inherited is not None and inherited < deadline:
-            timeout_s -= deadline - inherited
-            deadline = inherited
-
-        if not named_nodes.is_offered(self._registry, name, node):
-            await self._initial_sync.wait_for_agent(Capability(name, node=node), deadline - clock())
-        await self._wait_for_young_nodes(name, max(deadline - clock(), 0.0), node)
-
-        # Poll while there are *slow* nodes: silent ones that serve the function, or else undiscovered ones that might.
-        # When the last of them has answered or gone, poll once more, because it may have named further nodes.
-        had_slow_nodes = False
-        while not self._is_served(name, node):
-            silent = {worker.node_id for worker in self.workers(name, node)}
-            slow_nodes = silent or self._undiscovered(node)
-            left_s = deadline - clock()
-            if slow_nodes:
-                if left_s <= 0:
-                    raise _discovery_timeout(name, timeout_s, slow_nodes, is_served=bool(silent))
-            elif not had_slow_nodes or left_s <= 0:
-                return False
-            else:
-                # This is the extra round. If a silent worker has gone, its supervisor may be starting a replacement.
-                await self._initial_sync.wait_for_reload(Capability(name, node=node), left_s)
-            had_slow_nodes = bool(slow_nodes)
-            with suppress(RequestTimeout):
-                await self._registry.table.wait(
-                    lambda: self._is_served(name, node), min(POLL_INTERVAL_S, left_s), error_text=""
-                )
-        return True
-
-    def _undiscovered(self, node: str | None) -> set[str]:
-        """Return the nodes that have not responded yet, and that a call to ``node`` must wait for.
-
-        Some of them are known only by address. So if no known node has the name ``node``, any of them could be the one.
-        """
-        undiscovered = self._initial_sync.undiscovered()
-        if node is None or not self._registry.table.nodes_named(node):
-            return undiscovered
-        return {name for name in sorted(undiscovered) if node in names_of(name)}
-
-    def _is_served(self, name: str, node: str | None) -> bool:
-        """Whether an agent with this capability is on a responsive node. It may still refuse calls."""
-        table = self._registry.table
-        agents = named_nodes.offering(self._registry, name, node)
-        return any(table.nodes[node_id].status not in UNRESPONSIVE for _, node_id in agents)
-
-    def parameters(self, name: str) -> list[str] | None:
-        """The names of a function's parameters, in order; None until ``describe`` has fetched them."""
-        return None if self.recent(name) is None else list(self._recent_parameters[name])
-
-    def _longest_parameters(self, info: FunctionInfo, workers: list[FunctionInstance]) -> list[str]:
-        """The parameters of ``info``, and those that another version has appended, as during a deploy."""
-        names = list(info.arguments.get("properties", ()))
-        for version in dict.fromkeys(worker.version for worker in workers if worker.version in self._descriptions):
-            others = list(self._descriptions[version].arguments.get("properties", ()))
-            if others[: len(names)] == names:
-                names = others
-        return names
-
-    def recent(self, name: str) -> FunctionInfo | None:
-        """A function's description as it was up to ``RECENT_TTL_S`` ago; None until ``describe`` has fetched it."""
-        now = self._runtime.clock()
-        if now >= self._recent_until:
-            self._recent = {}
-            self._recent_parameters = {}
-            self._recent_until = now + RECENT_TTL_S
-        if name not in self._recent:
-            workers = self.workers(name)
-            info = self._most_common_description(workers)
-            if info is not None:
-                self._recent[name] = info
-                self._recent_parameters[name] = self._longest_parameters(info, workers)
-        return self._recent.get(name)
-
-    async def describe(self, name: str | None = None, timeout_s: float | None = None) -> list[FunctionInfo]:
-        """Return the descriptions of all functions that this node may call, or only that of ``name``.
-
-        Missing descriptions are fetched. This waits for them up to ``timeout_s``, or by default ``LIST_WAIT_S``.
-        """
-        deadline = None if timeout_s is None else self._runtime.clock() + timeout_s
-        if name:
-            await self._wait_for_young_nodes(name, timeout_s or inf)
-
-        versions: dict[Version, list[FunctionInstance]] = {}
-        for worker in self.workers(name):
-            versions.setdefault(worker.version, []).append(worker)
-        missing = [version for version in versions if version not in self._descriptions]
-        if name is None or len(self._descriptions) > 2 * self._size_after_pruning:
-            self._prune()
-
-        fetches = [self._fetches.get(version) or self._start_fetch(versions[version]) for version in missing]
-        for fetch in fetches:
-            left_s = (deadline or fetch.wait_until) - self._runtime.clock()
-            await asyncio.wait([fetch.task], timeout=max(0.0, left_s))
-
-        # During a deploy, a function has several versions. The one with the most workers is listed.
-        by_name: dict[str, list[FunctionInstance]] = {}
-        for worker in filter(self._may_ask, self.workers(name)):
-            by_name.setdefault(worker.function, []).append(worker)
-        descriptions = [self._most_common_description(by_name[function]) for function in sorted(by_name)]
-        return [info for info in descriptions if info is not None]
-
-    def _prune(self) -> None:
-        """Drop the descriptions that nobody serves.
-
-        This scans all agents, so the lookup of a single function prunes only when the cache has doubled in size.
-        """
-        served = {worker.version for worker in self.workers()}
-        self._descriptions = {version: info for version, info in self._descriptions.items() if version in served}
-        self._size_after_pruning = len(self._descriptions)
+    # -- the arguments of jobs -----------------------------------------------------------------------------------------
 
     async def check_job(self, name: str, arguments: bytes) -> bool:
         """Have a worker check the arguments of a job. Returns whether one has. Raises ``UsageError``."""
-        if await self.describe(name) and not self._durable_workers(name):
+        if await self.describe(name) and not self._descriptions.durable_among(self.workers(name)):
             raise UsageError(
                 f"cannot spawn {name} as a job, because it is not durable: decorate it with "
                 "@zmesh.function(durable=True) on the worker, or call it from a durable function"
@@ -392,13 +320,6 @@ class Catalog:
             return msgspec.json.format((answer or b"").decode(), indent=-1).encode()
         return None
 
-    def _durable_workers(self, name: str) -> list[FunctionInstance]:
-        return [
-            worker
-            for worker in self.workers(name)
-            if worker.version in self._descriptions and self._descriptions[worker.version].durable
-        ]
-
     async def _ask_about_job(self, name: str, payload: bytes) -> bytes | None:
         """Send a request about a job's arguments to a worker. Returns its answer, or None if none comes in time.
 
@@ -406,8 +327,8 @@ class Catalog:
         the others, so this raises ``InvalidArguments`` only if every version rejects the arguments.
         """
         workers: dict[Version, FunctionInstance] = {}
-        for worker in self._durable_workers(name):
-            if worker.version not in workers and not worker.is_silent and self._may_ask(worker):
+        for worker in self._descriptions.durable_among(self.workers(name)):
+            if worker.version not in workers and not worker.is_silent and self._descriptions.may_ask(worker):
                 workers[worker.version] = worker
         timeout_s = self._runtime.with_min_wait(JOB_CHECK_TIMEOUT_S)
         refusal = None
@@ -422,41 +343,107 @@ class Catalog:
             raise refusal
         return None
 
-    def _may_ask(self, worker: FunctionInstance) -> bool:
-        """Check the policy without recording anything: a listing must not fill the audit log with refusals."""
-        own = self._runtime.node_id
-        access = self._runtime.access
-        if worker.node_id == own or access.enforced is None:
-            return True
-        return access.would_admit(own, self._caller().agent_id, worker.node_id, worker.agent_id, "")
+    # -- errors --------------------------------------------------------------------------------------------------------
 
-    def _most_common_description(self, workers: list[FunctionInstance]) -> FunctionInfo | None:
-        versions = [worker.version for worker in workers if worker.version in self._descriptions]
+    def denied(self, name: str) -> UnknownFunction | None:
+        """Return the error for a function that has no worker, if that is because the policy has paused one."""
+        reason = why_denied(self._runtime, self._registry, name)
+        return UnknownFunction(f"the function {name!r:.200} is paused, because {reason}") if reason else None
+
+    def unknown(self, name: str) -> UnknownFunction:
+        """Return the error for a function that has no worker."""
+        error = self.denied(name) or unknown_function(name, {worker.function for worker in self.workers()} - {name})
+        why = self._registry.table.why_missing()
+        if why:
+            error.args = (f"{error} ({why})",)
+        error.missing_function = name
+        return error
+
+    def unavailable(self, name: str, error: UnknownAgent) -> UnknownFunction:
+        """Return the error for a function that is served, but whose workers cannot take the call."""
+        agents = self._registry.agents(name)
+        why = str(error)
+        if agents and all(agent.status is NodeStatus.MAINTENANCE for agent in agents):
+            nodes = ", ".join(sorted({agent.node_id for agent in agents})[:MAX_NAMED])
+            why = f"its workers are shutting down or in maintenance ({nodes})"
+        failure = UnknownFunction(f"no worker is accepting calls of {name!r} right now: {why}")
+        failure.missing_function = name
+        return failure
+
+    def unavailable_on(self, name: str, error: UnknownAgent) -> UnknownFunction:
+        """Return the error for a call to a named node. ``error`` already names the function and the node."""
+        failure = UnknownFunction(str(error))
+        failure.missing_function = name
+        return failure
+
+    def check_available_on(self, name: str, node: str) -> None:
+        """Raise ``UnknownFunction`` unless this node or machine accepts calls of the function."""
+        try:
+            named_nodes.capable(self._registry, name, node)
+        except UnknownAgent as error:
+            raise self.unavailable_on(name, error) from None
+
+
+class DescriptionCache:
+    """The descriptions that this node has fetched from workers.
+
+    A version includes the hash of its description, so an entry never becomes stale, and any worker of that version can
+    supply it. At most one fetch runs for each version.
+    """
+
+    def __init__(self, runtime: NodeRuntime, caller: Callable[[], Agent]) -> None:
+        self.by_version: dict[Version, FunctionInfo] = {}
+        self.size_after_pruning = 0
+        self._runtime = runtime
+        self._caller = caller
+        self._fetches: dict[Version, _DescriptionFetch] = {}
+
+    def prune(self, served: Collection[Version]) -> None:
+        """Drop the descriptions that nobody serves."""
+        self.by_version = {version: info for version, info in self.by_version.items() if version in served}
+        self.size_after_pruning = len(self.by_version)
+
+    def durable_among(self, workers: list[FunctionInstance]) -> list[FunctionInstance]:
+        known = self.by_version
+        return [worker for worker in workers if worker.version in known and known[worker.version].durable]
+
+    def most_common(self, workers: list[FunctionInstance]) -> FunctionInfo | None:
+        versions = [worker.version for worker in workers if worker.version in self.by_version]
         if not versions:
             return None
         # In a tie, the version of the oldest worker wins, because it comes first.
-        info = self._descriptions[max(dict.fromkeys(versions), key=versions.count)]
+        info = self.by_version[max(dict.fromkeys(versions), key=versions.count)]
         return msgspec.structs.replace(info, nodes=tuple(sorted({worker.node_id for worker in workers})))
 
-    def _start_fetch(self, workers: list[FunctionInstance]) -> _DescriptionFetch:
+    def longest_parameters(self, info: FunctionInfo, workers: list[FunctionInstance]) -> list[str]:
+        """The parameters of ``info``, and those that another version has appended, as during a deploy."""
+        names = list(info.arguments.get("properties", ()))
+        for version in dict.fromkeys(worker.version for worker in workers if worker.version in self.by_version):
+            others = list(self.by_version[version].arguments.get("properties", ()))
+            if others[: len(names)] == names:
+                names = others
+        return names
+
+    def ensure_fetch(self, version: Version, workers: list[FunctionInstance]) -> _DescriptionFetch:
+        """Return the running fetch of a version, or start one that asks these workers."""
+        if version in self._fetches:
+            return self._fetches[version]
         runtime = self._runtime
-        version = workers[0].version
         # Other listings wait for the same task, so it must not inherit this caller's deadline.
         with without_deadline():
-            task = runtime.tasks.spawn(self._fetch(workers), "fetching a function's schema")
+            task = runtime.tasks.spawn(self._fetch(version, workers), "fetching a function's schema")
         task.add_done_callback(lambda _: self._fetches.pop(version))
         wait_s = 0.0 if all(worker.is_silent for worker in workers) else runtime.with_min_wait(LIST_WAIT_S)
         self._fetches[version] = _DescriptionFetch(task, runtime.clock() + wait_s)
         return self._fetches[version]
 
-    async def _fetch(self, workers: list[FunctionInstance]) -> None:
+    async def _fetch(self, version: Version, workers: list[FunctionInstance]) -> None:
         """Ask agents on different nodes, until one has given the description."""
         by_node = {worker.node_id: worker for worker in sorted(workers, key=lambda worker: worker.is_silent)}
         unasked = list(by_node.values())[:MAX_ASKED]
-        version = workers[0].version
         asking: list[asyncio.Task[None]] = []
         try:
-            while (unasked or asking) and version not in self._descriptions:
+            while (unasked or asking) and version not in self.by_version:
                 if unasked:
                     asking.append(self._runtime.tasks.spawn(self._ask(unasked.pop(0))))
                 wait_s = HEDGE_DELAY_S if unasked else None
@@ -469,7 +456,7 @@ class Catalog:
     async def _ask(self, worker: FunctionInstance) -> None:
         name, announced = worker.version
         try:
-            if not self._may_ask(worker):
+            if not self.may_ask(worker):
                 return
             answer = await self._caller().request(
                 worker.agent_id, DESCRIBE, timeout_s=self._runtime.with_min_wait(FETCH_TIMEOUT_S)
@@ -482,4 +469,37 @@ class Catalog:
         except (NetworkError, msgspec.MsgspecError, ValueError, RecursionError) as error:
             logger.info("node %s did not provide the schema of its function %r: %s", worker.node_id, name, error)
         else:
-            self._descriptions[worker.version] = info
+            self.by_version[worker.version] = info
+
+    def may_ask(self, worker: FunctionInstance) -> bool:
+        """Check the policy without recording anything: a listing must not fill the audit log with refusals."""
+        own = self._runtime.node_id
+        access = self._runtime.access
+        if worker.node_id == own or access.enforced is None:
+            return True
+        return access.would_admit(own, self._caller().agent_id, worker.node_id, worker.agent_id, "")
+
+
+def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
+    """Return the error for a name that nobody serves, with the nearest of the known names."""
+    # The import is deferred, because only errors need it.
+    import difflib
+
+    folded = {candidate.casefold(): candidate for candidate in sorted(known)}
+    close = [folded[candidate] for candidate in difflib.get_close_matches(name[:200].casefold(), folded, n=3)]
+    summary = f"no node serves the function {name!r:.200}"
+    if close:
+        advice = f"; did you mean {' or '.join(map(repr, close))}?"
+    elif known:
+        more = f", and {len(known) - MAX_NAMED} more" if len(known) > MAX_NAMED else ""
+        advice = f"; the mesh has {', '.join(map(repr, sorted(known)[:MAX_NAMED]))}{more}"
+    else:
+        advice = ", nor any other: start a worker with 'zmesh-node --agent MODULE', or run 'zmesh doctor' if you have"
+        return UnknownFunction.with_ending(summary, advice)
+    return UnknownFunction(summary + advice)
+
+
+def _discovery_timeout(name: str, timeout_s: float, nodes: Collection[str], *, is_served: bool) -> RequestTimeout:
+    listed = ", ".join(sorted(nodes)[:MAX_NAMED])
+    why = "its workers are not responding" if is_served else "nodes that may serve it have not responded"
+    return RequestTimeout(f"{timed_out(name, timeout_s)}: {why} ({listed}), so the call did not run")

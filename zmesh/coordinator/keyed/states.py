@@ -27,6 +27,7 @@ from zmesh.state.protocol.chunks import checked_size, needs_chunks
 from zmesh.state.protocol.kv_store import Delete, Put, Txn, TxnDone
 from zmesh.state.strong.store import StrongStore, Transactor
 
+# Sends a prepared transaction through its argument: the store itself, or a ``ChunkWriter``, which splits large values.
 Commit = Callable[[Transactor], Awaitable[TxnDone]]
 
 
@@ -46,7 +47,7 @@ class KeyedStates:
         self._store = store
         self._table = table
         # The keys of the states that may have chunks.
-        self._large_keys: set[str] = set()
+        self._keys_with_chunks: set[str] = set()
 
     async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone:
         """See ``StrongStore.commit``. The transaction writes one key. Raises ``MessageTooLarge``."""
@@ -58,15 +59,16 @@ class KeyedStates:
 
         Raises ``MessageTooLarge``.
         """
-        is_large = isinstance(write, Put) and self._is_large(write)
-        if is_large or write.key in self._large_keys:
-            return self._run_with_chunks(write, commit, is_large=is_large)
+        if isinstance(write, Put) and needs_chunks(write.value):
+            self._check_large_state(write)
+            return self._write_large_state(write.key, commit)
+        if write.key in self._keys_with_chunks:
+            return self._shrink_or_delete_state(write.key, commit)
         return commit(self._store)
 
-    async def _run_with_chunks(self, write: Put | Delete, commit: Commit, *, is_large: bool) -> TxnDone:
-        """Write, and then delete the chunks that the write has replaced."""
+    async def _write_large_state(self, key: str, commit: Commit) -> TxnDone:
         # Before the first large state is written, lock out the hosts of versions that cannot read chunks.
-        if is_large and not self._table.has_barrier:
+        if not self._table.has_barrier:
             barrier = Put(self._table.prefix + VERSION_BARRIER_KEY, msgspec.msgpack.encode(VERSION_BARRIER))
             await self._store.transact(Txn((), (barrier,)), TIMEOUT_S)
         try:
@@ -74,19 +76,27 @@ class KeyedStates:
                 done = await commit(writer)
         finally:
             # Even a failed write may have left chunks behind.
-            if is_large and write.key not in self._large_keys:
-                self._large_keys.add(write.key)
+            if key not in self._keys_with_chunks:
+                self._keys_with_chunks.add(key)
                 self.collection_due.set()
-        if write.key in self._large_keys:
-            with suppress(NetworkError):
-                # The trailing space selects exactly this key, and not all keys that begin with it.
-                await collect_chunks(self._store, f"{write.key} ")
+        await self._delete_unused_chunks(key)
         return done
 
-    def _is_large(self, write: Put) -> bool:
-        """Return whether the value needs chunks. Raises ``MessageTooLarge`` if it is too large, or a host too old."""
-        if not needs_chunks(write.value):
-            return False
+    async def _shrink_or_delete_state(self, key: str, commit: Commit) -> TxnDone:
+        async with aclosing(ChunkWriter(self._store, _wrap_reference)) as writer:
+            done = await commit(writer)
+        # ``collect_forever`` may have found meanwhile that the key has no chunks left.
+        if key in self._keys_with_chunks:
+            await self._delete_unused_chunks(key)
+        return done
+
+    async def _delete_unused_chunks(self, key: str) -> None:
+        with suppress(NetworkError):
+            # The trailing space selects exactly this key, and not all keys that begin with it.
+            await collect_chunks(self._store, f"{key} ")
+
+    def _check_large_state(self, write: Put) -> None:
+        """Raise ``MessageTooLarge`` if the state is too large even for chunks, or if a host cannot read chunks."""
         checked_size(write.value, f"the state {write.key!r}")
         for host in self._table.hosts.values():
             if not host.entry.reads_chunks:
@@ -94,17 +104,19 @@ class KeyedStates:
                     f"the state {write.key!r} has {len(write.value):,} bytes, but the limit is 512 KiB while a host "
                     f"runs an earlier version of zmesh: upgrade {host.entry.node_id}"
                 )
-        return True
 
     async def collect_forever(self) -> NoReturn:
         """Delete unused chunks whenever ``collection_due`` is set, and periodically while any state has chunks."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(ABANDONED_AFTER_S if self._large_keys else None):
+                async with asyncio.timeout(ABANDONED_AFTER_S if self._keys_with_chunks else None):
                     await self.collection_due.wait()
             self.collection_due.clear()
             with suppress(NetworkError):
-                self._large_keys = await retry_until_available(collect_chunks, self._store, f"{self._table.name}/")
+                # ``collect_chunks`` returns the keys that still have chunks.
+                self._keys_with_chunks = await retry_until_available(
+                    collect_chunks, self._store, f"{self._table.name}/"
+                )
 
 
 def _wrap_reference(write: Put, reference: bytes) -> bytes:

@@ -70,36 +70,6 @@ class RegisteredHost(msgspec.Struct, frozen=True):
     since: int
 
 
-def plan(hosts: Iterable[RegisteredHost], owners: Sequence[int]) -> dict[int, int]:
-    """The slots that must move so that all hosts have equally many, each with its next owner, or 0 for none.
-
-    ``owners`` has the agent id of each slot's owner, or 0 for a free slot. As few slots as possible move. All nodes
-    with the same table compute the same plan.
-    """
-    in_order = sorted(hosts, key=lambda host: host.since)
-    # Duplicates are dropped, because a node that was cut off may have two entries for a while.
-    active = list(dict.fromkeys(host.entry.agent_id for host in in_order if not host.entry.is_draining))
-    if not active:
-        return {slot: 0 for slot, owner in enumerate(owners) if owner}
-    held = Counter(owner for owner in owners if owner in active)
-    # If the slots do not divide evenly, the hosts that have most get one more.
-    base, more = divmod(len(owners), len(active))
-    ranked = sorted(active, key=lambda agent_id: (-held[agent_id], active.index(agent_id)))
-    quota = {agent_id: base + 1 if rank < more else base for rank, agent_id in enumerate(ranked)}
-    # A slot moves if it has no active owner, or if its owner is above its quota.
-    moving = []
-    for slot in reversed(range(len(owners))):
-        owner = owners[slot]
-        if owner not in quota:
-            moving.append(slot)
-        elif held[owner] > quota[owner]:
-            held[owner] -= 1
-            moving.append(slot)
-    # List each host once for every slot that it lacks, and pair that list with the moving slots.
-    takers = iter([agent_id for agent_id in active for _ in range(quota[agent_id] - held[agent_id])])
-    return dict(zip(sorted(moving), takers, strict=True))
-
-
 def slot_of(key: bytes) -> int:
     """The slot of a key, the same on every node."""
     return crc32(key) % SLOTS
@@ -149,11 +119,7 @@ class SlotTable:
         while True:
             try:
                 items, revision = await self._store.items(self.prefix, ANSWER_S)
-                self.hosts.clear()
-                self.outdated_hosts.clear()
-                self.has_barrier = False
-                for slot in self.slots:
-                    slot.owner = 0
+                self._clear()
                 self._apply(items, on_change)
                 if not known.done():
                     known.set_result(None)
@@ -162,34 +128,44 @@ class SlotTable:
                         self._apply(batch, on_change)
             except NetworkError as error:
                 logger.debug("cannot read the key routing table of the keyed agents %s right now: %s", self.name, error)
-                if not known.done() and isinstance(error, Refused):
-                    known.set_exception(error)
-                elif not known.done():
-                    known.set_result(None)
                 if isinstance(error, Refused):
+                    if not known.done():
+                        known.set_exception(error)
                     waited_s = await self._store.wait_after_refusal(waited_s)
                 else:
+                    if not known.done():
+                        known.set_result(None)
                     await asyncio.sleep(RETRY_S)
 
+    def _clear(self) -> None:
+        self.hosts.clear()
+        self.outdated_hosts.clear()
+        self.has_barrier = False
+        for slot in self.slots:
+            slot.owner = 0
+
     def _apply(self, items: Iterable[KeyValue], on_change: Callable[[], None]) -> None:
-        """Apply changed keys to the copy. An item's ``version`` is 0 if it was deleted, and 1 if it is new."""
+        """Apply changed keys to the copy."""
         for item in items:
             kind, _, name = item.key.removeprefix(self.prefix).partition("/")
+            is_deleted = item.version == 0
+            is_new = item.version == 1
             if item.key == self.prefix + VERSION_BARRIER_KEY:
-                self.has_barrier = item.version > 0
-            elif kind == "node" and item.version:
+                self.has_barrier = not is_deleted
+            elif kind == "node" and is_deleted:
+                self.hosts.pop(item.key, None)
+                self.outdated_hosts.pop(item.key, None)
+            elif kind == "node":
                 entry = msgspec.msgpack.decode(item.value, type=HostEntry)
                 self.hosts[item.key] = RegisteredHost(entry, item.lease, item.create_revision)
                 self.min_validity_s = max(self.min_validity_s, entry.min_validity_s or entry.validity_s)
-            elif kind == "node":
-                self.hosts.pop(item.key, None)
-                self.outdated_hosts.pop(item.key, None)
             elif kind == "slot":
                 slot = self.slots[int(name)]
                 slot.owner = int(item.value or b"0")
                 slot.revision = item.mod_revision
                 slot.lease = item.lease
-                slot.was_free = item.version == 1
+                # A handover overwrites the key, whereas a free slot has no key.
+                slot.was_free = is_new
         if self.has_barrier:
             self._exclude_outdated_hosts()
         self.mark_gone()
@@ -224,3 +200,48 @@ class SlotTable:
         """Return the host with this agent id. After a partition, a node may briefly have two entries: use the older."""
         hosts = (host for host in self.hosts.values() if host.entry.agent_id == agent_id)
         return min(hosts, key=lambda host: host.since, default=None)
+
+
+def plan(hosts: Iterable[RegisteredHost], owners: Sequence[int]) -> dict[int, int]:
+    """The slots that must move so that all hosts have equally many, each with its next owner, or 0 for none.
+
+    ``owners`` has the agent id of each slot's owner, or 0 for a free slot. As few slots as possible move. All nodes
+    with the same table compute the same plan.
+
+    Suppose that eight slots have the owners AAAABBBB, and that C joins. The fair shares are 3, 3 and 2. A and B each
+    give up one slot, so the plan is ``{3: C, 7: C}``.
+    """
+    in_order = sorted(hosts, key=lambda host: host.since)
+    # Duplicates are dropped, because a node that was cut off may have two entries for a while.
+    active = list(dict.fromkeys(host.entry.agent_id for host in in_order if not host.entry.is_draining))
+    if not active:
+        return {slot: 0 for slot, owner in enumerate(owners) if owner}
+    surplus = _surplus_slots(active, owners)
+
+    # A slot moves if it has no active owner, or if its owner has too many. An owner gives up its highest slots.
+    moving = []
+    for slot in reversed(range(len(owners))):
+        owner = owners[slot]
+        if owner not in surplus:
+            moving.append(slot)
+        elif surplus[owner] > 0:
+            surplus[owner] -= 1
+            moving.append(slot)
+
+    takers = []
+    for agent_id in active:
+        lacking = -surplus[agent_id]
+        takers += [agent_id] * lacking
+    return dict(zip(sorted(moving), takers, strict=True))
+
+
+def _surplus_slots(active: list[int], owners: Sequence[int]) -> dict[int, int]:
+    """Return how many slots each active host has above its fair share. The number is negative if it has too few."""
+    held = Counter(owners)
+    share, remainder = divmod(len(owners), len(active))
+    surplus = {agent_id: held[agent_id] - share for agent_id in active}
+    # If the slots do not divide evenly, the hosts that have most get one more. A tie keeps the order of ``active``.
+    fullest_first = sorted(active, key=lambda agent_id: -held[agent_id])
+    for agent_id in fullest_first[:remainder]:
+        surplus[agent_id] -= 1
+    return surplus

@@ -3,6 +3,13 @@
 Each node that serves the class is a *host*, and each key belongs to one host, its *owner*. A call can arrive at any
 host, which forwards it to the owner if necessary. The owner runs the calls that may change a key one at a time, each in
 a *turn*: it loads the state, runs the method, stores the changes, and then replies. Read-only calls need no turn.
+
+Suppose that a call that changes a key arrives at host A, and that host B owns the key::
+
+    on A:  _receive -> _forward
+    on B:  _receive_forwarded -> _run -> _run_in_turn -> _run_and_commit
+
+If the key has just left B, then B answers with ``_NotOwner``. A waits for the new owner, and tries again.
 """
 
 from __future__ import annotations
@@ -183,8 +190,9 @@ class ActorHost:
         """Handle a call of a method: run it here, or forward it to the key's owner. Retry while the key moves."""
         payload = message.payload
         is_broadcast_to_all = message.message_type is BROADCAST and message.group is None
-        if payload[:1] == DESCRIBE or is_broadcast_to_all:
-            return await self._answer_non_call(method, message)
+        is_query = payload[:1] == DESCRIBE  # A ``PROBE`` begins with this byte too.
+        if is_query or is_broadcast_to_all:
+            return await self._answer_control_message(method, message)
 
         key = key_of(payload) or self._checked_key(method, payload)
         encoded_key = key.encode()
@@ -204,23 +212,9 @@ class ActorHost:
                     return await self._forward(owner, method.server, message, call)
             except _NotOwner:
                 pass
+            # The key has no owner or has just moved. The call has not begun, so a retry is safe.
             waiting_since = waiting_since or self._runtime.clock()
             await self._wait_for_owner(message, call, self._runtime.clock() - waiting_since)
-
-    async def _answer_non_call(self, method: _Method, message: ReceivedMessage) -> Any:
-        """Answer a message that is not a call."""
-        if not message.payload.startswith(PROBE):
-            return await method.server.handler(message)
-        probe = msgspec.msgpack.decode(message.payload.removeprefix(PROBE), type=DeadlockProbe)
-        return msgspec.msgpack.encode(await self._router.find_cycle(probe))
-
-    def _checked_key(self, method: _Method, payload: bytes) -> str:
-        """Decode all arguments of a call in which ``key_of`` has found no key, in order to raise a precise error."""
-        try:
-            return str(method.server.signature.read_arguments(payload)["key"])
-        except InvalidArguments as error:
-            hint = f". {self.name} is an actor, and the key selects its instance" if error.path == "key" else ""
-            raise InvalidArguments(f"{error}{hint}") from None
 
     async def _wait_for_owner(self, message: ReceivedMessage, call: ActorCall, waited_s: float) -> None:
         if waited_s >= OWNER_TIMEOUT_S and message.remaining_s is None:
@@ -259,6 +253,23 @@ class ActorHost:
         except HandlerFailed as error:
             raise self._relayed(call, error) from None
 
+    async def _answer_control_message(self, method: _Method, message: ReceivedMessage) -> Any:
+        """Answer a deadlock probe. The method's server handles requests for its description, and broadcasts."""
+        if not message.payload.startswith(PROBE):
+            return await method.server.handler(message)
+        probe = msgspec.msgpack.decode(message.payload.removeprefix(PROBE), type=DeadlockProbe)
+        return msgspec.msgpack.encode(await self._router.find_cycle(probe))
+
+    def _checked_key(self, method: _Method, payload: bytes) -> str:
+        """Decode all arguments of a call in which ``key_of`` has found no key, in order to raise a precise error."""
+        try:
+            return str(method.server.signature.read_arguments(payload)["key"])
+        except InvalidArguments as error:
+            hint = f". {self.name} is an actor, and the key selects its instance" if error.path == "key" else ""
+            raise InvalidArguments(f"{error}{hint}") from None
+
+    # -- on the owner --------------------------------------------------------------------------------------------------
+
     def _receive_forwarded(self, message: Any) -> bytes | Coroutine[Any, Any, bytes | None]:
         """Handle a call that another host has forwarded, or a deadlock probe.
 
@@ -280,17 +291,17 @@ class ActorHost:
                 f"{AgentKey(self.name, forwarded.key)} is on {self._runtime.node_id}, whose code has no method "
                 f"{forwarded.method}: deploy the same code to all nodes that serve {self.name}"
             )
+        # Unwrap the call in place: the server reads the arguments from the message that it replies to.
         message.payload = forwarded.payload
         return self._run(method.server, message, ActorCall(forwarded.key, forwarded.caller, method.is_read_only))
-
-    # -- on the owner --------------------------------------------------------------------------------------------------
 
     def _run(
         self, server: MethodServer, message: ReceivedMessage, call: ActorCall
     ) -> Coroutine[Any, Any, bytes | None]:
         """Run a call on this node. Raises ``_NotOwner`` if this node does not own the key."""
         if not call.is_read_only:
-            return self._in_turn(server, message, call)
+            return self._run_in_turn(server, message, call)
+        # The runner's "agent" for a key is that key's ``ActorState``.
         state: Any = self._runner.agent_of(call.key.encode())
         if state is None:
             raise _NotOwner
@@ -311,7 +322,7 @@ class ActorHost:
         except MinorityPartition as error:
             raise self._not_applied(call, error) from None
 
-    async def _in_turn(self, server: MethodServer, message: ReceivedMessage, call: ActorCall) -> bytes | None:
+    async def _run_in_turn(self, server: MethodServer, message: ReceivedMessage, call: ActorCall) -> bytes | None:
         """Wait for the key's turn, and run a method in it.
 
         The method's exceptions are raised only after the turn, so that the runner does not report them as failures of a
@@ -321,7 +332,7 @@ class ActorHost:
 
         async def handle(state: Any) -> bytes | None:
             try:
-                return await self._update(server, message, call, state)
+                return await self._run_and_commit(server, message, call, state)
             except Exception as error:  # noqa: BLE001  # It is raised below.
                 failures.append(error)
                 return None
@@ -332,18 +343,20 @@ class ActorHost:
             lease_lost = PeerLost("its node lost its lease, because it was cut off or its event loop was blocked")
             raise self._maybe_applied(call, lease_lost if error.case == "cut_off" else error) from None
         if failures:
+            # Popping the error avoids a reference cycle, because its traceback refers to this frame.
             raise failures.pop()
         if answer == NOT_HERE:
             raise _NotOwner
         # The runner's answer begins with a status byte. Nothing follows it if the reply was sent as a stream.
         return answer[1:] or None
 
-    async def _update(
+    async def _run_and_commit(
         self, server: MethodServer, message: ReceivedMessage, call: ActorCall, state: ActorState
     ) -> bytes | None:
         """Run a method with its middleware, serialize its result, and only then store its changes."""
         stored = await self._load(call, state) if state.cached is None else state.cached
         draft = Draft(self._codec, stored)
+        # The method changes ``call.instance``, and may also set ``call.deletes_state`` or add to ``call.events``.
         call.instance = draft.instance
         reply = await server.run(message, call)
 
@@ -360,22 +373,22 @@ class ActorHost:
             check_event(self._runtime, self.agents[server].agent_id, event)
         if is_changed or call.events:
             # The turn lasts until the commit has ended, even if the caller gives up meanwhile.
-            error = await finished(self._commit(call, state, data if is_changed else None))
+            error = await finished(self._commit(call, state, data, is_changed=is_changed))
             if error is not None:
                 raise error
         return reply
 
-    async def _commit(self, call: ActorCall, state: ActorState, data: bytes | None) -> Exception | None:
+    async def _commit(self, call: ActorCall, state: ActorState, data: bytes, *, is_changed: bool) -> Exception | None:
         """Store the state if it has changed, and then publish the call's events.
 
         Returns the error instead of raising it, because nobody would retrieve it after a cancellation.
         """
         try:
-            if data is not None:
+            if is_changed:
                 # Only a write that grows the store needs room in the store's size budget.
                 budget = self._router.store.budget
-                size = len(data) if budget.is_growth(state.cached or None, data) else 0
-                with await budget.admit(size, TIMEOUT_S) as refusal:
+                needed_bytes = len(data) if budget.is_growth(state.cached or None, data) else 0
+                with await budget.admit(needed_bytes, TIMEOUT_S) as refusal:
                     if refusal:
                         return self._not_applied(call, StoreFull(refusal))
                     await state.save(self._runner.states, data)

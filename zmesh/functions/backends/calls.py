@@ -3,7 +3,7 @@
 A served function is an agent whose capability is the function's name. So ``call`` is basically one ``Agent.request``,
 and ``stream`` one ``Agent.stream``. The rest of this module handles failures, in three stages:
 
-1. ``_prepare_retry`` allows one more attempt, mainly if no worker was known yet and discovery then finds one.
+1. ``_prepare_second_attempt`` allows one retry, mainly if no worker was known yet and discovery then finds one.
 2. ``_error_for_caller`` rewrites the error in the user's terms, with the function's name instead of an agent's id.
 3. ``retry_in_job`` raises that error, unless the caller is a job and the cause is an *outage*, such as a function
    without a worker. A job repeats its call until the outage is over.
@@ -81,18 +81,6 @@ STREAM_OPTIONS: Final[OptionNames] = (
 )
 
 
-def _error_to_report(first: NetworkError | None, last: NetworkError) -> NetworkError:
-    """Choose which error to raise after two failed attempts.
-
-    ``PeerLost`` from the first attempt means that the call may have run. That error wins, unless the second attempt has
-    reached the function, because the second error could suggest that nothing ran.
-    """
-    has_reached_function = isinstance(last, HandlerFailed | InvalidArguments)
-    if isinstance(first, PeerLost) and not has_reached_function:
-        return first
-    return last
-
-
 class LocalCalls:
     """The ``CallBackend`` of a node. A call is a request or a stream to the function's capability."""
 
@@ -112,76 +100,18 @@ class LocalCalls:
         self._raises = callee.marks.raises
         self._read: Callable[[bytes], Any] = callee.read
         self._to: int | Capability = given.get("to", Capability(self.name, Choice.LEAST_OUTSTANDING))
-        self._node = self._to.node if isinstance(self._to, Capability) else None
+        self._target_node = self._to.node if isinstance(self._to, Capability) else None
         self._request_options = {option: given[option] for option in REQUEST_OPTIONS if option in given}
         self._stream_options = {option: given[option] for option in STREAM_OPTIONS if option in given}
 
-    async def description(self) -> FunctionInfo | None:
-        """Return the function's description from a worker, or None if none sends it in time."""
-        catalog = self._functions.catalog
-        if catalog.recent(self.name) is None:
-            initial_sync = self._functions.node().initial_sync
-            await initial_sync.wait_for_agent(Capability(self.name), self._timeout_s(self._request_options))
-            await catalog.describe(self.name)
-        return catalog.recent(self.name)
-
-    async def parameters(self) -> list[str]:
-        """Return the names of the function's parameters. Unless they are cached, wait for a worker and ask it."""
-        node = self._functions.node()
-        catalog = self._functions.catalog
-        names = catalog.parameters(self.name)
-        if names is not None:
-            return names
-
-        timeout_s = self._timeout_s(self._request_options)
-        began = node.plane.runtime.clock()
-        await node.initial_sync.wait_for_agent(Capability(self.name), timeout_s)
-        node.plane.runtime.access.check_ask(self.name, self._functions.caller().agent_id)
-        elapsed_s = node.plane.runtime.clock() - began
-        is_served = await catalog.discover(self.name, timeout_s, elapsed_s)
-        if not is_served:
-            raise catalog.unknown(self.name)
-
-        await catalog.describe(self.name, timeout_s)
-        names = catalog.parameters(self.name)
-        if names is not None:
-            return names
-        if not catalog.workers(self.name):
-            raise catalog.unknown(self.name)
-        raise RequestTimeout(
-            f"{self.name}: no worker sent the function's signature in time. Try again, or pass arguments by keyword"
-        )
-
-    def _timeout_s(self, options: dict[str, Any]) -> float:
-        """The timeout that the user has set, or else the default."""
-        timeout_s: float | None = options.get("timeout_s", options.get("idle_timeout_s"))
-        return self._functions.node().config.request_timeout_s if timeout_s is None else timeout_s
-
-    def outage_limit_s(self, elapsed_s: float) -> float:
-        """Return how much longer a job's call may wait for an outage to end. The default timeout sets no limit."""
-        total_s: float = self.options.get("timeout_s", inf)
-        idle_s: float = self.options.get("idle_timeout_s", inf)
-        if "timeout_s" not in self.options and "idle_timeout_s" not in self.options:
-            configured_s = self._functions.node().config.request_timeout_s
-            is_set_by_user = configured_s != REQUEST_TIMEOUT_S
-            total_s = configured_s if is_set_by_user else inf
-        # For a call of ``map``, time spent in the queue does not count toward the timeout.
-        if not RESTARTS_TIMEOUT.get():
-            total_s -= elapsed_s
-        return min(total_s, idle_s)
-
-    def _with_remaining_timeout(self, options: dict[str, Any], began: float) -> dict[str, Any]:
-        """The options for repeating a call after an outage, which has used a part of its timeout."""
-        if "timeout_s" not in options or RESTARTS_TIMEOUT.get():
-            return options
-        elapsed_s = self._reference.clock() - began
-        return options | {"timeout_s": max(options["timeout_s"] - elapsed_s, MIN_TIMEOUT_S)}
+    # -- calls and streams ---------------------------------------------------------------------------------------------
 
     async def call(self, payload: bytes, agent_id: int | None = None) -> Any:
         """Call the function, and return its decoded result.
 
-        A failed request gets a second attempt if ``_prepare_retry`` allows. Within a job, ``retry_in_job`` then keeps
-        retrying during an outage.
+        Suppose that the only worker is restarting, so that the request fails with ``UnknownAgent``. If discovery finds
+        the new worker, a second request gets the rest of the timeout. If not, an ordinary caller gets
+        ``UnknownFunction``, whereas a job keeps trying ``_call_after_outage``.
         """
         if self._call_refusal:
             raise UsageError(self._call_refusal)
@@ -208,9 +138,9 @@ class LocalCalls:
                     answer = await (agent.request(to, payload, **options) if options else agent.request(to, payload))
             except NetworkError as error:
                 if first_error is None:
-                    retry_options = await self._prepare_retry(error, to, options, began)
-                    first_error = error
+                    retry_options = await self._prepare_second_attempt(error, to, options, began, is_stream=False)
                     if retry_options is not None:
+                        first_error = error
                         options = retry_options
                         continue
                 failure = self._error_for_caller(_error_to_report(first_error, error), to)
@@ -218,70 +148,15 @@ class LocalCalls:
             return self._read(answer.payload)
 
         # Outside a job, this just raises ``failure``.
-        repeat = partial(self._call_again, to, payload, began)
+        repeat = partial(self._call_after_outage, to, payload, began)
         return await retry_in_job(self, failure, to, self._reference.clock() - began, repeat)
-
-    def _encoding_option(self, payload: bytes) -> dict[str, Any]:
-        """Return the request option that declares the payload as MessagePack, or {} if no such label is needed.
-
-        The function's name may also be the capability of a byte-level handler behind a gateway, which needs the label
-        to have its text reply converted. Real functions do not, and requests without options are faster. So if all
-        agents with this capability are functions, ``call`` skips this check for the next ``RECHECK_S``.
-        """
-        table = self._functions.node().registry.table
-        agents = [table.nodes[node_id].agents[agent_id] for agent_id, node_id in table.index.offering(self.name)]
-        if agents and all(DESCRIPTION_HASH_KEY in agent.metadata for agent in agents):
-            self._functions.checked_until[self.name] = self._reference.clock() + RECHECK_S
-            return {}
-        return {} if is_json(payload) else {"encoding": Encoding.PACKED}
-
-    def _changes_actor(self) -> bool:
-        """Whether a call may change an actor's state: the function is an actor's method, without ``read_only``."""
-        if self.callee.marks.actor:
-            return not self.callee.marks.read_only
-        # The caller may know only the function's name, so ask the registry. Without a worker, a key suggests an actor.
-        agents = self._functions.node().registry.agents(self.name)
-        if not agents:
-            return self.callee.key is not None
-        return any(agent.metadata.get(ACTOR_KEY) == "write" for agent in agents)
-
-    def _has_actor_hosts(self) -> bool:
-        return any(ACTOR_KEY in agent.metadata for agent in self._functions.node().registry.agents(self.name))
-
-    def _wait_for_actor(self, payload: bytes, wait: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        return wait_for_actor(self._functions.node().plane.runtime, self._functions.caller(), self.name, payload, wait)
-
-    async def _call_again(self, to: int | Capability, payload: bytes, began: float) -> Any:
-        """Make a call again after an outage."""
-        try:
-            answer = await self._functions.caller().request(
-                to,
-                payload,
-                **self._with_remaining_timeout(self._request_options, began),
-                **self._encoding_option(payload),
-            )
-        except NetworkError as error:
-            raise self._attribute_to_outage(self._error_for_caller(error, to)) from None
-        return self._read(answer.payload)
-
-    def _attribute_to_outage(self, error: Exception) -> Exception:
-        """Blame an outage for the timeout of a repeated call, and return the error.
-
-        If a job waits 9 s of a 10 s timeout for a worker, the call itself gets only 1 s. ``is_outage_timeout`` then
-        lets the job try again without counting a failure, unless that could change an actor twice.
-        """
-        was_timeout_shortened = "timeout_s" in self.options and not RESTARTS_TIMEOUT.get()
-        if isinstance(error, RequestTimeout) and was_timeout_shortened:
-            error.is_outage_timeout = self.options.get("idempotent", False) or not self._changes_actor()
-            error.missing_function = self.name
-        return error
 
     async def stream(self, payload: bytes | PackLater, agent_id: int | None = None) -> AsyncGenerator[Any]:
         """Yield the decoded items of a generator function.
 
         The stream is opened again only if it fails before its first item. Each failure is handled in this order:
 
-        1. After a first attempt, ``_prepare_retry`` may allow a second one, as it does for a call.
+        1. After a first attempt, ``_prepare_second_attempt`` may allow a second one, as it does for a call.
         2. If the function still has no worker, a job waits for one, and then starts over with a first attempt.
         3. In any other case, the error is raised.
         """
@@ -294,7 +169,7 @@ class LocalCalls:
         options = self._stream_options
         agent = self._functions.caller()
         began = self._reference.clock()
-        # This is set only during the second attempt that ``_prepare_retry`` has allowed.
+        # This is set only during the second attempt that ``_prepare_second_attempt`` has allowed.
         first_error: NetworkError | None = None
         has_waited_for_outage = False
         while True:
@@ -312,9 +187,12 @@ class LocalCalls:
                 return
             except NetworkError as error:
                 release_locals(error)
-                is_first_attempt = first_error is None
-                may_retry = is_first_attempt and items.count == 0
-                retry_options = await self._prepare_retry(error, to, self._stream_options, began) if may_retry else None
+                may_retry = first_error is None and items.count == 0
+                retry_options = (
+                    await self._prepare_second_attempt(error, to, self._stream_options, began, is_stream=True)
+                    if may_retry
+                    else None
+                )
                 if retry_options is not None:
                     first_error = error
                     options = retry_options
@@ -333,18 +211,83 @@ class LocalCalls:
             # A job waits here until the function has a worker, and then starts over. Any other caller gets ``failure``.
             await retry_in_job(self, failure, to, self._reference.clock() - began, self._check_served)
             has_waited_for_outage = True
-            options = self._with_remaining_timeout(self._stream_options, began)
+            options = self._options_after_outage(self._stream_options, began)
 
-    async def _check_served(self) -> None:
-        """Raise ``UnknownFunction`` if the function has no worker, or all its workers are in maintenance."""
-        if self._node is not None:
-            self._functions.catalog.check_available_on(self.name, self._node)
-        agents = self._functions.node().registry.agents(self.name)
-        if all(agent.status is NodeStatus.MAINTENANCE for agent in agents):
-            raise self._functions.catalog.unknown(self.name)
+    async def call_in_map(self, payload: bytes) -> Any:
+        """Make one call of ``Remote.map``, whose timeout excludes the wait for a free worker."""
+        RESTARTS_TIMEOUT.set(True)
+        return await self._collect(payload, None)
 
-    async def _prepare_retry(
-        self, error: NetworkError, to: int | Capability, options: dict[str, Any], began: float
+    async def call_all(self, payload: bytes) -> dict[str, Any]:
+        """Call every worker concurrently. Returns each result or error, by the name of the worker's node."""
+        if self._call_refusal:
+            raise UsageError(self._call_refusal)
+
+        await self._functions.node().initial_sync.wait_until_complete()
+        catalog = self._functions.catalog
+        if not catalog.workers(self.name, self._target_node):
+            await catalog.discover(self.name, self._timeout_s(self._request_options), node=self._target_node)
+        if self._target_node is not None:
+            catalog.check_available_on(self.name, self._target_node)
+        workers = sorted(
+            catalog.workers(self.name, self._target_node), key=lambda worker: (worker.node_id, worker.agent_id)
+        )
+        if not workers:
+            raise catalog.unknown(self.name)
+        if self._changes_actor():
+            raise UsageError(f"{self.name} changes an actor, and all() would apply it once for each worker: call it")
+
+        returned_errors: tuple[type[Exception], ...] = (NetworkError, *self._raises)
+
+        async def outcome(agent_id: int) -> Any:
+            try:
+                return await self._collect(payload, agent_id)
+            except returned_errors as error:
+                return error
+
+        calls = [asyncio.create_task(outcome(worker.agent_id)) for worker in workers]
+        try:
+            results = [await call for call in calls]
+        finally:
+            await cancel_and_wait(calls)
+
+        workers_per_node = Counter(worker.node_id for worker in workers)
+        by_name = {}
+        for worker, result in zip(workers, results, strict=True):
+            is_only_worker = workers_per_node[worker.node_id] == 1
+            name = worker.node_id if is_only_worker else f"{worker.node_id}/{worker.agent_id}"
+            by_name[name] = result
+        return by_name
+
+    async def _collect(self, payload: bytes, agent_id: int | None) -> Any:
+        """The result of a call, or the list of a stream's items."""
+        if self.callee.is_stream:
+            return [item async for item in self.stream(payload, agent_id)]
+        return await self.call(payload, agent_id)
+
+    def _encoding_option(self, payload: bytes) -> dict[str, Any]:
+        """Return the request option that declares the payload as MessagePack, or {} if no such label is needed.
+
+        The function's name may also be the capability of a byte-level handler behind a gateway, which needs the label
+        to have its text reply converted. Real functions do not, and requests without options are faster. So if all
+        agents with this capability are functions, ``call`` skips this check for the next ``RECHECK_S``.
+        """
+        table = self._functions.node().registry.table
+        agents = [table.nodes[node_id].agents[agent_id] for agent_id, node_id in table.index.offering(self.name)]
+        if agents and all(DESCRIPTION_HASH_KEY in agent.metadata for agent in agents):
+            self._functions.checked_until[self.name] = self._reference.clock() + RECHECK_S
+            return {}
+        return {} if is_json(payload) else {"encoding": Encoding.PACKED}
+
+    def _timeout_s(self, options: dict[str, Any]) -> float:
+        """The timeout that the user has set, or else the default."""
+        timeout_s: float | None = options.get("timeout_s", options.get("idle_timeout_s"))
+        return self._functions.node().config.request_timeout_s if timeout_s is None else timeout_s
+
+    # -- failures, stage 1: a second attempt ---------------------------------------------------------------------------
+
+    async def _prepare_second_attempt(
+        self, error: NetworkError, to: int | Capability, options: dict[str, Any], began: float, *, is_stream: bool
     ) -> dict[str, Any] | None:
         """Return the options for a second attempt, or None. Raises ``RequestTimeout``.
 
@@ -373,23 +316,13 @@ class LocalCalls:
 
         # The second attempt gets only the remaining time. A stream, and a call with an idle timeout, have no limit on
         # their total time unless the user has set one.
-        is_stream = options is self._stream_options
         is_unlimited_by_default = is_stream or "idle_timeout_s" in options
         if is_unlimited_by_default and "timeout_s" not in options:
             return dict(options)
         remaining_s = timeout_s - (clock() - began)
         return options | {"timeout_s": max(remaining_s, MIN_TIMEOUT_S)}
 
-    async def call_in_map(self, payload: bytes) -> Any:
-        """Make one call of ``Remote.map``, whose timeout excludes the wait for a free worker."""
-        RESTARTS_TIMEOUT.set(True)
-        return await self._collect(payload, None)
-
-    async def _collect(self, payload: bytes, agent_id: int | None) -> Any:
-        """The result of a call, or the list of a stream's items."""
-        if self.callee.is_stream:
-            return [item async for item in self.stream(payload, agent_id)]
-        return await self.call(payload, agent_id)
+    # -- failures, stage 2: the error for the caller -------------------------------------------------------------------
 
     def _error_for_caller(self, error: NetworkError, to: int | Capability) -> Exception:
         """Convert an error for the caller: rebuild an exception from ``raises``, or add the function's name."""
@@ -435,44 +368,122 @@ class LocalCalls:
         rounded_s = round(queued_s, 1) if queued_s < 10 else round(queued_s)
         return f"{timed_out(what, timeout_s)} ({rounded_s:g} s queued)"
 
-    async def call_all(self, payload: bytes) -> dict[str, Any]:
-        """Call every worker concurrently. Returns each result or error, by the name of the worker's node."""
-        if self._call_refusal:
-            raise UsageError(self._call_refusal)
+    # -- failures, stage 3: a job waits for the end of an outage -------------------------------------------------------
 
-        await self._functions.node().initial_sync.wait_until_complete()
-        catalog = self._functions.catalog
-        if not catalog.workers(self.name, self._node):
-            await catalog.discover(self.name, self._timeout_s(self._request_options), node=self._node)
-        if self._node is not None:
-            catalog.check_available_on(self.name, self._node)
-        workers = sorted(catalog.workers(self.name, self._node), key=lambda worker: (worker.node_id, worker.agent_id))
-        if not workers:
-            raise catalog.unknown(self.name)
-        if self._changes_actor():
-            raise UsageError(f"{self.name} changes an actor, and all() would apply it once for each worker: call it")
+    def outage_limit_s(self, elapsed_s: float) -> float:
+        """Return how much longer a job's call may wait for an outage to end. The default timeout sets no limit."""
+        total_s: float
+        if "timeout_s" in self.options:
+            total_s = self.options["timeout_s"]
+        elif "idle_timeout_s" in self.options:
+            total_s = inf
+        else:
+            configured_s = self._functions.node().config.request_timeout_s
+            is_set_by_user = configured_s != REQUEST_TIMEOUT_S
+            total_s = configured_s if is_set_by_user else inf
+        idle_s: float = self.options.get("idle_timeout_s", inf)
+        # For a call of ``map``, time spent in the queue does not count toward the timeout.
+        if not RESTARTS_TIMEOUT.get():
+            total_s -= elapsed_s
+        return min(total_s, idle_s)
 
-        returned_errors: tuple[type[Exception], ...] = (NetworkError, *self._raises)
-
-        async def outcome(agent_id: int) -> Any:
-            try:
-                return await self._collect(payload, agent_id)
-            except returned_errors as error:
-                return error
-
-        calls = [asyncio.create_task(outcome(worker.agent_id)) for worker in workers]
+    async def _call_after_outage(self, to: int | Capability, payload: bytes, began: float) -> Any:
+        """Make a call again after an outage."""
         try:
-            results = [await call for call in calls]
-        finally:
-            await cancel_and_wait(calls)
+            answer = await self._functions.caller().request(
+                to,
+                payload,
+                **self._options_after_outage(self._request_options, began),
+                **self._encoding_option(payload),
+            )
+        except NetworkError as error:
+            raise self._attribute_to_outage(self._error_for_caller(error, to)) from None
+        return self._read(answer.payload)
 
-        workers_per_node = Counter(worker.node_id for worker in workers)
-        by_name = {}
-        for worker, result in zip(workers, results, strict=True):
-            is_only_worker = workers_per_node[worker.node_id] == 1
-            name = worker.node_id if is_only_worker else f"{worker.node_id}/{worker.agent_id}"
-            by_name[name] = result
-        return by_name
+    def _options_after_outage(self, options: dict[str, Any], began: float) -> dict[str, Any]:
+        """The options for repeating a call after an outage, which has used a part of its timeout."""
+        if "timeout_s" not in options or RESTARTS_TIMEOUT.get():
+            return options
+        elapsed_s = self._reference.clock() - began
+        return options | {"timeout_s": max(options["timeout_s"] - elapsed_s, MIN_TIMEOUT_S)}
+
+    def _attribute_to_outage(self, error: Exception) -> Exception:
+        """Blame an outage for the timeout of a repeated call, and return the error.
+
+        If a job waits 9 s of a 10 s timeout for a worker, the call itself gets only 1 s. ``is_outage_timeout`` then
+        lets the job try again without counting a failure, unless that could change an actor twice.
+        """
+        was_timeout_shortened = "timeout_s" in self.options and not RESTARTS_TIMEOUT.get()
+        if isinstance(error, RequestTimeout) and was_timeout_shortened:
+            error.is_outage_timeout = self.options.get("idempotent", False) or not self._changes_actor()
+            error.missing_function = self.name
+        return error
+
+    async def _check_served(self) -> None:
+        """Raise ``UnknownFunction`` if the function has no worker, or all its workers are in maintenance."""
+        if self._target_node is not None:
+            self._functions.catalog.check_available_on(self.name, self._target_node)
+        agents = self._functions.node().registry.agents(self.name)
+        if all(agent.status is NodeStatus.MAINTENANCE for agent in agents):
+            raise self._functions.catalog.unknown(self.name)
+
+    # -- actors --------------------------------------------------------------------------------------------------------
+
+    def _changes_actor(self) -> bool:
+        """Whether a call may change an actor's state: the function is an actor's method, without ``read_only``."""
+        if self.callee.marks.actor:
+            return not self.callee.marks.read_only
+        # The caller may know only the function's name, so ask the registry. Without a worker, a key suggests an actor.
+        agents = self._functions.node().registry.agents(self.name)
+        if not agents:
+            return self.callee.key is not None
+        return any(agent.metadata.get(ACTOR_KEY) == "write" for agent in agents)
+
+    def _has_actor_hosts(self) -> bool:
+        return any(ACTOR_KEY in agent.metadata for agent in self._functions.node().registry.agents(self.name))
+
+    def _wait_for_actor(self, payload: bytes, wait: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        return wait_for_actor(self._functions.node().plane.runtime, self._functions.caller(), self.name, payload, wait)
+
+    # -- the function's description ------------------------------------------------------------------------------------
+
+    async def description(self) -> FunctionInfo | None:
+        """Return the function's description from a worker, or None if none sends it in time."""
+        catalog = self._functions.catalog
+        if catalog.recent(self.name) is None:
+            initial_sync = self._functions.node().initial_sync
+            await initial_sync.wait_for_agent(Capability(self.name), self._timeout_s(self._request_options))
+            await catalog.describe(self.name)
+        return catalog.recent(self.name)
+
+    async def parameters(self) -> list[str]:
+        """Return the names of the function's parameters. Unless they are cached, wait for a worker and ask it."""
+        node = self._functions.node()
+        catalog = self._functions.catalog
+        names = catalog.parameters(self.name)
+        if names is not None:
+            return names
+
+        timeout_s = self._timeout_s(self._request_options)
+        began = node.plane.runtime.clock()
+        await node.initial_sync.wait_for_agent(Capability(self.name), timeout_s)
+        node.plane.runtime.access.check_ask(self.name, self._functions.caller().agent_id)
+        elapsed_s = node.plane.runtime.clock() - began
+        is_served = await catalog.discover(self.name, timeout_s, elapsed_s)
+        if not is_served:
+            raise catalog.unknown(self.name)
+
+        await catalog.describe(self.name, timeout_s)
+        names = catalog.parameters(self.name)
+        if names is not None:
+            return names
+        if not catalog.workers(self.name):
+            raise catalog.unknown(self.name)
+        raise RequestTimeout(
+            f"{self.name}: no worker sent the function's signature in time. Try again, or pass arguments by keyword"
+        )
+
+    # -- jobs ----------------------------------------------------------------------------------------------------------
 
     async def spawn(self, job_id: str | None, payload: bytes, as_step: Callable[[], Step]) -> tuple[str, bool]:
         """Start a job, and return ``(job_id, is_new)``. If the caller is a job too, its history records the spawn."""
@@ -502,6 +513,18 @@ class LocalCalls:
         from zmesh.functions.backends.job import LocalJob
 
         return LocalJob(self._functions.job_store, function, job_id, raises)
+
+
+def _error_to_report(first: NetworkError | None, last: NetworkError) -> NetworkError:
+    """Choose which error to raise. ``first`` is None if there was only one attempt.
+
+    ``PeerLost`` from the first attempt means that the call may have run. That error wins, unless the second attempt has
+    reached the function, because the second error could suggest that nothing ran.
+    """
+    has_reached_function = isinstance(last, HandlerFailed | InvalidArguments)
+    if isinstance(first, PeerLost) and not has_reached_function:
+        return first
+    return last
 
 
 def local_remote_for(functions: FunctionService, function: Target, key: str | None, options: CallOptions) -> BaseRemote:
