@@ -26,6 +26,7 @@ from zmesh.base.system import CAN_LIMIT_UNACKNOWLEDGED
 from zmesh.node.control.connections import client_socket
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
 from zmesh.node.control.membership import MembershipDriver
+from zmesh.node.control.nat_traversal import ExpectedPeer
 from zmesh.registry.protocol.codec import decode_answer, encode_handshake
 from zmesh.registry.protocol.handshake import OWN_ADDRESS, DialBack, PathReport, RelayQuestion
 from zmesh.registry.protocol.path_search import CheckPath, Symptom
@@ -184,11 +185,11 @@ def test_a_late_node_tests_no_path_takes_no_relay_and_reports_no_failed_dial_bac
     def react_to_silence(loop):
         monkeypatch.setattr(loop.lateness, "defers", lambda _step: True)  # test_dilated_clock.py checks when it does.
         loop.path_repair.perform([CheckPath(contact(peer), 60)])
-        loop.nat_traversal.watched["peer"] = 0.0, now_ms(), contact(peer)
+        loop.nat_traversal.watched["peer"] = ExpectedPeer(0.0, now_ms(), contact(peer))
         loop.nat_traversal.handle_timeout()
         loop.nat_traversal.report_received(PathReport(contact(peer), "late", DialBack("no response", (), True), False))
         failures = answers_to_dial_backs(loop, peer, DialResult(None, "no response"), 1)
-        return loop.checks.next_deadline(), list(loop.nat_traversal.questions), failures
+        return loop.checks.next_deadline(), list(loop.nat_traversal.questions.pending), failures
 
     assert on_control_thread(late, react_to_silence) == (None, [], [None])
 

@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
+from msgspec import Struct
+
 from zmesh.base.backoff import Backoff
 from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
@@ -36,48 +38,46 @@ CONNECT_S: Final = 2.5
 MAX_BUSY_CHECKS: Final = 3
 
 
+class _LastDialFailure(Struct, frozen=True):
+    incarnation: int
+    reason: str
+
+
 class DialBackService:
     """Dials other nodes to see whether that works.
 
     A node cannot find out by itself whether it is behind a NAT or a firewall, so it asks a peer to dial it back. This
-    class answers such questions: with the cause of a failure, and with relays that both nodes may use. It also retries
-    the direct addresses of relayed nodes, so that a relay is used no longer than needed.
+    class answers such questions: with the cause of a failure, and with relays that both nodes may use.
     """
 
     def __init__(
         self,
         context: ControlContext,
         membership: MembershipDriver,
-        handshakes: HandshakeClient,
+        direct_paths: DirectPathFinder,
         checks: DirectChecks,
         thread: RelayThread,
     ) -> None:
         self._membership = membership
-        self._handshakes = handshakes
-        # ``check`` starts a fresh check, whereas ``join`` shares one that is already running. Both pass the result to a
-        # callback, and return False if too many checks are running.
+        self._direct_paths = direct_paths
         self._checks = checks
-        self._thread = thread
+        self._relay_thread = thread
         self._links = context.links
         self._settings = context.settings
         self._incidents = context.incidents
-        self._clock = context.clock
         # While the control thread is overloaded, ``defers(step)`` usually returns True, and that step is skipped.
         self._lateness = context.lateness
-        # For each relayed node, the time of the next search and the number of attempts so far.
-        self._direct_checks: dict[str, tuple[float, int]] = {}
-        # The nodes that recently could not be dialled, each with its incarnation and the reason. This table and the
-        # next hold at most ``MAX_SUSPECTS`` nodes.
-        self._failures: dict[str, tuple[int, str]] = {}
-        # How many checks in a row each node has not answered in time.
-        self._busy: dict[str, int] = {}
+        # Each of these two tables holds at most ``MAX_SUSPECTS`` nodes.
+        self._failures: dict[str, _LastDialFailure] = {}
+        self._busy_checks_in_a_row: dict[str, int] = {}
         # The offset of the relay port from this node's first port. It is 0 until that port is open.
         self._relay_port_offset = 0
 
     def answer(self, request: HandshakeRequest, reply: Callable[[DialBack], None]) -> None:
         """Answer an admitted node that asks to be dialled back, or asks to use this node as a relay.
 
-        ``reply`` is called at once, or when the check has finished. An inconclusive check reports no failure.
+        ``reply`` is called at once, or when the check has finished. The answer's ``failure`` is the cause, or "" after
+        a success, or None if the check was skipped or inconclusive.
         """
         contact = request.contact
         offers = self._membership.record.relay_part == RelayPart.OFFERS
@@ -102,47 +102,56 @@ class DialBackService:
     def _conclude(self, contact: Contact, result: DialResult, *, offers_relay: bool) -> DialBack:
         """Act on the result of a dial-back, and return the answer for the node that asked."""
         node_id = contact.node_id
-        inconclusive = DialBack(offers_relay=offers_relay)
+        inconclusive = DialBack(failure=None, offers_relay=offers_relay)
+        if self._is_explained_by_overload(node_id, result):
+            return inconclusive
 
+        busy_checks = self._busy_checks_in_a_row.pop(node_id, 0) + 1
+        gets_another_chance = busy_checks < MAX_BUSY_CHECKS and len(self._busy_checks_in_a_row) < MAX_SUSPECTS
+        if result.may_be_busy and gets_another_chance:
+            self._busy_checks_in_a_row[node_id] = busy_checks
+            return inconclusive
+
+        self._record_result(contact, result)
+        self._direct_paths.connect_if_reached(contact, result)
+        if not result.failure:
+            return DialBack(failure="", offers_relay=offers_relay)
+        relays = tuple(itertools.islice(self._relays_for(contact), MAX_HINTS))
+        return DialBack(result.failure[:MAX_DETAIL], relays, offers_relay)
+
+    def _is_explained_by_overload(self, node_id: str, result: DialResult) -> bool:
+        """Whether the check has probably failed only because one of the two nodes is slow."""
         # A node that has completed a CURVE handshake at that address is no proxy, however slow it is now.
         is_connected = self._links.connected_route(node_id) and node_id not in self._links.relayed
         if result.may_be_busy and is_connected:
-            return inconclusive
-        # While this thread's own timers are late, a failure may be its own fault.
-        if result.failure and self._lateness.defers("answer"):
-            return inconclusive
-        # An address that accepts connections but does not answer gets several chances before it counts as failed.
-        busy_checks = self._busy.pop(node_id, 0) + 1
-        gets_another_chance = busy_checks < MAX_BUSY_CHECKS and len(self._busy) < MAX_SUSPECTS
-        if result.may_be_busy and gets_another_chance:
-            self._busy[node_id] = busy_checks
-            return inconclusive
+            return True
+        return bool(result.failure) and self._lateness.defers("answer")
 
-        self._failures.pop(node_id, None)
+    def _record_result(self, contact: Contact, result: DialResult) -> None:
+        """Forget the node's earlier failure. Report a new one to the membership, and keep it for explanations."""
+        self._failures.pop(contact.node_id, None)
         if result.failure:
             self._membership.suspect_unreachable(contact)
-            self._failures[node_id] = contact.incarnation, result.failure
+            self._failures[contact.node_id] = _LastDialFailure(contact.incarnation, result.failure)
         if len(self._failures) > MAX_SUSPECTS:
             oldest = next(iter(self._failures))
             del self._failures[oldest]
-
-        self._switch_to_direct_path(contact, result)
-        hints = tuple(itertools.islice(self._relays_for(contact), MAX_HINTS)) if result.failure else ()
-        return DialBack(result.failure[:MAX_DETAIL], hints, offers_relay)
 
     def why_not_dialled(self, contact: Contact) -> str:
         """Explain why this node has no path to another one, and what to do about it.
 
         The result is empty unless that node lists relays, or a dial-back to it has failed.
         """
-        incarnation, failure = self._failures.get(contact.node_id, (0, ""))
+        last = self._failures.get(contact.node_id, _LastDialFailure(incarnation=0, reason=""))
+        if last.incarnation == contact.incarnation:  # A failure from before a restart does not count.
+            failure = last.reason
+        elif relays_of(contact):
+            failure = "according to that node's own report"
+        else:
+            return ""
+
         own = self._membership.record
         first_port = contact.introduction_port
-        has_failed_check = incarnation == contact.incarnation  # A failure from before a restart does not count.
-        if not has_failed_check:
-            if not relays_of(contact):
-                return ""
-            failure = "according to that node's own report"
         relays = [via.relay for via in relays_of(contact) if via.relay != own.node_id]
         if relays:
             remedy = (
@@ -165,7 +174,7 @@ class DialBackService:
 
     def _open_port(self) -> int:
         """Open this node's relay port. Returns its offset from the node's first port, or 0 if none is free."""
-        offset = self._thread.open_port()
+        offset = self._relay_thread.open_port()
         own = self._membership.record.node_id
         self._relay_port_offset = offset
         if not offset:
@@ -188,21 +197,71 @@ class DialBackService:
         for node_id in dict.fromkeys(itertools.chain(used, offered)):
             route = self._links.route_of(node_id)
             # A small mesh has a route to every reachable member. In a large one, a missing route says nothing.
-            is_direct = not self._membership.view.is_small_mesh
-            if route is not None:
-                is_direct = not route.path.relay
+            is_direct = not self._membership.view.is_small_mesh if route is None else not route.path.relay
             if node_id in members and node_id not in (own.node_id, contact.node_id) and is_direct:
                 yield members[node_id].contact
 
-    def find_direct_path(self, contact: Contact) -> None:
-        """Search for a direct path to a node that lists relays."""
-        self._direct_checks[contact.node_id] = self._clock() + CONNECT_S, 0
-        self._checks.join(
-            contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._switch_to_direct_path, contact)
-        )
 
-    def confirm_path(self, contact: Contact) -> bool:
-        """Check that the direct route to a node with relays still works. Returns False if no check can start.
+class _DirectSearch(Struct, frozen=True):
+    next_check_at: float
+    retries: int = 0
+
+
+class DirectPathFinder:
+    """Checks the direct addresses of nodes that list relays, so that a relay is used no longer than needed.
+
+    A search repeats its check with backoff, until the node's route is direct, or it lists no relays, or is no member.
+    """
+
+    def __init__(
+        self, context: ControlContext, membership: MembershipDriver, handshakes: HandshakeClient, checks: DirectChecks
+    ) -> None:
+        self._membership = membership
+        self._handshakes = handshakes
+        # ``join`` starts a check, or shares a running one. It returns False if too many are running.
+        self._checks = checks
+        self._links = context.links
+        self._settings = context.settings
+        self._clock = context.clock
+        self._lateness = context.lateness
+        self._searches: dict[str, _DirectSearch] = {}
+
+    def start_search(self, contact: Contact) -> None:
+        """Check the node's direct addresses now. ``reconcile`` makes the retries."""
+        self._searches[contact.node_id] = _DirectSearch(next_check_at=self._clock() + CONNECT_S)
+        wait_s = max(CONNECT_S, self._settings.probe_wait_s)
+        self._checks.join(contact, wait_s, partial(self.connect_if_reached, contact))
+
+    def reconcile(self, now: float) -> None:
+        """Start a search for each relayed member that has none, and continue the searches that are due."""
+        members = self._membership.view.members
+        for node_id in self._links.relayed - self._searches.keys():
+            if node_id in members and relays_of(members[node_id].contact):
+                self._searches[node_id] = _DirectSearch(next_check_at=now)
+
+        for node_id, search in list(self._searches.items()):
+            if search.next_check_at > now:
+                continue
+            route = self._links.route_of(node_id)
+            member = members.get(node_id)
+            is_direct = route is not None and not route.path.relay
+            if member is None or not relays_of(member.contact) or is_direct:
+                del self._searches[node_id]
+                continue
+            if self._lateness.defers("retry"):
+                return
+            has_started = self._checks.join(member.contact, CONNECT_S, partial(self.connect_if_reached, member.contact))
+            if has_started:
+                retries = search.retries + 1
+                self._searches[node_id] = _DirectSearch(now + CONNECT_S + DIRECT_RETRY.pause_s(retries), retries)
+
+    def connect_if_reached(self, contact: Contact, result: DialResult) -> None:
+        """If a check has reached a node that lists relays, start a real connection to the address that answered."""
+        if result.address is not None and relays_of(contact):
+            self._handshakes.dial(*result.address, persistent=False)
+
+    def try_start_route_check(self, contact: Contact) -> bool:
+        """Start checking that the direct route to a node with relays still works. Returns whether a check now runs.
 
         The route is kept unless the check fails. A node often needs a relay for only one peer, and its other peers
         should not all move to that relay and back.
@@ -211,7 +270,7 @@ class DialBackService:
         def checked(result: DialResult) -> None:
             member = self._membership.view.members.get(contact.node_id)
             if result.address is not None:
-                self._switch_to_direct_path(contact, result)
+                self.connect_if_reached(contact, result)
             elif member is not None:
                 # The direct route has failed, so connect again, through the node's relays.
                 self._handshakes.introduce(member.contact)
@@ -220,34 +279,6 @@ class DialBackService:
         if contact.machine == self._membership.record.machine:
             return False
         return self._checks.join(contact, max(CONNECT_S, self._settings.probe_wait_s), checked)
-
-    def _switch_to_direct_path(self, contact: Contact, result: DialResult) -> None:
-        """If a check has reached a node that lists relays, start a real connection to the address that answered."""
-        if result.address is not None and relays_of(contact):
-            self._handshakes.dial(*result.address, persistent=False)
-
-    def reconcile(self, now: float) -> None:
-        """Retry the direct addresses of every member whose route is relayed, however it came to be."""
-        members = self._membership.view.members
-        for node_id in self._links.relayed - self._direct_checks.keys():
-            if node_id in members and relays_of(members[node_id].contact):
-                self._direct_checks[node_id] = now, 0
-        for node_id, (due, attempts) in list(self._direct_checks.items()):
-            route = self._links.route_of(node_id)
-            member = members.get(node_id)
-            if due > now:
-                continue
-            is_direct = route is not None and not route.path.relay
-            if member is None or not relays_of(member.contact) or is_direct:
-                del self._direct_checks[node_id]
-                continue
-            if self._lateness.defers("retry"):
-                return
-            has_started = self._checks.join(
-                member.contact, CONNECT_S, partial(self._switch_to_direct_path, member.contact)
-            )
-            if has_started:
-                self._direct_checks[node_id] = now + CONNECT_S + DIRECT_RETRY.pause_s(attempts + 1), attempts + 1
 
 
 def relaying(members: MembershipDriver) -> Iterator[NodeRecord]:

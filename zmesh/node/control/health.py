@@ -34,8 +34,8 @@ from zmesh.transport.port_block import BoundSockets
 STALL_S: Final = 3.0  # After this much silence, other nodes have begun to suspect this node.
 
 MIN_CPU_SHARE: Final = 0.05  # A thread that computes gets at least this share of a CPU, even on a busy machine.
-# Reading the CPU time queries every thread, so it happens only at this interval. A thread's CPU time within one
-# interval is then at most what ``MIN_CPU_SHARE`` allows during the shortest stall.
+# Reading the CPU time queries every thread, so it happens only at this interval. The last sample may thus predate a
+# stall by 0.15 s. A thread cannot use more CPU time in that gap than ``MIN_CPU_SHARE`` of the shortest stall.
 CPU_SAMPLE_INTERVAL_S: Final = STALL_S * MIN_CPU_SHARE
 
 
@@ -149,7 +149,7 @@ class BlockedLoopDetector:
         ``least_wait_s`` comes from ``Timings``, and allows for a machine that stalls. A shorter block is reported only
         if it is in a handler.
         """
-        self._min_wait_s = least_wait_s
+        self._least_wait_s = least_wait_s
         self._report_suffix = warning
         self._idle_interval_s = idle_interval_s
         # This is None if the control plane runs without an event loop.
@@ -159,7 +159,7 @@ class BlockedLoopDetector:
         self._loop_thread = loop_thread
         self._ticks = 0
         self._checks_without_tick = 0
-        self._blocking_line = ""  # This is the source line of the current block, once that has been reported.
+        self._reported_line = ""  # This is the source line of the current block, once that has been reported.
         # This maps each reported source line to the time since it last blocked the event loop.
         self._unblocked_s_by_line: dict[str, float] = {}
 
@@ -169,9 +169,9 @@ class BlockedLoopDetector:
         self._checks_without_tick = self._checks_without_tick + 1 if ticks == self._ticks else 0
         self._ticks = ticks
         if self._checks_without_tick < BLOCKED_CHECKS:
-            self._blocking_line = ""
-        elif not self._blocking_line and self._checks_without_tick >= BLOCKED_CHECKS * slowdown:
-            self._report()
+            self._reported_line = ""
+        elif not self._reported_line and self._checks_without_tick >= BLOCKED_CHECKS * slowdown:
+            self._find_and_report_line()
 
         if self._checks_without_tick:
             callback = blocked_loop_callbacks.get(self._loop_thread)
@@ -179,9 +179,13 @@ class BlockedLoopDetector:
                 blocked_s = self._checks_without_tick * self._idle_interval_s
                 callback(blocked_s, sys._current_frames().get(self._loop_thread))
 
-        # End the problem of each source line that has not blocked the loop for ``FREE_S``.
+        if self._unblocked_s_by_line:
+            self._age_problems()
+
+    def _age_problems(self) -> None:
+        """Count one idle interval, and end the problem of each line that has not blocked the loop for ``FREE_S``."""
         for line in self._unblocked_s_by_line:
-            if line == self._blocking_line:
+            if line == self._reported_line:
                 self._unblocked_s_by_line[line] = 0
             else:
                 self._unblocked_s_by_line[line] += self._idle_interval_s
@@ -189,31 +193,37 @@ class BlockedLoopDetector:
             del self._unblocked_s_by_line[line]
             self._incidents.end(IncidentKind.BLOCKED, source=line)
 
-    def _report(self) -> None:
-        what = "handler"
+    def _find_and_report_line(self) -> None:
+        """Report a handler's line at once, and any other line only after ``least_wait_s``."""
         frame = calling_frame(sys._current_frames().get(self._loop_thread))
-        line = _handler_line(frame)
+        handler_line = _handler_line(frame)
         blocked_s = self._checks_without_tick * self._idle_interval_s
-        if not line and self._loop is not None and blocked_s >= self._min_wait_s:
+        if handler_line:
+            self._begin_problem(handler_line, "handler")
+        elif frame is not None and self._loop is not None and blocked_s >= self._least_wait_s:
             task = asyncio.current_task(self._loop)
             what = "line" if task is None else f"line of the task {task.get_name()!r}"
-            line = "" if frame is None else _location_of(frame)
-        if line:
-            reason = (
-                f"this {what} has blocked the event loop for several seconds, which delays all other messages: move "
-                "slow calls into 'await asyncio.to_thread(...)'"
-            )
-            if CAN_FORK:
-                reason += ". 'zmesh-node --workers' replaces a process that hangs"
-            self._blocking_line = line
-            self._unblocked_s_by_line[line] = 0
-            self._incidents.begin(IncidentKind.BLOCKED, source=line, reason=reason + self._report_suffix())
+            self._begin_problem(_location_of(frame), what)
+
+    def _begin_problem(self, line: str, what: str) -> None:
+        reason = (
+            f"this {what} has blocked the event loop for several seconds, which delays all other messages: move "
+            "slow calls into 'await asyncio.to_thread(...)'"
+        )
+        if CAN_FORK:
+            reason += ". 'zmesh-node --workers' replaces a process that hangs"
+        self._reported_line = line
+        self._unblocked_s_by_line[line] = 0
+        self._incidents.begin(IncidentKind.BLOCKED, source=line, reason=reason + self._report_suffix())
 
 
 def _handler_line(frame: FrameType | None) -> str:
-    """The outermost line of user code in the handler or job that this stack runs, or "" if it runs none."""
+    """The outermost line of user code in the handler or job that this stack runs, or "" if it runs none.
+
+    For example, a mailbox calls the user's ``handle``, which calls the user's ``load``, which blocks in ``json``. The
+    walk starts in ``json``, notes the line in ``load``, replaces it with that in ``handle``, and ends at the mailbox.
+    """
     line = ""
-    # Walk outwards through the user's frames and the standard library. The first frame beyond them is their caller.
     while frame is not None:
         code = frame.f_code
         if is_user_file(code.co_filename):
@@ -287,7 +297,8 @@ class ShortageMonitor:
         share = FILES_RECOVERED_SHARE if self.present & Shortage.FILES else FILES_LOW_SHARE
         is_low = is_paused or uses_share_of_files(share)
         # When the limit is reached, the earlier warning is ended too, so that the new state is reported.
-        if not is_low or (is_paused and not self._was_paused):
+        has_just_reached_limit = is_paused and not self._was_paused
+        if not is_low or has_just_reached_limit:
             self._incidents.end(IncidentKind.NO_MORE_FILES, source=self._node_id)
         self._was_paused = is_paused
         if not is_low:

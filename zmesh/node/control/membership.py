@@ -162,10 +162,9 @@ class MembershipDriver:
         self._readmit_at: dict[str, float] = {}
         # At this time, a neighbour last reported the same view as this node's.
         self._view_confirmed_ms = 0
-        # The next call of ``_record_contact`` is due at this time.
-        self._record_contact_at = self._clock()
+        self._save_members_at = self._clock()
         # Notices can be waiting for routes only if the mesh was small at some time since the last ``reconcile``.
-        self._was_small = True
+        self._notices_may_await_routes = True
         self._saved_view_digest = 0
 
         own = Alive(contact_of(record), life=0, version=record.version, record_hash=b"", certificate=record.certificate)
@@ -174,7 +173,7 @@ class MembershipDriver:
         self.machine = Membership(
             own, settings, signer, context.random, record=encode_record(record), rulings=self.rulings
         )
-        self.machine.state.cannot_dial_this_node = self._is_excused
+        self.machine.state.cannot_dial_this_node = self._cannot_dial_this_node
         self.enforcer = RulingEnforcer(context, self.rulings, listener.notify)
         self._routes = PeerRoutes(
             context.links,
@@ -231,8 +230,10 @@ class MembershipDriver:
             # Only other nodes monitor the member. A time of 0 means that there has been no sign of life.
             return max(heard_ms or 0, self._view_confirmed_ms) or None
         if not heard_ms:
+            # This node monitors the member and has never heard it, which no confirmation makes up for.
             return heard_ms
         # This node monitors the member, so confirmations count only up to the start of the silence that it measures.
+        # Otherwise a crashed member would look alive until the neighbours had removed it from their views.
         silent_since_ms = now_ms() - round(1000 * (self._clock() - since))
         confirmed_ms = min(silent_since_ms, self._view_confirmed_ms)
         return max(heard_ms, confirmed_ms)
@@ -261,7 +262,7 @@ class MembershipDriver:
         """The record of another member, if it has arrived."""
         return self._notices.record_of(node_id)
 
-    def _is_excused(self, node_id: str) -> bool:
+    def _cannot_dial_this_node(self, node_id: str) -> bool:
         """Whether a member must not be accused of silence, because it cannot dial this node.
 
         That happens if this node is behind relays (``via``), and the member runs a zmesh that is too old to use them
@@ -328,12 +329,12 @@ class MembershipDriver:
             self._perform(effects)
 
     def _record_heartbeat(self, sender: str, heartbeat: Heartbeat) -> None:
-        # A heartbeat that asks for an answer carries no loads.
-        if not heartbeat.wants_answer:
+        if not heartbeat.wants_answer:  # A heartbeat that asks for an answer carries no loads.
             self.plane_state.loads[sender] = heartbeat.loads
         if heartbeat.digest == self.machine.view.digest:
             self._view_confirmed_ms = self.heard_ms[sender]
         if heartbeat.wants_answer:
+            # The sender may be missing this node's heartbeats.
             self.needs_reconcile = True
             self._recheck_relay(sender)
 
@@ -372,6 +373,100 @@ class MembershipDriver:
         if node_id is not None:
             self._perform(self.machine.disconnected(self._clock(), node_id, is_incoming=True))
 
+    # -- effects -------------------------------------------------------------------------------------------------------
+
+    def _perform(self, effects: Sequence[MembershipEffect]) -> None:
+        members = self.machine.view.members
+        self._dial_order.follow(members)
+        for effect in effects:
+            match effect:
+                case NotifyMember():
+                    self.needs_reconcile = True
+                    self._member_changed(effect)
+                case NotifyRecord():
+                    self._record_received(effect.alive, effect.record)
+                case SendToAll(to_all, message):
+                    for to in to_all:
+                        self._outgoing.send(to, message, is_member=to.node_id in members)
+                case SendToNode(to, message):
+                    self._outgoing.send(to, message, is_member=to.node_id in members)
+                case ProbePort(to):
+                    self._probe_port(to)
+                case _:
+                    self._perform_rare(effect)
+
+    def _perform_rare(self, effect: MembershipEffect) -> None:
+        match effect:
+            case ReportIncident():
+                self._incidents.report(effect.kind, source=effect.source, reason=effect.reason)
+            case BumpIncarnation(above):
+                self._listener.notify(IncarnationNotice(above))
+            case RulingsChanged():
+                self.enforcer.apply()
+
+    def _probe_port(self, to: Contact) -> None:
+        route = self._links.route_of(to.node_id)
+        if route is not None:
+            self._probes.probe(to.node_id, route)
+        self._recheck_relay(to.node_id)
+
+    def _recheck_relay(self, node_id: str) -> None:
+        """Redial a relayed member through all its relays, because the current relay may be losing its messages."""
+        route = self._links.route_of(node_id)
+        member = self.machine.view.members.get(node_id)
+        is_relayed = route is not None and route.path.relay
+        if is_relayed and member is not None and len(relays_of(member.contact)) > 1:
+            self._routes.find_again(member.contact)
+
+    def _member_changed(self, change: NotifyMember) -> None:
+        kind = change.kind
+        alive = change.alive
+        if self.machine.view.is_small_mesh:
+            self._notices_may_await_routes = True
+        node_id = alive.node_id
+        if kind not in ENDS:
+            self._admit_and_route(kind, alive)
+            self._notices.member(kind, alive, change.reason, has_ended=change.has_ended)
+            return
+
+        # The member has died or left. ``has_ended`` says that its process is known to be gone, not merely silent.
+        has_left = kind is MemberEventKind.LEFT
+        self._notices.member(kind, alive, change.reason, has_ended=change.has_ended)
+        self.strangers[node_id] = self._clock()
+        self._outgoing.forget_newcomer(node_id)
+        self._routes.node_ended(node_id)
+        self._one_way.member_gone(node_id, has_left=has_left, has_ended=change.has_ended)
+        self._listener.member_lost(node_id, has_ended=change.has_ended or has_left)
+
+    def _admit_and_route(self, kind: MemberEventKind, alive: Alive) -> None:
+        """Let a new or changed member connect to this node, and find a route to it."""
+        node_id = alive.node_id
+        stranger_since = self.strangers.pop(node_id, None)
+        is_new = stranger_since is None and not self.allowed.by_name(node_id)
+        if is_new and kind is MemberEventKind.JOINED:
+            self._outgoing.add_newcomer(node_id, self._dial_order.wait_s(self.machine.own, alive))
+        try:
+            self.allowed.admit_by_statement(alive, self._verifier, now_ms())
+        except CertificateRefused as refusal:
+            self._incidents.report(IncidentKind.REFUSED_CERTIFICATE, source=node_id, reason=str(refusal))
+        self._routes.forget_rivals(node_id)
+        self._join_batcher.forget(node_id)
+        if self.machine.view.is_small_mesh:
+            self._routes.find(alive.contact, is_member=True)
+        else:
+            self._routes.find_if_cheap(alive.contact, is_used=self.uses(node_id))
+
+    def _record_received(self, alive: Alive, record: bytes) -> None:
+        try:
+            self._notices.record(alive, record)
+        except ProtocolViolation as violation:
+            reason = f"dropped an invalid membership record of {alive.node_id}: {violation}"
+            self._incidents.report(IncidentKind(violation.reason), source=alive.node_id, reason=reason)
+        else:
+            known = self._notices.record_of(alive.node_id)
+            if known is not None and known.via:
+                self._listener.relayed_record_received(known)
+
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
@@ -391,7 +486,8 @@ class MembershipDriver:
         now = self._clock()
         self._probes.handle_timeout()
         for node_id in [node_id for node_id, at in self._readmit_at.items() if at <= now]:
-            del self._readmit_at[node_id], self.plane_state.expelled[node_id]
+            del self._readmit_at[node_id]
+            del self.plane_state.expelled[node_id]
         if self._join_batcher.due <= now:
             requests = self._join_batcher.release(now)
             if requests:
@@ -428,19 +524,21 @@ class MembershipDriver:
 
         # Store the members on disk now and then. A small mesh stores each new view, which a wide one has too often.
         is_new = view.is_small_mesh and view.digest != self._saved_view_digest
-        if self._record_contact_at <= now or is_new:
+        if self._save_members_at <= now or is_new:
             self._record_contact(now)
 
-        # In a small mesh, notices wait for routes, so retry the missing ones. If the mesh has just become wide, those
-        # notices need no route any more, and one last pass sends them.
-        was_small = self._was_small
-        self._was_small = view.is_small_mesh
-        unrouted = self._notices.without_route() if was_small or view.is_small_mesh else ()
-        for alive in unrouted:
-            if view.is_small_mesh:
+        if view.is_small_mesh:
+            # Notices wait for routes, so retry the missing ones.
+            self._notices_may_await_routes = True
+            for alive in self._notices.without_route():
                 self.needs_reconcile = True
                 self._routes.find(alive.contact, is_member=True)
-            self._notices.settle(alive.node_id)
+                self._notices.settle(alive.node_id)
+        elif self._notices_may_await_routes:
+            # The mesh has just become wide, so the waiting notices can be sent without routes.
+            self._notices_may_await_routes = False
+            for alive in self._notices.without_route():
+                self._notices.settle(alive.node_id)
         self._routes.close_idle(self.machine.state.settings.timeout_scale, self.machine.needs_connection)
         self._one_way.reconcile(now, view.members)
 
@@ -463,7 +561,7 @@ class MembershipDriver:
         """
         view = self.machine.view
         if len(view) > 1:
-            self._record_contact_at = now + SAVE_MEMBERS_INTERVAL_S
+            self._save_members_at = now + SAVE_MEMBERS_INTERVAL_S
             self.rulings.note_members(view.members.values() if view.digest != self._saved_view_digest else ())
             self._saved_view_digest = view.digest
 
@@ -692,96 +790,6 @@ class MembershipDriver:
         member = self.machine.view.members.get(node_id)
         return member.incarnation if member is not None else None
 
-    # -- effects -------------------------------------------------------------------------------------------------------
-
-    def _perform(self, effects: Sequence[MembershipEffect]) -> None:
-        members = self.machine.view.members
-        self._dial_order.follow(members)
-        for effect in effects:
-            match effect:
-                case NotifyMember():
-                    self.needs_reconcile = True
-                    self._member_changed(effect)
-                case NotifyRecord():
-                    self._record_received(effect.alive, effect.record)
-                case SendToAll(to_all, message):
-                    for to in to_all:
-                        self._outgoing.send(to, message, is_member=to.node_id in members)
-                case SendToNode(to, message):
-                    self._outgoing.send(to, message, is_member=to.node_id in members)
-                case ProbePort(to):
-                    self._probe_port(to)
-                case _:
-                    self._perform_rare(effect)
-
-    def _perform_rare(self, effect: MembershipEffect) -> None:
-        match effect:
-            case ReportIncident():
-                self._incidents.report(effect.kind, source=effect.source, reason=effect.reason)
-            case BumpIncarnation(above):
-                self._listener.notify(IncarnationNotice(above))
-            case RulingsChanged():
-                self.enforcer.apply()
-
-    def _probe_port(self, to: Contact) -> None:
-        route = self._links.route_of(to.node_id)
-        if route is not None:
-            self._probes.probe(to.node_id, route)
-        self._recheck_relay(to.node_id)
-
-    def _recheck_relay(self, node_id: str) -> None:
-        """Redial a relayed member through all its relays, because the current relay may be losing its messages."""
-        route = self._links.route_of(node_id)
-        member = self.machine.view.members.get(node_id)
-        is_relayed = route is not None and route.path.relay
-        if is_relayed and member is not None and len(relays_of(member.contact)) > 1:
-            self._routes.find_again(member.contact)
-
-    def _member_changed(self, change: NotifyMember) -> None:
-        kind = change.kind
-        alive = change.alive
-        self._was_small |= self.machine.view.is_small_mesh
-        node_id = alive.node_id
-        # ``ENDS`` has the two events that end a membership: DIED and LEFT.
-        if kind not in ENDS:
-            self._admit_and_route(kind, alive)
-        self._notices.member(kind, alive, change.reason, has_ended=change.has_ended)
-        if kind in ENDS:
-            self.strangers[node_id] = self._clock()
-            self._outgoing.forget_newcomer(node_id)
-            self._routes.node_ended(node_id)
-            self._one_way.member_gone(node_id, has_left=kind is MemberEventKind.LEFT, has_ended=change.has_ended)
-            self._listener.member_lost(node_id, has_ended=change.has_ended or kind is MemberEventKind.LEFT)
-
-    def _admit_and_route(self, kind: MemberEventKind, alive: Alive) -> None:
-        """Let a new or changed member connect to this node, and find a route to it."""
-        node_id = alive.node_id
-        stranger_since = self.strangers.pop(node_id, None)
-        is_new = stranger_since is None and not self.allowed.by_name(node_id)
-        if is_new and kind is MemberEventKind.JOINED:
-            self._outgoing.add_newcomer(node_id, self._dial_order.wait_s(self.machine.own, alive))
-        try:
-            self.allowed.admit_by_statement(alive, self._verifier, now_ms())
-        except CertificateRefused as refusal:
-            self._incidents.report(IncidentKind.REFUSED_CERTIFICATE, source=node_id, reason=str(refusal))
-        self._routes.forget_rivals(node_id)
-        self._join_batcher.forget(node_id)
-        if self.machine.view.is_small_mesh:
-            self._routes.find(alive.contact, is_member=True)
-        else:
-            self._routes.find_if_cheap(alive.contact, is_used=self.uses(node_id))
-
-    def _record_received(self, alive: Alive, record: bytes) -> None:
-        try:
-            self._notices.record(alive, record)
-        except ProtocolViolation as violation:
-            reason = f"dropped an invalid membership record of {alive.node_id}: {violation}"
-            self._incidents.report(IncidentKind(violation.reason), source=alive.node_id, reason=reason)
-        else:
-            known = self._notices.record_of(alive.node_id)
-            if known is not None and known.via:
-                self._listener.relayed_record_received(known)
-
 
 # At most this many frames of one kind wait for a connection.
 MAX_WAITING_OF_KIND: Final = 64
@@ -804,7 +812,7 @@ class Outgoing:
         self._last_frame = b""
         self._last_update: ViewUpdate | None = None
         self._last_update_frame = b""
-        self._sent = 0
+        self._kind_number = 0
 
     def send(self, to: Contact, message: MembershipMessage, *, is_member: bool) -> None:
         """Send the message, or let it wait for a route.
@@ -812,15 +820,16 @@ class Outgoing:
         A replaceable message to a new member is dropped. The new member would refuse the connection, and each attempt
         costs both nodes a handshake.
         """
-        kind = type(message).__name__
+        # While a frame waits for a connection, a later frame of the same ``kind`` replaces it.
         if isinstance(message, REPLACEABLE):
-            until = self._newcomers.get(to.node_id)
-            if until is not None and self._clock() < until:
+            unknown_until = self._newcomers.get(to.node_id)
+            if unknown_until is not None and self._clock() < unknown_until:
                 return
+            kind = type(message).__name__
         else:
-            self._sent += 1
-            # Number the kind, so that this message does not replace a waiting message of the same type.
-            kind = f"{kind} {self._sent % MAX_WAITING_OF_KIND}"
+            # "Proposal 7" and "Proposal 8" can both wait. The numbers wrap around, which limits the waiting frames.
+            self._kind_number = (self._kind_number + 1) % MAX_WAITING_OF_KIND
+            kind = f"{type(message).__name__} {self._kind_number}"
         self._routes.send(to, kind, self._encode(message), is_member=is_member)
 
     def add_newcomer(self, node_id: str, wait_s: float | None = None) -> None:

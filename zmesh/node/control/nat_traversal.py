@@ -68,42 +68,12 @@ MAX_WATCHED: Final = 64
 MAX_REPORTS: Final = 16
 
 
-class _ExpectedPeer(NamedTuple):
+class ExpectedPeer(NamedTuple):
     """A peer that should connect to this node by ``deadline``. Anything heard from it since ``since_ms`` counts."""
 
     deadline: float
     since_ms: int
     contact: Contact
-
-
-class _Question(Struct):
-    """An open request to a peer, which is sent as part of a handshake."""
-
-    contact: Contact
-    kind: RelayQuestion
-    since: float
-    # This is called as ``done(answer, is_direct)``. ``answer`` is None if the peer did not reply. ``is_direct`` is true
-    # if the request used no relay.
-    done: Callable[[Welcome | None, bool], None]
-    # This identifies the request's connection. It is 0 until there is a route to the peer.
-    dial: int = 0
-    is_direct: bool = False
-    report: PathReport | None = None
-
-
-def explain_relay_failure(relay: RelayAddress, failure: str, first_port: int | None) -> str:
-    """Explain why this node cannot use a relay.
-
-    ``first_port`` is the start of the relay node's port range, or None if that node is unreachable.
-    """
-    if first_port is None:
-        return (
-            f"the relay {relay.relay} is down or unreachable: start that node again, or another one that both can reach"
-        )
-    return (
-        f"the relay on {relay.relay} is unusable ({failure}): open port {first_port + relay.offset} in the firewall of "
-        "the relay's machine"
-    )
 
 
 class NatTraversal:
@@ -117,7 +87,11 @@ class NatTraversal:
     silent at its deadline, ``handle_timeout`` tells the selector. The selector may then have this node send a
     *question*: a handshake that asks the peer to dial back, or to act as a relay.
 
-    Where the test is sure to fail, this class skips it: ``RelaySelector.follow`` asks a peer to be the relay at once.
+    Where that test would probably fail, ``RelaySelector.follow`` asks a peer to be the relay without waiting for it:
+
+    - This node joins from behind a NAT, and the peer that answered stays silent (``_preferred_relay``).
+    - This node has just moved behind a NAT, and a peer that offers to relay answers (``_moved_until``).
+    - A member's record lists a relay that this node is likely to need too (``record_received``).
     """
 
     def __init__(
@@ -143,17 +117,11 @@ class NatTraversal:
         self._lateness = context.lateness
         # The selector ``is_active`` while this node has a relay, or knows of a peer that cannot dial it.
         self._selector = RelaySelector(context.identity.node_id, context.settings.timeout_scale)
-        # Each question has its own numbered connection, a *dial*. It fails if its host is unreachable or unresolvable.
-        self._dials = HandshakeSockets(
-            context, handshakes.request, self._dial_answered, self._dial_failed, self._dial_failed
-        )
-        self._dial_numbers = itertools.count(1)
-        self.questions: list[_Question] = []
+        self.questions = QuestionSender(context, handshakes)
         # These peers should contact this node soon.
-        self.watched: dict[str, _ExpectedPeer] = {}
-        # These peers did not contact this node by their deadline in ``watched``, and are not members yet. Each entry
-        # keeps the ``since_ms`` and the ``contact`` from there.
-        self._silent_strangers: dict[str, tuple[int, Contact]] = {}
+        self.watched: dict[str, ExpectedPeer] = {}
+        # A peer that misses its deadline moves here. ``reconcile`` keeps testing it, unless it is a member.
+        self._overdue: dict[str, ExpectedPeer] = {}
         # If this node joins from behind a NAT, the peer that answers its handshake becomes the preferred relay.
         self._preferred_relay = ""
         # The port offsets of the relays that other nodes of this machine use, until each relay answers a handshake.
@@ -188,7 +156,7 @@ class NatTraversal:
             # A member connects with its next heartbeat, so wait for that too. A large mesh may skip some heartbeats.
             beats = 1 if view.is_small_mesh or is_behind_nat else 1 + MAX_PAUSE
             wait_s += beats * self._membership.machine.interval_s
-        self.watched.setdefault(contact.node_id, _ExpectedPeer(self._clock() + wait_s, now_ms(), contact))
+        self.watched.setdefault(contact.node_id, ExpectedPeer(self._clock() + wait_s, now_ms(), contact))
         if is_behind_nat:
             self._take_relay_early(contact)
 
@@ -239,7 +207,7 @@ class NatTraversal:
                 # in a large mesh most pairs of nodes exchange none.
                 self.known_relays.add(via.relay)
                 due = self._clock() + self._random.uniform(0.0, SPREAD_S * len(view))
-                self.watched[via.relay] = _ExpectedPeer(due, now_ms(), relay.contact)
+                self.watched[via.relay] = ExpectedPeer(due, now_ms(), relay.contact)
 
     def tunnel_changed(self, relay: str, state: TunnelState) -> None:
         is_up = state.is_up
@@ -257,8 +225,7 @@ class NatTraversal:
         self.known_relays.clear()
         if has_moved:
             self._moved_until = self._clock() + AFTER_MOVE_S
-        for question in self.questions[:]:
-            self._finish_question(question, None)
+        self.questions.abandon_all()
         effects: list[RelayEffect] = [Reconnect()] if has_moved else []
         effects += self._selector.reset(self._clock())
         self._perform(effects)
@@ -278,15 +245,15 @@ class NatTraversal:
         if member is None:
             done(None)
         else:
-            self._ask(member.contact, RelayQuestion.DIAL_BACK, answered)
+            self.questions.ask(member.contact, RelayQuestion.DIAL_BACK, answered)
 
     def send_report(self, to: Contact, report: PathReport) -> None:
         """Send a report that one node cannot dial another.
 
         ``to`` is either ``report.target``, or an intermediary that will forward the report there.
         """
-        if sum(1 for question in self.questions if question.report is not None) < MAX_REPORTS:
-            self._ask(to, RelayQuestion.REPORT, lambda _welcome, _is_direct: None, report)
+        if sum(1 for question in self.questions.pending if question.report is not None) < MAX_REPORTS:
+            self.questions.ask(to, RelayQuestion.REPORT, lambda _welcome, _is_direct: None, report)
 
     def report_received(self, report: PathReport) -> None:
         """Choose a relay, because a peer has reported that it cannot dial this node."""
@@ -300,50 +267,40 @@ class NatTraversal:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
-        if not (self.watched or self.questions):
+        questions = self.questions
+        if not (self.watched or questions.pending):
             return None
-        return earliest(*(due for due, _, _ in self.watched.values()), *map(self._deadline_of, self.questions))
-
-    def _deadline_of(self, question: _Question) -> float:
-        if not question.dial:
-            return self._clock() + NO_ROUTE_RETRY_S
-        wait_s = ANSWER_TIMEOUT_S if question.dial in self._dials.connected() else CONNECT_TIMEOUT_S
-        return question.since + wait_s * self._settings.timeout_scale
+        return earliest(
+            *(peer.deadline for peer in self.watched.values()), *map(questions.deadline_of, questions.pending)
+        )
 
     def handle_timeout(self) -> None:
         """Act on the peers that have not connected back in time, and send or expire the open questions."""
         now = self._clock()
-        for node_id, (due, since_ms, contact) in list(self.watched.items()):
-            if due > now:
+        for node_id, peer in list(self.watched.items()):
+            if peer.deadline > now:
                 continue
             del self.watched[node_id]
-            is_heard = self._membership.heard_ms.get(node_id, 0) >= since_ms
+            is_heard = self._membership.heard_ms.get(node_id, 0) >= peer.since_ms
             if not is_heard:
-                self._handle_silence(now, node_id, since_ms, contact)
+                self._handle_silence(now, node_id, peer)
+        if self.questions.pending:
+            self.questions.handle_timeout(now)
 
-        # Retry the questions that have had no route so far, and end those that have timed out.
-        for question in self.questions[:]:
-            if not question.dial and now - question.since < CONNECT_TIMEOUT_S * self._settings.timeout_scale:
-                self._send_question(question)
-            elif not question.dial or self._deadline_of(question) <= now:
-                self._finish_question(question, None)
-
-    def _handle_silence(self, now: float, node_id: str, since_ms: int, contact: Contact) -> None:
+    def _handle_silence(self, now: float, node_id: str, peer: ExpectedPeer) -> None:
         """Handle a peer that has not connected back by its deadline: wait longer, or test whether it can."""
-        is_preferred_relay = node_id == self._preferred_relay
-        if not is_preferred_relay and (self._links.is_shaking_hands(node_id) or self._lateness.defers("ask")):
+        if node_id == self._preferred_relay:
+            self._preferred_relay = ""
+            self._perform(self._selector.follow(now, peer.contact))
+        elif self._links.is_shaking_hands(node_id) or self._lateness.defers("ask"):
             # One of the two nodes is slow, which explains the silence. A test would add to its work.
             deadline = now + 2 * SILENT_S * self._settings.timeout_scale
-            self.watched[node_id] = _ExpectedPeer(deadline, since_ms, contact)
+            self.watched[node_id] = ExpectedPeer(deadline, peer.since_ms, peer.contact)
             return
 
-        if is_preferred_relay:
-            self._preferred_relay = ""
-            self._perform(self._selector.follow(now, contact))
-        # ``reconcile`` repeats the test for this entry, or removes the entry if the peer is a member.
-        if node_id in self._silent_strangers or len(self._silent_strangers) < MAX_WATCHED:
-            self._silent_strangers[node_id] = since_ms, contact
-        self._perform(self._selector.suspect_unreachable(now, contact))
+        if node_id in self._overdue or len(self._overdue) < MAX_WATCHED:
+            self._overdue[node_id] = peer
+        self._perform(self._selector.suspect_unreachable(now, peer.contact))
 
     def reconcile(self, now: float) -> bool:
         """Update the choice of relays. If a peer's heartbeats are overdue, test whether it can dial this node.
@@ -358,12 +315,12 @@ class NatTraversal:
 
         # Keep testing the silent peers that are not members, until they are heard, join, or are forgotten.
         members = machine.view.members
-        for node_id, (since_ms, contact) in list(self._silent_strangers.items()):
-            is_heard = self._membership.heard_ms.get(node_id, 0) >= since_ms
+        for node_id, peer in list(self._overdue.items()):
+            is_heard = self._membership.heard_ms.get(node_id, 0) >= peer.since_ms
             if is_heard or node_id in members or node_id not in self._membership.strangers:
-                del self._silent_strangers[node_id]
+                del self._overdue[node_id]
             elif self._links.connected_route(node_id) is not None or self._selector.is_active:
-                self._suspect_unreachable(now, contact)
+                self._suspect_unreachable(now, peer.contact)
         if self._selector.is_active:
             # A node that is alone passes no members, so that the selector does not drop its relays as unused.
             self._perform(self._selector.reconcile(now, members if len(members) > 1 else (), self._relay_candidates()))
@@ -376,7 +333,7 @@ class NatTraversal:
         return self._selector.is_active
 
     def close(self) -> None:
-        self._dials.close_all()
+        self.questions.close()
 
     def _suspect_unreachable(self, now: float, contact: Contact) -> None:
         if not self._lateness.defers("ask"):
@@ -393,50 +350,23 @@ class NatTraversal:
         own_machine = self._membership.record.machine
         return (contact_of(record) for record in relaying(self._membership) if record.machine != own_machine)
 
-    # -- questions -----------------------------------------------------------------------------------------------------
+    # -- effects -------------------------------------------------------------------------------------------------------
 
-    def _ask(
-        self,
-        contact: Contact,
-        kind: RelayQuestion,
-        done: Callable[[Welcome | None, bool], None],
-        report: PathReport | None = None,
-    ) -> None:
-        question = _Question(contact, kind, self._clock(), done, report=report)
-        self.questions.append(question)
-        # If the peer is not connected, try all its addresses, because the last one used may be out of date.
-        if self._links.connected_route(contact.node_id) is None:
-            self._handshakes.introduce(contact)
-        self._send_question(question)
-
-    def _send_question(self, question: _Question) -> None:
-        route = self._links.route_of(question.contact.node_id)
-        if route is not None:
-            question.dial = next(self._dial_numbers)
-            question.since = self._clock()
-            question.is_direct = not route.path.relay
-            introduction_port = route.port - CONTROL_PORT_OFFSET
-            self._dials.open(question.dial, route.host, introduction_port, route.path, question.kind, question.report)
-
-    def _dial_answered(self, dial: int, _address: tuple[str, int], frame: bytes) -> None:
-        try:
-            answer = decode_answer(frame)
-        except ProtocolViolation:
-            answer = None
-        for question in [asked for asked in self.questions if asked.dial == dial]:
-            if isinstance(answer, Welcome) and answer.contact.node_id == question.contact.node_id:
-                self._finish_question(question, answer)
-            else:
-                self._finish_question(question, None)
-
-    def _dial_failed(self, dial: int, *_why: object) -> None:
-        for question in [asked for asked in self.questions if asked.dial == dial]:
-            self._finish_question(question, None)
-
-    def _finish_question(self, question: _Question, welcome: Welcome | None) -> None:
-        self.questions.remove(question)
-        self._dials.close(question.dial)
-        question.done(welcome, question.is_direct)
+    def _perform(self, effects: list[RelayEffect]) -> None:
+        for effect in effects:
+            match effect:
+                case AskDialBack(contact, kind):
+                    self.questions.ask(contact, kind, partial(self._forward_answer, contact.node_id))
+                case OpenTunnel(relay, offset):
+                    self._relay_thread.open_tunnel(relay, offset, self._membership.record.incarnation)
+                case CloseTunnel(relay):
+                    self._relay_thread.close_tunnel(relay)
+                case Reconnect():
+                    self._reconnect(effect)
+                case AnnounceRelays(via):
+                    self._announce_relays(via)
+                case PeerCannotDial():
+                    self._report_not_dialled(effect)
 
     def _forward_answer(self, node_id: str, welcome: Welcome | None, is_direct: bool) -> None:
         """Pass a peer's answer to the selector. A failed dial-back is ignored while this thread's timers are late."""
@@ -451,30 +381,15 @@ class NatTraversal:
                 self._selector.answered(self._clock(), welcome.contact, welcome.dial_back, is_direct=is_direct)
             )
 
-    # -- effects -------------------------------------------------------------------------------------------------------
-
-    def _perform(self, effects: list[RelayEffect]) -> None:
-        for effect in effects:
-            match effect:
-                case AskDialBack(contact, kind):
-                    self._ask(contact, kind, partial(self._forward_answer, contact.node_id))
-                case OpenTunnel(relay, offset):
-                    self._relay_thread.open_tunnel(relay, offset, self._membership.record.incarnation)
-                case CloseTunnel(relay):
-                    self._relay_thread.close_tunnel(relay)
-                case Reconnect():
-                    self._reconnect(effect)
-                case AnnounceRelays(via):
-                    self._announce(via)
-                    if via:
-                        # Let the relay submit the changed record, in case this node cannot reach the members that
-                        # decide on membership changes.
-                        self._membership.propose_through(via[-1].relay)
-                    # Peers that are not members get no membership updates, so tell them about the relays directly.
-                    for _, stranger in list(self._silent_strangers.values()):
-                        self._handshakes.introduce(stranger)
-                case PeerCannotDial():
-                    self._report_not_dialled(effect)
+    def _announce_relays(self, via: tuple[RelayAddress, ...]) -> None:
+        self._announce(via)
+        if via:
+            # Let the relay submit the changed record, in case this node cannot reach the members that decide on
+            # membership changes.
+            self._membership.propose_through(via[-1].relay)
+        # Peers that are not members get no membership updates, so tell them about the relays directly.
+        for peer in list(self._overdue.values()):
+            self._handshakes.introduce(peer.contact)
 
     def _reconnect(self, effect: Reconnect) -> None:
         if effect.restarts_handshakes:
@@ -527,3 +442,126 @@ class NatTraversal:
             f"make ports {first} to {first + PORTS_PER_NODE - 1} of this machine reachable from it, with --advertise "
             "HOST:PORT if they are forwarded"
         )
+
+
+def explain_relay_failure(relay: RelayAddress, failure: str, first_port: int | None) -> str:
+    """Explain why this node cannot use a relay.
+
+    ``first_port`` is the start of the relay node's port range, or None if that node is unreachable.
+    """
+    if first_port is None:
+        return (
+            f"the relay {relay.relay} is down or unreachable: start that node again, or another one that both can reach"
+        )
+    return (
+        f"the relay on {relay.relay} is unusable ({failure}): open port {first_port + relay.offset} in the firewall of "
+        "the relay's machine"
+    )
+
+
+# -- questions to peers ------------------------------------------------------------------------------------------------
+
+NOT_SENT: Final = 0  # The numbers of dials begin at 1.
+
+
+class _PeerQuestion(Struct):
+    """An open request to a peer, which is sent as part of a handshake."""
+
+    contact: Contact
+    kind: RelayQuestion
+    # Timeouts count from this time, which restarts when the question is sent.
+    since: float
+    # This is called as ``done(answer, is_direct)``. ``answer`` is None if the peer did not reply. ``is_direct`` is true
+    # if the request used no relay.
+    done: Callable[[Welcome | None, bool], None]
+    # This identifies the request's connection, once there is a route to the peer.
+    dial: int = NOT_SENT
+    is_direct: bool = False
+    report: PathReport | None = None
+
+
+class QuestionSender:
+    """Sends questions to peers, each on a connection of its own, and waits for the answers.
+
+    A question waits for a route, then for its connection, and then for the answer. Each wait has a timeout. However the
+    question ends, it leaves ``pending`` and its ``done`` is called. Only ``close`` calls nothing.
+    """
+
+    def __init__(self, context: ControlContext, handshakes: HandshakeClient) -> None:
+        self._handshakes = handshakes
+        self._links = context.links
+        self._settings = context.settings
+        self._clock = context.clock
+        # A *dial* is a numbered connection. It fails if its host is unreachable or unresolvable.
+        self._dials = HandshakeSockets(
+            context, handshakes.request, self._dial_answered, self._dial_failed, self._dial_failed
+        )
+        self._dial_numbers = itertools.count(1)
+        self.pending: list[_PeerQuestion] = []
+
+    def ask(
+        self,
+        contact: Contact,
+        kind: RelayQuestion,
+        done: Callable[[Welcome | None, bool], None],
+        report: PathReport | None = None,
+    ) -> None:
+        question = _PeerQuestion(contact, kind, self._clock(), done, report=report)
+        self.pending.append(question)
+        # If the peer is not connected, try all its addresses, because the last one used may be out of date.
+        if self._links.connected_route(contact.node_id) is None:
+            self._handshakes.introduce(contact)
+        self._send_if_routed(question)
+
+    def handle_timeout(self, now: float) -> None:
+        """Retry the questions that have had no route so far, and end those that have timed out."""
+        for question in self.pending[:]:
+            if question.dial != NOT_SENT:
+                if self.deadline_of(question) <= now:
+                    self._finish(question, None)
+            elif now - question.since < CONNECT_TIMEOUT_S * self._settings.timeout_scale:
+                self._send_if_routed(question)
+            else:
+                self._finish(question, None)
+
+    def deadline_of(self, question: _PeerQuestion) -> float:
+        if question.dial == NOT_SENT:
+            return self._clock() + NO_ROUTE_RETRY_S
+        wait_s = ANSWER_TIMEOUT_S if question.dial in self._dials.connected() else CONNECT_TIMEOUT_S
+        return question.since + wait_s * self._settings.timeout_scale
+
+    def abandon_all(self) -> None:
+        for question in self.pending[:]:
+            self._finish(question, None)
+
+    def close(self) -> None:
+        self._dials.close_all()
+
+    def _send_if_routed(self, question: _PeerQuestion) -> None:
+        route = self._links.route_of(question.contact.node_id)
+        if route is not None:
+            question.dial = next(self._dial_numbers)
+            question.since = self._clock()
+            question.is_direct = not route.path.relay
+            introduction_port = route.port - CONTROL_PORT_OFFSET
+            self._dials.open(question.dial, route.host, introduction_port, route.path, question.kind, question.report)
+
+    def _dial_answered(self, dial: int, _address: tuple[str, int], frame: bytes) -> None:
+        try:
+            answer = decode_answer(frame)
+        except ProtocolViolation:
+            answer = None
+        for question in [asked for asked in self.pending if asked.dial == dial]:
+            if isinstance(answer, Welcome) and answer.contact.node_id == question.contact.node_id:
+                self._finish(question, answer)
+            else:
+                self._finish(question, None)
+
+    def _dial_failed(self, dial: int, *_why: object) -> None:
+        for question in [asked for asked in self.pending if asked.dial == dial]:
+            self._finish(question, None)
+
+    def _finish(self, question: _PeerQuestion, welcome: Welcome | None) -> None:
+        self.pending.remove(question)
+        self._dials.close(question.dial)
+        question.done(welcome, question.is_direct)

@@ -29,6 +29,7 @@ from zmesh.node.control.dial_probes import DialResult, DirectChecks
 from zmesh.node.control.handshake.client import HandshakeClient
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.node.control.nat_traversal import SILENT_S, NatTraversal
+from zmesh.node.control.routes import CONTROL_PORT_OFFSET
 from zmesh.registry.protocol.handshake import MAX_DETAIL, MAX_HINTS, DialBack, PathReport
 from zmesh.registry.protocol.path_search import (
     MAX_SEARCHES,
@@ -45,6 +46,8 @@ from zmesh.registry.protocol.path_search import (
 COMPLAINT_S: Final = 30.0
 # A peer that has sent something within this time is assumed to have a working path to this node.
 HEARD_MS: Final = 5000
+# A check that was skipped or inconclusive has this result, like one that succeeded.
+NO_FAILURE: Final = ""
 
 
 class _Complaint(Struct, frozen=True):
@@ -60,6 +63,10 @@ class PathRepair:
     Three nodes take part, and this class implements the role of each. The *caller* has failed to connect to the
     *target*. The caller sends a ``PathReport`` to an *intermediary*, which forwards the report to the target. The
     target then chooses a relay.
+
+    For example, A and B are behind different NATs, and both can dial C. A fails to dial B, and sends C a report that
+    lists the relays which A can reach, C first. C forwards it to B. B takes C as its relay, and announces that in its
+    record. When the record arrives, A dials B again, now through C.
 
     ``NatTraversal`` handles the simpler case, in which dialling works in one direction.
     """
@@ -87,56 +94,6 @@ class PathRepair:
         # They are tracked only while a member is unreachable.
         self._known_relays: set[tuple[str, int]] | None = None
 
-    # -- what ``PathSearch`` asks about members: its protocol ``Connectivity`` -----------------------------------------
-
-    def member(self, node_id: str) -> Contact | None:
-        alive = self._membership.view.members.get(node_id)
-        return None if alive is None else alive.contact
-
-    def is_responding(self, node_id: str, since: float) -> bool:
-        since_ms = now_ms() - round(1000 * (self._clock() - since))
-        is_heard = self._membership.heard_ms.get(node_id, 0) >= since_ms
-        return is_heard and self._links.connected_route(node_id) is not None
-
-    def is_connecting(self, node_id: str) -> bool:
-        return self._handshakes.is_answering(node_id) or self._links.is_shaking_hands(node_id)
-
-    def intermediaries(self, node_id: str) -> Sequence[Contact]:
-        """Return the nodes that could forward a ``PathReport`` to ``node_id``, the best first.
-
-        Nodes behind relays are a last resort.
-        """
-        own = self._membership.record
-        target = self.member(node_id)
-        silent = set(self._membership.machine.suspects())
-        target_relays = relays_of(target) if target else ()
-        relays = {via.relay for via in (*own.via, *target_relays)}
-
-        def rank(record: NodeRecord) -> tuple[bool, ...]:
-            # False sorts first, so each element is a drawback, and the worst one comes first.
-            return (
-                record.node_id in silent,
-                self._links.connected_route(record.node_id) is None,
-                record.machine == own.machine,
-                record.relay_part != RelayPart.OFFERS,
-                record.node_id not in relays,
-                bool(record.via),
-            )
-
-        records = [
-            record
-            for record in self._membership.records()
-            if record.node_id not in (node_id, own.node_id)
-            and not record.client
-            and record.relay_part != RelayPart.UNKNOWN
-        ]
-        direct = [record for record in records if record.node_id not in self._links.relayed]
-        has_usable_direct = any(
-            record.node_id not in silent and self._links.connected_route(record.node_id) for record in direct
-        )
-        candidates = direct if has_usable_direct else records
-        return [contact_of(record) for record in sorted(candidates, key=rank)]
-
     # -- as the caller -------------------------------------------------------------------------------------------------
 
     def suspect(self, node_id: str, symptom: Symptom) -> None:
@@ -153,8 +110,8 @@ class PathRepair:
         """Whether this node has a healthy connection to one of the member's current addresses."""
         node_id = contact.node_id
         route = self._links.connected_route(node_id)
-        # A contact lists introduction ports, whereas a route has the control port, which is one higher.
-        if route is None or (route.host, route.port - 1) not in addresses_of(contact):
+        # A contact lists introduction ports, whereas a route has the control port.
+        if route is None or (route.host, route.port - CONTROL_PORT_OFFSET) not in addresses_of(contact):
             return False
         return not (self._search.is_failing(node_id) or node_id in self._membership.machine.suspects())
 
@@ -184,13 +141,7 @@ class PathRepair:
         for effect in effects:
             match effect:
                 case CheckPath(contact, timeout_s):
-                    done = partial(self._checked, contact)
-                    # While the control thread is running late, ``defers`` skips most checks. ``join`` starts a check of
-                    # the member's addresses, or shares one that is already running.
-                    has_started = not self._lateness.defers("check") and self._checks.join(contact, timeout_s, done)
-                    if not has_started:
-                        # The empty string reports no failure, because the path was not tested.
-                        self.perform(self._search.checked(self._clock(), contact.node_id, ""))
+                    self._start_check(contact, timeout_s)
                 case Redial(contact):
                     # ``find`` asks for any route, whereas ``find_again`` looks for another than the present one.
                     self._membership.find_again(contact.node_id)
@@ -198,6 +149,13 @@ class PathRepair:
                     self._send_report(effect)
                 case OfferPath(contact):
                     self._offer_path(contact)
+
+    def _start_check(self, contact: Contact, timeout_s: float) -> None:
+        """Check a member's direct addresses, unless this thread is overloaded or too many checks are running."""
+        done = partial(self._checked, contact)
+        has_started = not self._lateness.defers("check") and self._checks.join(contact, timeout_s, done)
+        if not has_started:
+            self.perform(self._search.checked(self._clock(), contact.node_id, NO_FAILURE))
 
     def _checked(self, contact: Contact, result: DialResult) -> None:
         """Pass the result of checking a member's direct addresses to ``PathSearch``."""
@@ -210,7 +168,7 @@ class PathRepair:
                 self._membership.find_again(node_id)
         # A busy member, or a lack of file descriptors on this node, says nothing about the path.
         is_uncertain = result.may_be_busy or (result.address is None and is_near_file_limit())
-        failure = "" if is_uncertain else result.failure
+        failure = NO_FAILURE if is_uncertain else result.failure
         self.perform(self._search.checked(self._clock(), node_id, failure))
 
     def _relays(self, target: str, preferred: Contact | None = None) -> tuple[Contact, ...]:
@@ -248,18 +206,21 @@ class PathRepair:
     # -- as the intermediary, and as the target ------------------------------------------------------------------------
 
     def report_received(self, sender: Contact, report: PathReport) -> None:
-        """Handle a report of a broken path. If the report is for another node, forward it.
+        """Handle a report of a broken path, as its target or as the intermediary."""
+        if report.target == self._membership.record.node_id:
+            self._act_on_report(report)
+        else:
+            self._forward_report(sender, report)
 
-        Only a report that comes directly from its author is forwarded.
-        """
+    def _forward_report(self, sender: Contact, report: PathReport) -> None:
+        target = self.member(report.target)
+        is_from_author = report.caller.node_id == sender.node_id
+        if target is not None and is_from_author:
+            self._nat_traversal.send_report(target, report)
+
+    def _act_on_report(self, report: PathReport) -> None:
         caller = report.caller.node_id
-        own = self._membership.record.node_id
-        if report.target != own:
-            target = self.member(report.target)
-            if target is not None and caller == sender.node_id:
-                self._nat_traversal.send_report(target, report)
-            return
-        if caller == own or not report.answer.failure:
+        if caller == self._membership.record.node_id or not report.answer.failure:
             return
         self._nat_traversal.report_received(report)
         # Check the path in the other direction too, because replies need it.
@@ -267,6 +228,56 @@ class PathRepair:
             self.suspect(caller, Symptom.REPORTED)
         if report.is_lasting and (caller in self._complaints or len(self._complaints) < MAX_SEARCHES):
             self._complaints[caller] = _Complaint(report.answer.failure, now_ms())
+
+    # -- what ``PathSearch`` asks about members: its protocol ``Connectivity`` -----------------------------------------
+
+    def member(self, node_id: str) -> Contact | None:
+        alive = self._membership.view.members.get(node_id)
+        return None if alive is None else alive.contact
+
+    def is_responding(self, node_id: str, since: float) -> bool:
+        since_ms = now_ms() - round(1000 * (self._clock() - since))
+        is_heard = self._membership.heard_ms.get(node_id, 0) >= since_ms
+        return is_heard and self._links.connected_route(node_id) is not None
+
+    def is_connecting(self, node_id: str) -> bool:
+        return self._handshakes.is_answering(node_id) or self._links.is_shaking_hands(node_id)
+
+    def intermediaries(self, node_id: str) -> Sequence[Contact]:
+        """Return the nodes that could forward a ``PathReport`` to ``node_id``, the best first.
+
+        Nodes with a relayed route are left out, as long as any other one is connected and not suspected.
+        """
+        own = self._membership.record
+        target = self.member(node_id)
+        silent = set(self._membership.machine.suspects())
+        target_relays = relays_of(target) if target else ()
+        relays = {via.relay for via in (*own.via, *target_relays)}
+
+        def rank(record: NodeRecord) -> tuple[bool, ...]:
+            # False sorts first, so each element is a drawback, and the worst one comes first.
+            return (
+                record.node_id in silent,
+                self._links.connected_route(record.node_id) is None,
+                record.machine == own.machine,
+                record.relay_part != RelayPart.OFFERS,
+                record.node_id not in relays,
+                bool(record.via),
+            )
+
+        records = [
+            record
+            for record in self._membership.records()
+            if record.node_id not in (node_id, own.node_id)
+            and not record.client
+            and record.relay_part != RelayPart.UNKNOWN
+        ]
+        direct = [record for record in records if record.node_id not in self._links.relayed]
+        has_usable_direct = any(
+            record.node_id not in silent and self._links.connected_route(record.node_id) for record in direct
+        )
+        candidates = direct if has_usable_direct else records
+        return [contact_of(record) for record in sorted(candidates, key=rank)]
 
     # -- the incident --------------------------------------------------------------------------------------------------
 
@@ -276,7 +287,13 @@ class PathRepair:
         for contact in machine.silent_for(SILENT_S * self._timeout_scale + machine.interval_s):
             self.suspect(contact.node_id, Symptom.SILENT)
         self._try_new_relays()
-        reasons = {node_id: self._explain_complaint(node_id, failure) for node_id, failure in self._complaining()}
+        self._drop_outdated_complaints()
+
+        # A path can fail in either direction. If both do, the incident describes this node's own failure.
+        reasons = {
+            node_id: self._explain_complaint(node_id, complaint.failure)
+            for node_id, complaint in self._complaints.items()
+        }
         for contact, failure in self._search.unreachable():
             reasons[contact.node_id] = self._explain(contact, failure)
         # Do not report ``NO_PATH`` for a node that already has a more specific incident.
@@ -305,14 +322,12 @@ class PathRepair:
             self._search.relay_added(self._clock())
         self._known_relays = relays
 
-    def _complaining(self) -> list[tuple[str, str]]:
-        """Return a (node id, failure) pair for each member that still cannot reach this node."""
+    def _drop_outdated_complaints(self) -> None:
         for node_id, complaint in list(self._complaints.items()):
             is_heard = self._membership.heard_ms.get(node_id, 0) > complaint.at_ms
             is_old = now_ms() - complaint.at_ms > 1000 * COMPLAINT_S * self._timeout_scale
             if is_heard or is_old or self.member(node_id) is None:
                 del self._complaints[node_id]
-        return [(node_id, complaint.failure) for node_id, complaint in self._complaints.items()]
 
     def _explain(self, contact: Contact, failure: str) -> str:
         node_id = contact.node_id

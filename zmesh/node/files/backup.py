@@ -244,37 +244,23 @@ def _copy_journals(
     clients, connection_errors = _connect(keystore, directory, stack, timeout_s)
     journals = sorted(directory.glob(JOURNALS))
     copies: dict[Path, Path] = {}
-    stamps: dict[Path, object] = {}
+    # These are the journals that this process copies itself, with their metadata from before the copy.
+    stamps_before: dict[Path, object] = {}
     for number, path in enumerate(journals):
-        name = _begin_copy(path, clients, work_directory)
-        if name:
-            # A node that cannot write to the work directory puts its copy beside the journal.
-            copies[path] = work_directory / name if (work_directory / name).exists() else path.with_name(name)
-            continue
-        # No node has offered to copy this journal. Copy it here, and check below that it has not changed.
-        stamps[path] = _stamp(path)
-        copies[path] = work_directory / f"{number}.sqlite"
-        for source, copy in _with_wal(path, copies[path]):
-            with suppress(FileNotFoundError):
-                shutil.copyfile(source, copy)
+        copy = _ask_nodes_to_copy(path, clients, work_directory)
+        if copy is None:
+            copy = work_directory / f"{number}.sqlite"
+            stamps_before[path] = _stamp(path)
+            _copy_with_wal(path, copy)
+        copies[path] = copy
 
-    # Each node completes its copies and pauses its commits. Only when all have paused are they released.
-    for client in clients.values():
-        # The second argument of ``ask`` is the type of the answer.
-        client.ask(FinishCopies(), None)
-    released: list[bool] = [client.ask(ReleaseCopies(), bool) for client in clients.values()]
-    if not all(released):
-        raise _InconsistentSnapshot(
-            "the backup cannot get a consistent snapshot, because one node took too long to take its own: try again"
-        )
+    _finish_copies_at_one_moment(clients)
 
-    for path, stamp in stamps.items():
-        if not _is_same(path, copies[path]) or _stamp(path) != stamp:
-            raise _InconsistentSnapshot(
-                connection_errors.get(
-                    path.parent, f"{path} is changing, because a node is starting or stopping: try again"
-                )
-            )
+    # A journal that is still unchanged now had the same contents at that moment.
+    for path, stamp in stamps_before.items():
+        if not _has_same_contents(path, copies[path]) or _stamp(path) != stamp:
+            default_reason = f"{path} is changing, because a node is starting or stopping: try again"
+            raise _InconsistentSnapshot(connection_errors.get(path.parent, default_reason))
     if journals != sorted(directory.glob(JOURNALS)):
         raise _InconsistentSnapshot(
             "the backup cannot get a consistent snapshot, because nodes keep creating new files: try again"
@@ -282,8 +268,8 @@ def _copy_journals(
     return copies
 
 
-def _begin_copy(path: Path, clients: dict[Path, FileClient], work_directory: Path) -> str:
-    """Ask the node that has a journal open to copy it. Returns the copy's name, or "" if no node has it open."""
+def _ask_nodes_to_copy(path: Path, clients: dict[Path, FileClient], work_directory: Path) -> Path | None:
+    """Let the node that has a journal open begin a copy. Returns the copy's path, or None if there is no such node."""
     # Any node of the machine may be running a replica of the Raft store.
     is_replica = path == StateFiles.of(path.parent).strong
     for folder, client in clients.items():
@@ -291,8 +277,24 @@ def _begin_copy(path: Path, clients: dict[Path, FileClient], work_directory: Pat
             request = BeginCopy(os.path.relpath(path, folder), os.fsencode(work_directory.absolute()))
             name: str = client.ask(request, str, waits_forever=True)
             if name:
-                return name
-    return ""
+                # A node that cannot write to the work directory puts its copy beside the journal.
+                return work_directory / name if (work_directory / name).exists() else path.with_name(name)
+    return None
+
+
+def _finish_copies_at_one_moment(clients: dict[Path, FileClient]) -> None:
+    """Let each node complete its copies and pause its commits. Once all have paused, let them continue.
+
+    The copies show the moment at which the last node paused, unless an earlier one had stopped waiting by then.
+    """
+    for client in clients.values():
+        # The second argument of ``ask`` is the type of the answer.
+        client.ask(FinishCopies(), None)
+    were_still_paused: list[bool] = [client.ask(ReleaseCopies(), bool) for client in clients.values()]
+    if not all(were_still_paused):
+        raise _InconsistentSnapshot(
+            "the backup cannot get a consistent snapshot, because one node took too long to take its own: try again"
+        )
 
 
 def _connect(
@@ -314,25 +316,31 @@ def _connect(
     return clients, errors
 
 
-def _with_wal(path: Path, copy: Path) -> list[tuple[Path, Path]]:
-    """Return the (original, copy) paths of a journal and of its write-ahead log."""
-    return [(with_suffix_added(path, suffix), with_suffix_added(copy, suffix)) for suffix in ("", "-wal")]
+def _with_wal(path: Path) -> list[Path]:
+    """Return the paths of a journal and of its write-ahead log, which may not exist."""
+    return [with_suffix_added(path, suffix) for suffix in ("", "-wal")]
+
+
+def _copy_with_wal(path: Path, copy: Path) -> None:
+    for original, copied in zip(_with_wal(path), _with_wal(copy), strict=True):
+        with suppress(FileNotFoundError):
+            shutil.copyfile(original, copied)
 
 
 def _stamp(path: Path) -> object:
     """Return a value that changes when a journal or its write-ahead log is written or replaced."""
     found = []
-    for file, _ in _with_wal(path, path):  # Only the originals are needed here.
+    for file in _with_wal(path):
         with suppress(FileNotFoundError):
             status = file.stat()
             found.append((status.st_ino, status.st_size, status.st_mtime_ns))
     return found
 
 
-def _is_same(path: Path, copy: Path) -> bool:
+def _has_same_contents(path: Path, copy: Path) -> bool:
     """Compare the contents, because modification times are too coarse to show each write."""
     try:
-        pairs = _with_wal(path, copy)
+        pairs = zip(_with_wal(path), _with_wal(copy), strict=True)
         return all(filecmp.cmp(original, copied, shallow=False) for original, copied in pairs if copied.exists())
     except FileNotFoundError:
         return False
