@@ -289,20 +289,6 @@ STATES: Final = StateTable(
 )
 
 
-class _HeldWork(NamedTuple):
-    """The requests and replies that a server holds back while it finds out whether its peer has taken over."""
-
-    # If the server sees a higher fencing token than this, it drops the work.
-    token_at_step_down: int
-    # The server became active with this token. A request with a lower one is left over from an earlier active period.
-    lowest_valid_token: int
-    # Whether the peer was already silent before the suspension. If so, further silence lets the work continue.
-    # Otherwise, the silence could hide a takeover behind a network partition.
-    was_peer_silent: bool
-    requests: list[BinaryStarRequest]
-    replies: list[tuple[BinaryStarRequest, Frames]]
-
-
 class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     """The state machine of one server of the pair.
 
@@ -311,7 +297,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     Each state change takes a new *status number*, which is even on the primary and odd on the backup. The number with
     which a server becomes active is its fencing token. Numbers derive from the Unix time ``started_at_ms``, so they
-    increase across restarts.
+    increase across restarts. For example, the primary sends WAITING with number 100, and the backup echoes 100 in its
+    own WAITING. That heartbeat cannot be stale, so the primary becomes ACTIVE, with 102 as its number and its token.
 
     An active server that has sent no heartbeat for too long was *suspended*, and its peer may have taken over. It steps
     down to WAITING, but *claims* the role back in two cases:
@@ -359,12 +346,9 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._must_reconnect = False
         self._is_claiming = False
         self._last_peer_claim = b""
-        self._held: _HeldWork | None = None
 
-        self._max_unanswered = waiting
-        self._unanswered = 0
+        self._work = _ClientWork(waiting)
         self.refused = 0  # Counts invalid messages.
-        self.dropped = 0  # Counts requests that arrived while the server was inactive or overloaded.
 
     # -- inputs from the driver ----------------------------------------------------------------------------------------
 
@@ -372,7 +356,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         """Announce this server, and give the peer ``silence_s`` to report that it is already active."""
         self.state = STATES.first
         self._is_claiming = False
-        self._drop_held()
+        self._work.drop_held()
         self._started_at = self.peer_heard_at = self._status_sent_at = now
         # This status number is higher than any from before a restart, which lets the peer notice the restart.
         self.highest_token = self._status_number = self._next_status_number(now)
@@ -383,15 +367,21 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         if socket == OWN_STATUS:
             # The peer has just subscribed, so send it the current status, unless ``effects`` already does that.
             return effects or self._send_status(now)
-        if socket == CLIENTS:
-            return [*effects, *self._receive_request(now, frames)]
-        return [*effects, *self._receive_status(now, frames)]
+        if socket != CLIENTS:
+            return [*effects, *self._receive_status(now, frames)]
+
+        if not has_req_envelope(frames):
+            self.refused += 1
+            return [*effects, *reject(CLIENTS, frames, "BinaryStarServer", ClientProtocol.LAZY_PIRATE)]
+        effects += self.take_over_if_silent(now)
+        effects += self._work.admit(frames, self.highest_token, is_active=self.state is BinaryStarState.ACTIVE)
+        return effects
 
     def handle_timeout(self, now: float) -> list[Effect[BinaryStarRequest]]:
         effects = self.recover_if_suspended(now)
         if effects or now < self.next_deadline():
             return effects
-        if self._held is not None and self._held.was_peer_silent:
+        if self._work.held is not None and self._work.held.was_peer_silent:
             # The held requests are reason enough to take over, so do not wait for a new one.
             effects = self.take_over_if_silent(now)
         return [*effects, *self._send_status(now), *self._reconnect_if_due(now)]
@@ -401,23 +391,10 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     # -- clients' requests ---------------------------------------------------------------------------------------------
 
-    def _receive_request(self, now: float, frames: Frames) -> list[Effect[BinaryStarRequest]]:
-        if not has_req_envelope(frames):
-            self.refused += 1
-            return [*reject(CLIENTS, frames, "BinaryStarServer", ClientProtocol.LAZY_PIRATE)]
-        effects = self.take_over_if_silent(now)
-        is_accepting = self.state is BinaryStarState.ACTIVE or self._held is not None
-        if not is_accepting or self._unanswered >= self._max_unanswered:
-            self.dropped += 1
-            return effects
-        self._unanswered += 1
-        # The return address begins with the routing id, and ends with an empty frame.
-        body_start = frames.index(b"", 1) + 1
-        request = BinaryStarRequest(self.highest_token, frames[:body_start], frames[body_start:])
-        if self._held is not None:
-            self._held.requests.append(request)
-            return effects
-        return [*effects, DeliverItem(request)]
+    @property
+    def dropped(self) -> int:
+        """The number of requests that were dropped, because the server was inactive or overloaded."""
+        return self._work.dropped
 
     def take_over_if_silent(self, now: float) -> list[Effect[BinaryStarRequest]]:
         """Become active if the peer is silent. Call this only when a client is waiting for an answer."""
@@ -432,34 +409,25 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     def hold_or_drop(self, request: BinaryStarRequest) -> None:
         """Take back a request that may not be served now. Hold it if this server may still regain the active role."""
-        if self._held is not None and request.token >= self._held.lowest_valid_token:
-            self._held.requests.append(request)
-        else:
-            self._unanswered -= 1
-            self.dropped += 1
+        self._work.hold_or_drop(request)
 
     def reply(self, now: float, request: BinaryStarRequest, body: Frames) -> list[Effect[BinaryStarRequest]]:
         """Answer the client, unless the other server may have taken over while the request was handled."""
         effects = self.recover_if_suspended(now)
-        if self._held is not None and request.token >= self._held.lowest_valid_token:
+        if self._work.held is not None and request.token >= self._work.held.lowest_valid_token:
             # Copy the frames, because the handler may reuse its buffers.
             held_body = body if type(body) is ErrorReply else list(map(bytes, body))
-            self._held.replies.append((request, held_body))
+            self._work.held.replies.append((request, held_body))
             return effects
         if self.may_serve(request):
-            return self._answer(request, body)
-        self.hold_or_drop(request)
+            # The server is still active, so it was not suspended, and ``effects`` is empty.
+            return self._work.answer(request, body)
+        self._work.hold_or_drop(request)
         return effects
-
-    def _answer(self, request: BinaryStarRequest, body: Frames) -> list[Effect[BinaryStarRequest]]:
-        self._unanswered -= 1
-        if type(body) is ErrorReply and not accepts_errors(request.address):
-            return []
-        return [SendMessage(CLIENTS, [*request.address, *body])]
 
     def abandon(self, now: float, item: BinaryStarRequest) -> list[Effect[BinaryStarRequest]]:
         """Drop the request, which the client will retry."""
-        self._unanswered -= 1
+        self._work.unanswered -= 1
         return []
 
     # -- agreeing with the peer on who is active -----------------------------------------------------------------------
@@ -523,14 +491,14 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return self.state is BinaryStarState.PASSIVE
 
     def _change_state(self, now: float, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
+        """Become active or passive. That settles any claim, and the work that was held for it."""
         self.state = STATES.after(self.state, event)
-        is_suspension = event is BinaryStarEvent.SUSPENDED
-        self._is_claiming = is_suspension and (self._holds_data or self._held is not None)
+        self._is_claiming = False
         self._status_number = self._next_status_number(now)
-        released = [] if is_suspension else self._resume_or_drop_held(event)
+        resumed = self._work.resume_or_drop_held(event, self.highest_token, new_token=self._status_number)
         if self.state is BinaryStarState.ACTIVE:
             self.highest_token = self._status_number
-        return [*self._send_status(now), *released]
+        return [*self._send_status(now), *resumed]
 
     def _send_status(self, now: float) -> list[Effect[BinaryStarRequest]]:
         self._status_sent_at = now
@@ -573,11 +541,9 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self.peer_heard_at = now
         self._must_reconnect = True
         if self.state is BinaryStarState.ACTIVE:
-            if self._unanswered:
-                self._held = _HeldWork(
-                    self.highest_token, self._status_number, was_peer_silent, requests=[], replies=[]
-                )
-            return self._change_state(now, BinaryStarEvent.SUSPENDED)
+            self._work.begin_holding(self.highest_token, self._status_number, was_peer_silent=was_peer_silent)
+            self.state = STATES.after(self.state, BinaryStarEvent.SUSPENDED)
+            self._is_claiming = self._holds_data or self._work.held is not None
         # Change the status number, so that heartbeats that were queued during the suspension cannot trigger a takeover.
         # They echo the old number, which marks them as stale.
         self._status_number = self._next_status_number(now)
@@ -593,31 +559,6 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._status_number = self._next_status_number(now)
         self.highest_token = highest_token
         return self._send_status(now)
-
-    def _resume_or_drop_held(self, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
-        """Continue the held work after a state change, or drop it if the peer may have been active meanwhile."""
-        held = self._held
-        if held is None:
-            return []
-
-        was_peer_silent_throughout = event is BinaryStarEvent.REQUEST and held.was_peer_silent
-        may_continue = event is BinaryStarEvent.PEER_YIELDS or was_peer_silent_throughout
-        has_seen_newer_token = self.highest_token != held.token_at_step_down
-        if not may_continue or has_seen_newer_token:
-            self._drop_held()
-            return []
-        self._held = None
-        replies = [effect for request, body in held.replies for effect in self._answer(request, body)]
-        # The held requests have not reached the handler yet, so they get the token of the new active period.
-        requests = [DeliverItem(request._replace(token=self._status_number)) for request in held.requests]
-        return [*replies, *requests]
-
-    def _drop_held(self) -> None:
-        if self._held is not None:
-            count = len(self._held.requests) + len(self._held.replies)
-            self._unanswered -= count
-            self.dropped += count
-            self._held = None
 
     # -- two primaries, or two backups ---------------------------------------------------------------------------------
 
@@ -641,3 +582,91 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             f"both Binary Star servers were started with is_primary={self._is_primary}: restart this server with "
             f"is_primary={not self._is_primary}"
         )
+
+
+class _HeldWork(NamedTuple):
+    """The requests and replies that a server holds back while it finds out whether its peer has taken over."""
+
+    # If the server sees a higher fencing token than this, it drops the work.
+    token_at_step_down: int
+    # The server became active with this token. A request with a lower one is left over from an earlier active period.
+    lowest_valid_token: int
+    # Whether the peer was already silent before the suspension. If so, further silence lets the work continue.
+    # Otherwise, the silence could hide a takeover behind a network partition.
+    was_peer_silent: bool
+    requests: list[BinaryStarRequest]
+    replies: list[tuple[BinaryStarRequest, Frames]]
+
+
+class _ClientWork:
+    """The requests that a server has admitted. Each counts as ``unanswered`` until it is answered or given up.
+
+    ``held`` is set only between a suspension and the next state change. Meanwhile, no request reaches the handler, and
+    no reply is sent.
+    """
+
+    def __init__(self, max_unanswered: int) -> None:
+        self._max_unanswered = max_unanswered
+        self.unanswered = 0
+        self.dropped = 0
+        self.held: _HeldWork | None = None
+
+    def admit(self, frames: Frames, token: int, *, is_active: bool) -> list[Effect[BinaryStarRequest]]:
+        """Drop a new request, hold it, or deliver it to the handler."""
+        is_accepting = is_active or self.held is not None
+        if not is_accepting or self.unanswered >= self._max_unanswered:
+            self.dropped += 1
+            return []
+        self.unanswered += 1
+        # The return address begins with the routing id, and ends with an empty frame.
+        body_start = frames.index(b"", 1) + 1
+        request = BinaryStarRequest(token, frames[:body_start], frames[body_start:])
+        if self.held is not None:
+            self.held.requests.append(request)
+            return []
+        return [DeliverItem(request)]
+
+    def answer(self, request: BinaryStarRequest, body: Frames) -> list[Effect[BinaryStarRequest]]:
+        self.unanswered -= 1
+        if type(body) is ErrorReply and not accepts_errors(request.address):
+            return []
+        return [SendMessage(CLIENTS, [*request.address, *body])]
+
+    def begin_holding(self, highest_token: int, lowest_valid_token: int, *, was_peer_silent: bool) -> None:
+        """Hold requests and replies from now on, if any client is waiting for an answer."""
+        if self.unanswered:
+            self.held = _HeldWork(highest_token, lowest_valid_token, was_peer_silent, requests=[], replies=[])
+
+    def hold_or_drop(self, request: BinaryStarRequest) -> None:
+        if self.held is not None and request.token >= self.held.lowest_valid_token:
+            self.held.requests.append(request)
+        else:
+            self.unanswered -= 1
+            self.dropped += 1
+
+    def resume_or_drop_held(
+        self, event: BinaryStarEvent, highest_token: int, new_token: int
+    ) -> list[Effect[BinaryStarRequest]]:
+        """Continue the held work after a state change, or drop it if the peer may have been active meanwhile."""
+        held = self.held
+        if held is None:
+            return []
+
+        was_peer_silent_throughout = event is BinaryStarEvent.REQUEST and held.was_peer_silent
+        may_continue = event is BinaryStarEvent.PEER_YIELDS or was_peer_silent_throughout
+        has_seen_newer_token = highest_token != held.token_at_step_down
+        if not may_continue or has_seen_newer_token:
+            self.drop_held()
+            return []
+        self.held = None
+        replies = [effect for request, body in held.replies for effect in self.answer(request, body)]
+        # The held requests have not reached the handler yet, so they get the token of the new active period.
+        requests = [DeliverItem(request._replace(token=new_token)) for request in held.requests]
+        return [*replies, *requests]
+
+    def drop_held(self) -> None:
+        if self.held is not None:
+            count = len(self.held.requests) + len(self.held.replies)
+            self.unanswered -= count
+            self.dropped += count
+            self.held = None

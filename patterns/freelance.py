@@ -257,7 +257,11 @@ STATES: Final = StateTable(
 
 
 class _KnownServer:
-    """The client's record of one server."""
+    """The client's record of one server.
+
+    A server counts as *busy* once a ping has been unanswered for ``heartbeat_s``, and as *silent* after ``silence_s``.
+    Silence makes it ABSENT, which it also is at the start. Any message from it makes it PRESENT.
+    """
 
     def __init__(self, endpoint: str) -> None:
         self.state = STATES.first
@@ -274,7 +278,7 @@ class _OpenRequest(MultiplexedRequest):
         super().__init__(ticket, frames, tries)
         # The current attempt waits for the replies of these servers. While this is empty, the request needs a server.
         self.awaited_servers: dict[str, None] = {}
-        # An awaited server moves here when it stops answering pings. It moves back if it was only busy.
+        # An awaited server moves here when it stops answering pings. If it was only busy, it is later in both.
         self.silent_servers: dict[str, None] = {}
         # A retry avoids these servers, which have had the request already, until no other one is left.
         self.tried_servers: dict[str, None] = {}
@@ -284,6 +288,19 @@ class _OpenRequest(MultiplexedRequest):
         self.may_exceed_send_limit = False
         # This stores one server's error reply while the client waits for other servers, which may still succeed.
         self.failure: ReportError | None = None
+
+    def retry_candidates(self, present: list[str], send_limit: int) -> list[str]:
+        """Return the servers that may get another copy: the untried ones or, if none is left, all usable ones."""
+        usable = [endpoint for endpoint in present if endpoint not in self.mismatched_servers]
+        untried = [endpoint for endpoint in usable if endpoint not in self.tried_servers]
+        if len(self.transmissions) < send_limit:
+            return untried or usable
+        if self.may_exceed_send_limit:
+            return untried
+        return []
+
+    def may_get_reply_from(self, endpoint: str) -> bool:
+        return endpoint in self.awaited_servers or endpoint in self.silent_servers
 
 
 class FreelanceClientMachine(PatternMachine[list[bytes]]):
@@ -345,12 +362,21 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
 
     def _send(self, now: float, request_id: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
         """Send the request to up to ``at_once`` servers. If no server qualifies, the request stays queued."""
+        candidates = self.present()
         if request.tried_servers or request.mismatched_servers:
-            chosen = self._prepare_retry(now, request)
-        else:
-            chosen = self.present()[: self._at_once]
+            candidates = request.retry_candidates(candidates, self._send_limit)
+        chosen = candidates[: self._at_once]
         if not chosen:
             return []
+
+        has_tried_all = chosen[0] in request.tried_servers
+        if has_tried_all:
+            # Begin another round, with the preferred servers.
+            request.tried_servers = dict.fromkeys(chosen)
+            if self._are_all_busy_with(now, chosen, request):
+                # Keep waiting for them. A second copy would only run after the first, and delay the next request.
+                request.awaited_servers = dict.fromkeys(chosen)
+                return []
 
         request.transmissions.append(dict.fromkeys(chosen, now))
         request.awaited_servers = dict.fromkeys(chosen)
@@ -364,32 +390,15 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         request.may_exceed_send_limit = True
         return self._send(now, request_id, request)
 
-    def _prepare_retry(self, now: float, request: _OpenRequest) -> list[str]:
-        """Return the servers that get the request next, if any. Servers that have not had it yet come first."""
-        usable = [endpoint for endpoint in self.present() if endpoint not in request.mismatched_servers]
-        untried = [endpoint for endpoint in usable if endpoint not in request.tried_servers]
-        is_below_send_limit = len(request.transmissions) < self._send_limit
-
-        if untried and (is_below_send_limit or request.may_exceed_send_limit):
-            return untried[: self._at_once]
-        if usable and is_below_send_limit:
-            return self._restart_rotation(now, request, usable[: self._at_once])
-        return []
-
-    def _restart_rotation(self, now: float, request: _OpenRequest, preferred: list[str]) -> list[str]:
-        """Go back to the preferred servers, because all have been tried. Return those that need another copy."""
-        request.tried_servers = dict.fromkeys(preferred)
-        if all(self._is_busy_with(now, self._servers[endpoint], request) for endpoint in preferred):
-            # Keep waiting for them. A second copy would only run after the first, and delay the next request.
-            request.awaited_servers = dict.fromkeys(preferred)
-            return []
-        return preferred
-
-    def _is_busy_with(self, now: float, server: _KnownServer, request: _OpenRequest) -> bool:
-        """Whether a server has the request, and is too busy to answer pings."""
-        since = server.ping_unanswered_since
-        is_busy = since is not None and now >= since + self._pulse.heartbeat_s
-        return is_busy and server.connection.can_deliver_reply(request)
+    def _are_all_busy_with(self, now: float, endpoints: list[str], request: _OpenRequest) -> bool:
+        """Whether each of these servers has the request, and is too busy to answer pings."""
+        for endpoint in endpoints:
+            server = self._servers[endpoint]
+            since = server.ping_unanswered_since
+            is_busy = since is not None and now >= since + self._pulse.heartbeat_s
+            if not (is_busy and server.connection.can_deliver_reply(request)):
+                return False
+        return True
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
         """Put aside a request that did not fit into a server's send queue. ``receive`` sends it later."""
@@ -417,8 +426,10 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         elif server.connection.deferred_ids:
             # The send queue may have room again.
             for request_id in server.connection.take_deferred(self._requests):
-                if not self._requests[request_id].awaited_servers:
-                    effects += self._send(now, request_id, self._requests[request_id])
+                request = self._requests[request_id]
+                needs_server = not request.awaited_servers
+                if needs_server:
+                    effects += self._send(now, request_id, request)
         return effects
 
     def _receive_reply(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
@@ -487,7 +498,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         asked = {
             request_id: request
             for request_id, request in self._requests.items()
-            if progress.socket in request.awaited_servers or progress.socket in request.silent_servers
+            if request.may_get_reply_from(progress.socket)
         }
         delayed = delayed_requests(asked, progress, server.answered_sent_at)
         if delayed or progress.received_bytes:
@@ -558,10 +569,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
             effects.append(server.connection.reopen(now, self._requests.values()))
 
         for request_id, request in self._requests.items():
-            waits_for_this_server = (
-                endpoint in request.awaited_servers or endpoint in request.silent_servers or request_id in deferred
-            )
-            if waits_for_this_server:
+            if request.may_get_reply_from(endpoint) or request_id in deferred:
                 request.awaited_servers.pop(endpoint, None)
                 request.silent_servers[endpoint] = None
                 if not request.awaited_servers:

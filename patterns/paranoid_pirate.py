@@ -487,13 +487,20 @@ class WorkerMachine(PatternMachine[list[bytes]]):
             return self._reconnect(now, WorkerEvent.LATE)
         self.state = WORKER_STATES.after(self.state, WorkerEvent.REPLY)
         self._queue_lost_at = now + self._pulse.silence_s
-        message = WorkerMessage(WorkerCommand.REPLY, self._reply_address, body)
         if type(body) is ErrorReply and not accepts_errors(self._reply_address):
-            # This client does not understand error replies, so send it nothing. Only tell the queue that this worker is
-            # idle, so that the queue reassigns the request. Avoid DISCONNECT here, because it crashes the ZeroMQ
-            # Guide's Python broker.
-            message = self._ready_message if self._codec.may_register_again else message._replace(address=NOBODY)
+            message = self._give_back_message(body)
+        else:
+            message = WorkerMessage(WorkerCommand.REPLY, self._reply_address, body)
         return [*self._send(now, message), *self._begin_next()]
+
+    def _give_back_message(self, error: Frames) -> WorkerMessage:
+        """Return a message that makes the queue reassign the request, and that does not reach the client.
+
+        DISCONNECT would do that too, but it crashes the ZeroMQ Guide's Python broker.
+        """
+        if self._codec.may_register_again:
+            return self._ready_message
+        return WorkerMessage(WorkerCommand.REPLY, NOBODY, error)
 
     def abandon(self, now: float, item: list[bytes]) -> WorkerEffects:
         """Disconnect after the handler has failed, so that the queue reassigns the request.
@@ -599,7 +606,11 @@ REGISTERED_WORKER_STATES: Final = StateTable(
 
 
 class RegisteredWorker:
-    """The queue's record of a worker. The worker is considered dead if it stays silent until the time ``lost_at``."""
+    """The queue's record of a worker. It has a ``request`` exactly while it is BUSY.
+
+    The queue removes the worker at ``lost_at``. An idle worker has ``silence_s`` for its next heartbeat. A busy one has
+    ``work_s`` for the next part of its reply, and must meet both limits if it ``sends_heartbeats_at_work``.
+    """
 
     __slots__ = (
         "lost_at",
@@ -771,30 +782,27 @@ class WorkerQueueMachine(QueueMachine):
             self.refused += 1
             return self._remove(now, worker) if worker is not None else []
         if message.command is WorkerCommand.READY:
+            if worker is not None:
+                return self._register_again(now, worker)
             service_name = bytes(message.body[0]) if message.body else b""
-            return self._register(now, routing_id, worker, service_name)
+            return self._register(now, routing_id, service_name)
         if message.command is WorkerCommand.DISCONNECT:
             return self._remove(now, worker) if worker is not None else []
         if worker is None:
             return self._reject_worker(routing_id)
         return self.receive_from_registered(now, worker, message)
 
-    def _register(
-        self, now: float, routing_id: bytes, worker: RegisteredWorker | None, service: bytes
-    ) -> list[Effect[None]]:
-        """Handle READY. ``worker`` is the existing record of that routing id, or None for a new worker."""
-        effects: list[Effect[None]] = []
-        if worker is not None:
-            if not self._codec.may_register_again:
-                return [*self._remove(now, worker), *self._reject_worker(routing_id)]
-            worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.READY)
-            effects = self._retry_request(now, worker)
-        elif not self.accepts_service(service):
+    def _register(self, now: float, routing_id: bytes, service: bytes) -> list[Effect[None]]:
+        if not self.accepts_service(service):
             return self._reject_worker(routing_id)
-        else:
-            worker = self._workers[routing_id] = RegisteredWorker(routing_id, self._service(service))
-            worker.service.workers += 1
-        return [*effects, *self.make_idle(now, worker)]
+        worker = self._workers[routing_id] = RegisteredWorker(routing_id, self._service(service))
+        worker.service.workers += 1
+        return self.make_idle(now, worker)
+
+    def _register_again(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        if self._codec.may_register_again:
+            return self._take_request_back(now, worker)
+        return self._expel(now, worker)
 
     def receive_from_registered(
         self, now: float, worker: RegisteredWorker, message: WorkerMessage
@@ -803,8 +811,11 @@ class WorkerQueueMachine(QueueMachine):
             self._receive_heartbeat(now, worker)
             return []
         request = worker.request
-        if request is None or tuple(message.address) != tuple(request.address):
-            return self._receive_unmatched_reply(now, worker, message)
+        if request is None:
+            return self._expel(now, worker)
+        if tuple(message.address) != tuple(request.address):
+            is_given_back = tuple(message.address) == NOBODY
+            return self._take_request_back(now, worker) if is_given_back else self._expel(now, worker)
         if message.command is WorkerCommand.PARTIAL:
             request.is_partly_answered = True
             worker.reply_by = now + self._limits.work_s
@@ -815,15 +826,10 @@ class WorkerQueueMachine(QueueMachine):
         self._reply_count += 1
         return [self.answer_client(worker.service, request, message), *self.make_idle(now, worker)]
 
-    def _receive_unmatched_reply(
-        self, now: float, worker: RegisteredWorker, message: WorkerMessage
-    ) -> list[Effect[None]]:
-        """Handle a reply that is not addressed to the client whose request the worker has."""
-        if worker.request is not None and tuple(message.address) == NOBODY:
-            # The worker's handler has failed, and the worker gives the request back.
-            worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.READY)
-            return [*self._retry_request(now, worker), *self.make_idle(now, worker)]
-        return [*self._remove(now, worker), *self._reject_worker(worker.routing_id)]
+    def _take_request_back(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        """Handle a worker that is idle again without having answered, as after a failure of its handler."""
+        worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.READY)
+        return [*self._retry_request(now, worker), *self.make_idle(now, worker)]
 
     def _receive_heartbeat(self, now: float, worker: RegisteredWorker) -> None:
         if worker.state is RegisteredWorkerState.IDLE:
@@ -831,7 +837,8 @@ class WorkerQueueMachine(QueueMachine):
             return
         # Record that this worker can send heartbeats while it is busy. Heartbeats that arrive soon after the request
         # prove nothing: on a slow link, the worker may have sent them before it got the request.
-        worker.sends_heartbeats_at_work |= now >= worker.request_sent_at + self._pulse.silence_s
+        if now >= worker.request_sent_at + self._pulse.silence_s:
+            worker.sends_heartbeats_at_work = True
         self._set_busy_deadline(now, worker)
 
     # -- heartbeats and deadlines --------------------------------------------------------------------------------------
@@ -880,8 +887,10 @@ class WorkerQueueMachine(QueueMachine):
 
     def _set_busy_deadline(self, now: float, worker: RegisteredWorker) -> None:
         """Set the deadline after which a busy worker is considered lost."""
-        silent_at = now + self._pulse.silence_s if worker.sends_heartbeats_at_work else worker.reply_by
-        worker.lost_at = min(silent_at, worker.reply_by)
+        if worker.sends_heartbeats_at_work:
+            worker.lost_at = min(now + self._pulse.silence_s, worker.reply_by)
+        else:
+            worker.lost_at = worker.reply_by
 
     # -- lost workers --------------------------------------------------------------------------------------------------
 
@@ -915,6 +924,10 @@ class WorkerQueueMachine(QueueMachine):
         worker.service.waiting.appendleft(request)
         self._waiting_count += 1
         return self._dispatch(now, worker.service)
+
+    def _expel(self, now: float, worker: RegisteredWorker) -> list[Effect[None]]:
+        """Remove and disconnect a registered worker that has violated the protocol."""
+        return [*self._remove(now, worker), *self._reject_worker(worker.routing_id)]
 
     def _reject_worker(self, routing_id: bytes) -> list[Effect[None]]:
         """Count a protocol violation, and disconnect the worker."""

@@ -98,8 +98,77 @@ class _OpenChange:
         self.give_up_at = give_up_at
 
 
+class _CloneCalls:
+    """The user's calls that wait for the server: for the first snapshot, or for the confirmation of a change.
+
+    A *ticket* identifies each call. The call stays here until it succeeds, times out or is cancelled.
+    """
+
+    def __init__(self, timeout_s: float, pulse: Pulse, random: Random) -> None:
+        self.timeout_s = timeout_s
+        self._pulse = pulse
+        self._random = random
+        self.snapshot_deadlines: dict[int, float] = {}  # The keys are tickets.
+        self.changes: dict[bytes, _OpenChange] = {}  # The keys are the updates' UUIDs.
+        # All changes share this timer, which fires once per heartbeat interval while there are any.
+        self.check_changes_at = math.inf
+
+    def send(self, now: float, change: _OpenChange, server: int) -> SendMessage:
+        """Send a change, and schedule its retry with exponential backoff to spare a busy server."""
+        change.tries += 1
+        pause_s = Backoff(self._pulse.heartbeat_s, self._pulse.silence_s).pause_s(change.tries, self._random)
+        change.resend_at = now + pause_s
+        return SendMessage(change_socket(server), encode_update(change.update))
+
+    def resend_due(self, now: float, server: int) -> list[Effect[bool]]:
+        self.check_changes_at = now + self._pulse.heartbeat_s if self.changes else math.inf
+        return [self.send(now, change, server) for change in self.changes.values() if now >= change.resend_at]
+
+    def finish_snapshot_waits(self) -> list[Effect[bool]]:
+        tickets = self.snapshot_deadlines
+        self.snapshot_deadlines = {}
+        return [DeliverItem(True, ticket) for ticket in tickets]
+
+    def cancel(self, ticket: int) -> None:
+        self.snapshot_deadlines.pop(ticket, None)
+        self.changes = {uuid: change for uuid, change in self.changes.items() if change.ticket != ticket}
+
+    def postpone_timeouts(self, now: float, progress: Progress) -> None:
+        self.snapshot_deadlines = dict.fromkeys(self.snapshot_deadlines, now + self.timeout_s)
+        for change in self.changes.values():
+            # Incoming traffic postpones a change's timeout only for a limited time. Otherwise, if the server has
+            # dropped the change, a steady stream of other clients' updates would keep the call waiting forever.
+            if progress.sent_bytes or now < change.began_at + MAX_CHANGE_DELAY_S:
+                change.resend_at = now + self._pulse.heartbeat_s
+                change.give_up_at = now + self.timeout_s
+
+    def fail_overdue(self, now: float) -> list[Effect[bool]]:
+        late = [change for change in self.changes.values() if now >= change.give_up_at]
+        for change in late:
+            del self.changes[change.update.uuid]
+        tickets = [ticket for ticket, until in self.snapshot_deadlines.items() if now >= until]
+        for ticket in tickets:
+            del self.snapshot_deadlines[ticket]
+        unconfirmed = RequestTimeout(
+            f"the server did not confirm the update within {self.timeout_s} s, so it may or may not have been applied"
+        )
+        no_snapshot = RequestTimeout(
+            f"no server sent a state snapshot within {self.timeout_s} s: check that a server is running"
+        )
+        return [
+            *(ReportError(unconfirmed, change.ticket) for change in late),
+            *(ReportError(no_snapshot, ticket) for ticket in tickets),
+        ]
+
+
 class CloneClientMachine(PatternMachine[bool]):
     """The state machine of a Clone client. It keeps a replica of the server's map in ``values``.
+
+    There are three sockets per server: one loads snapshots, one receives the numbered *updates* that the server
+    publishes, and one sends this client's *changes*. A change enters the replica only when the server sends it back.
+
+    Updates that arrive during a snapshot are put aside. For example, updates 7 and 8 arrive, and then the snapshot ends
+    with number 7. The client installs the snapshot, skips update 7, and applies update 8.
 
     The client loads a new snapshot after a reconnect, after a gap in the updates, and every ``refresh_s``. It wakes the
     user's code with ``DeliverItem(True)`` when a call completes, or when ``changed`` gets its first key.
@@ -132,26 +201,21 @@ class CloneClientMachine(PatternMachine[bool]):
         self.refused = 0
         self._server_count = servers
         self._server = 0
-        self._random = random
         self._subtree = subtree
         self._private_topic = PRIVATE + identity
         self._pulse = setting("pulse", pulse, Pulse())
-        self._timeout_s = timeout_s
         self._refresh_s = refresh_s
         self._is_standby = is_standby
         self._snapshot: dict[bytes, Update] = {}
         self._early_updates: list[Update] = []  # These updates arrived while the snapshot was loading.
-        self._asked_at = 0.0  # The latest snapshot was first requested at this time.
+        self._load_began_at = 0.0
 
         # ``handle_timeout`` acts on these deadlines.
-        self._repeat_at = 0.0  # Repeat an unanswered snapshot request.
+        self._repeat_request_at = 0.0  # Repeat an unanswered snapshot request.
         self._silent_at = 0.0  # Give up on a silent server.
         self._refresh_at = 0.0  # Load a fresh snapshot.
-        self._resend_at = math.inf  # Look for unconfirmed changes to resend.
 
-        # These calls are waiting for the first snapshot. The dict maps each call's id (its ticket) to its deadline.
-        self._waiting: dict[int, float] = {}
-        self._changes: dict[bytes, _OpenChange] = {}
+        self._calls = _CloneCalls(timeout_s, self._pulse, random)
 
     def start(self, now: float) -> list[Effect[bool]]:
         """Mark the replica as incomplete, and request a snapshot."""
@@ -162,20 +226,19 @@ class CloneClientMachine(PatternMachine[bool]):
     def wait_until_complete(self, now: float, ticket: int) -> list[Effect[bool]]:
         if self.is_complete:
             return [DeliverItem(True, ticket)]
-        self._waiting[ticket] = now + self._timeout_s
+        self._calls.snapshot_deadlines[ticket] = now + self._calls.timeout_s
         return []
 
     def change(self, now: float, ticket: int, update: Update) -> list[Effect[bool]]:
         """Send a change to the server. The call completes when the server publishes an update with the same UUID."""
         self._check_key(update.key)
-        change = self._changes[update.uuid] = _OpenChange(ticket, update, now, now + self._timeout_s)
-        self._resend_at = min(self._resend_at, now + self._pulse.heartbeat_s)
-        return [self._send(now, change)]
+        change = self._calls.changes[update.uuid] = _OpenChange(ticket, update, now, now + self._calls.timeout_s)
+        self._calls.check_changes_at = min(self._calls.check_changes_at, now + self._pulse.heartbeat_s)
+        return [self._calls.send(now, change, self._server)]
 
     def cancel(self, now: float, ticket: int) -> list[Effect[bool]]:
         """Forget a cancelled call. The server may still apply its change."""
-        self._waiting.pop(ticket, None)
-        self._changes = {uuid: change for uuid, change in self._changes.items() if change.ticket != ticket}
+        self._calls.cancel(ticket)
         return []
 
     def has_unread(self) -> bool:
@@ -189,7 +252,7 @@ class CloneClientMachine(PatternMachine[bool]):
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[bool]]:
         if socket == change_socket(self._server):
             # The server has just subscribed to this client's changes, so resend the unconfirmed ones.
-            return [self._send(now, change) for change in self._changes.values()]
+            return [self._calls.send(now, change, self._server) for change in self._calls.changes.values()]
         update = decode_update(frames)
         if update is None:
             # The other server of a pair subscribes to this client's changes too, which is no error.
@@ -206,14 +269,8 @@ class CloneClientMachine(PatternMachine[bool]):
         if progress.socket not in (snapshot_socket(server), update_socket(server), change_socket(server)):
             return
         self._silent_at = now + self._pulse.silence_s
-        self._repeat_at = max(self._repeat_at, now + self._pulse.heartbeat_s)
-        self._waiting = dict.fromkeys(self._waiting, now + self._timeout_s)
-        for change in self._changes.values():
-            # Incoming traffic postpones a change's timeout only for a limited time. Otherwise, if the server has
-            # dropped the change, a steady stream of other clients' updates would keep the call waiting forever.
-            if progress.sent_bytes or now < change.began_at + MAX_CHANGE_DELAY_S:
-                change.resend_at = now + self._pulse.heartbeat_s
-                change.give_up_at = now + self._timeout_s
+        self._repeat_request_at = max(self._repeat_request_at, now + self._pulse.heartbeat_s)
+        self._calls.postpone_timeouts(now, progress)
 
     def backlog_bytes(self, socket: str) -> float:
         """Return a socket's buffer limit. Snapshots are unlimited, since the client stores the whole map anyway."""
@@ -227,34 +284,20 @@ class CloneClientMachine(PatternMachine[bool]):
         return self._reload(now) if socket == update_socket(self._server) else []
 
     def handle_timeout(self, now: float) -> list[Effect[bool]]:
-        effects = self._fail_overdue_calls(now)
-        if now >= self._resend_at:
-            self._resend_at = now + self._pulse.heartbeat_s if self._changes else math.inf
-            effects += [self._send(now, change) for change in self._changes.values() if now >= change.resend_at]
+        effects = self._calls.fail_overdue(now)
+        if now >= self._calls.check_changes_at:
+            effects += self._calls.resend_due(now, self._server)
         if now >= self._silent_at:
-            self._change_state(CloneClientEvent.SILENT)
-            silent = self._server
-            self._server = (self._server + 1) % self._server_count
-            return [
-                *effects,
-                ReopenSocket(update_socket(silent)),
-                ReopenSocket(snapshot_socket(silent)),
-                *self._load(now),
-            ]
-        if self.state is CloneClientState.FOLLOWING and now >= self._refresh_at:
+            effects += self._fail_over(now)
+        elif self.state is CloneClientState.FOLLOWING and now >= self._refresh_at:
             effects += self._reload(now)
-        elif self.state is CloneClientState.LOADING and now >= self._repeat_at:
-            if self._snapshot:
-                # The snapshot has begun to arrive, so the request need not be repeated.
-                self._repeat_at = math.inf
-            else:
-                self._repeat_at = now + self._pulse.heartbeat_s
-                effects.append(self._request_snapshot())
+        elif self.state is CloneClientState.LOADING and now >= self._repeat_request_at:
+            effects += self._repeat_request(now)
         return effects
 
     def next_deadline(self) -> float:
-        load_at = self._refresh_at if self.state is CloneClientState.FOLLOWING else self._repeat_at
-        return min(self._silent_at, self._resend_at, load_at, *self._waiting.values())
+        load_at = self._refresh_at if self.state is CloneClientState.FOLLOWING else self._repeat_request_at
+        return min(self._silent_at, self._calls.check_changes_at, load_at, *self._calls.snapshot_deadlines.values())
 
     def _check_key(self, key: bytes) -> None:
         if not isinstance(key, bytes):
@@ -269,18 +312,29 @@ class CloneClientMachine(PatternMachine[bool]):
     def _load(self, now: float) -> list[Effect[bool]]:
         self._snapshot = {}
         self._early_updates = []
-        self._asked_at = now
+        self._load_began_at = now
         self._silent_at = now + self._pulse.silence_s
-        self._repeat_at = now + self._pulse.heartbeat_s
-        return [self._request_snapshot()]
+        self._repeat_request_at = now + self._pulse.heartbeat_s
+        return [self._snapshot_request()]
 
-    def _request_snapshot(self) -> SendMessage:
-        """Build the snapshot request.
-
-        The client repeats this request, because a passive server takes over only when a client asks for a snapshot.
-        """
+    def _snapshot_request(self) -> SendMessage:
         properties = [WITH_PROPERTIES] if self._is_standby else []
         return SendMessage(snapshot_socket(self._server), [ICANHAZ, self._subtree, *properties])
+
+    def _repeat_request(self, now: float) -> list[Effect[bool]]:
+        """Ask again until the snapshot begins to arrive, because a passive server takes over only when it is asked."""
+        if self._snapshot:
+            self._repeat_request_at = math.inf
+            return []
+        self._repeat_request_at = now + self._pulse.heartbeat_s
+        return [self._snapshot_request()]
+
+    def _fail_over(self, now: float) -> list[Effect[bool]]:
+        """Leave a silent server, and load a snapshot from the next. With only one server, that is the same one."""
+        self._change_state(CloneClientEvent.SILENT)
+        silent = self._server
+        self._server = (silent + 1) % self._server_count
+        return [ReopenSocket(update_socket(silent)), ReopenSocket(snapshot_socket(silent)), *self._load(now)]
 
     def _reload(self, now: float) -> list[Effect[bool]]:
         """Reconnect, and request a new snapshot. Reconnecting discards any earlier snapshot that is still arriving."""
@@ -314,10 +368,8 @@ class CloneClientMachine(PatternMachine[bool]):
         for update in early_updates:
             effects += self._apply_live_update(now, update)
 
-        waiting = self._waiting
-        self._waiting = {}
         self.is_complete = True
-        return [*effects, *(DeliverItem(True, ticket) for ticket in waiting)]
+        return [*effects, *self._calls.finish_snapshot_waits()]
 
     # -- updates -------------------------------------------------------------------------------------------------------
 
@@ -334,7 +386,7 @@ class CloneClientMachine(PatternMachine[bool]):
         if update.key == HUGZ:
             return []
         # After a gap, reload at once. If the last request is too recent, ``_apply_live_update`` schedules the reload.
-        if self._follows_gap(update) and now >= self._asked_at + self._pulse.heartbeat_s:
+        if self._follows_gap(update) and now >= self._load_began_at + self._pulse.heartbeat_s:
             effects = self._reload(now)
             self._early_updates.append(update)
             return effects
@@ -346,18 +398,19 @@ class CloneClientMachine(PatternMachine[bool]):
 
     def _apply_live_update(self, now: float, update: Update) -> list[Effect[bool]]:
         """Apply a live update unless the replica has it already. If it confirms this client's change, end that call."""
-        change = self._changes.pop(update.uuid, None)
+        change = self._calls.changes.pop(update.uuid, None)
         done: list[Effect[bool]] = [DeliverItem(True, change.ticket)] if change is not None else []
         if update.number <= self.number:
             return done
         if self._follows_gap(update):
             # Updates were lost, so schedule a new snapshot. To limit the server's load, leave one heartbeat interval
             # between snapshot requests.
-            self._refresh_at = min(self._refresh_at, self._asked_at + self._pulse.heartbeat_s)
+            self._refresh_at = min(self._refresh_at, self._load_began_at + self._pulse.heartbeat_s)
         self.number = update.number
         return [*self._apply(now, update), *done]
 
     def _apply(self, now: float, update: Update) -> list[Effect[bool]]:
+        """Set or delete one key of the replica, and wake the user if that is the first unread change."""
         key = update.key
         old = self.values.get(update.key, b"")
         self.expires_at.pop(key, None)
@@ -373,33 +426,6 @@ class CloneClientMachine(PatternMachine[bool]):
         is_first = not self.changed
         self.changed[key] = None
         return [DeliverItem(True)] if is_first else []
-
-    # -- this client's changes -----------------------------------------------------------------------------------------
-
-    def _send(self, now: float, change: _OpenChange) -> SendMessage:
-        """Send a change, and schedule its retry with exponential backoff to spare a busy server."""
-        change.tries += 1
-        pause_s = Backoff(self._pulse.heartbeat_s, self._pulse.silence_s).pause_s(change.tries, self._random)
-        change.resend_at = now + pause_s
-        return SendMessage(change_socket(self._server), encode_update(change.update))
-
-    def _fail_overdue_calls(self, now: float) -> list[Effect[bool]]:
-        late = [change for change in self._changes.values() if now >= change.give_up_at]
-        for change in late:
-            del self._changes[change.update.uuid]
-        tickets = [ticket for ticket, until in self._waiting.items() if now >= until]
-        for ticket in tickets:
-            del self._waiting[ticket]
-        unconfirmed = RequestTimeout(
-            f"the server did not confirm the update within {self._timeout_s} s, so it may or may not have been applied"
-        )
-        no_snapshot = RequestTimeout(
-            f"no server sent a state snapshot within {self._timeout_s} s: check that a server is running"
-        )
-        return [
-            *(ReportError(unconfirmed, change.ticket) for change in late),
-            *(ReportError(no_snapshot, ticket) for ticket in tickets),
-        ]
 
     def _change_state(self, event: CloneClientEvent) -> None:
         self.state = STATES.after(self.state, event)

@@ -95,11 +95,54 @@ _LISTENING: Final = NumberedSubscriberState.LISTENING
 SubscriberEffects = list[Effect[Published | Missed]]
 
 
+class _TopicListQuery:
+    """Tracks the download of the publisher's topic list: one prefix after another, and one page at a time."""
+
+    def __init__(self) -> None:
+        # Each unfinished prefix maps to the offset of its next page.
+        self._offsets: dict[bytes, int] = {}
+        self.topics_in_page = 0
+        self._asked_at = -math.inf
+        # The page is requested again at this time, which is infinite unless the subscriber is joining.
+        self.repeat_at = math.inf
+
+    def restart(self, prefixes: Iterable[bytes]) -> None:
+        self._offsets = dict.fromkeys(prefixes, 0)
+
+    def is_complete(self) -> bool:
+        return not self._offsets
+
+    def begin_page(self, now: float, repeat_after_s: float) -> tuple[bytes, int]:
+        """Start waiting for the first missing page, and return its prefix and offset."""
+        self.topics_in_page = 0
+        self._asked_at = now
+        self.repeat_at = now + repeat_after_s
+        return next(iter(self._offsets.items()))
+
+    def has_whole_page(self, prefix: bytes, end_body: Frames) -> bool:
+        """Whether as many topics have arrived as the body of END says, for a prefix that is unfinished."""
+        return list(end_body) == [b"%d" % self.topics_in_page] and prefix in self._offsets
+
+    def end_page(self, prefix: bytes, next_offset: int) -> None:
+        is_last_page = next_offset == 0
+        if is_last_page:
+            del self._offsets[prefix]
+        else:
+            self._offsets[prefix] = next_offset
+
+    def postpone(self, until: float) -> None:
+        latest = self._asked_at + MAX_ANSWER_DELAY_S
+        self.repeat_at = max(self.repeat_at, min(until, latest))
+
+
 class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     """Subscribes to ``prefixes`` at one publisher, and delivers each topic's messages in order.
 
     Each topic has a *tracker*, a ``TopicSubscriber``, which buffers the messages behind a gap and decides when to ask
     for a repair. This machine decodes the publisher's messages for the trackers, and carries out their effects.
+
+    For example, messages 1 and 3 arrive. The tracker delivers 1, keeps 3, and asks for a repair. If 2 arrives, the user
+    gets 2 and 3. If the publisher answers GONE, the user gets ``Missed`` and 3.
 
     A tracker must know at which sequence number to start. So the subscriber first asks for the publisher's list of
     topics, which is called *joining*. A topic then starts:
@@ -138,22 +181,19 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         # because a topic that is missing from that list was created after the subscription.
         self._reads_new_topics_from_start = from_first
         self._trackers: dict[bytes, TopicSubscriber[Published]] = {}
-        # These topics have a timer pending, and the earliest one is due at ``_topic_deadline``.
+        # These topics have a timer pending, and the earliest one is due at ``_earliest_tracker_deadline``.
         self._topics_with_deadline: dict[bytes, None] = {}
-        self._topic_deadline = math.inf
+        self._earliest_tracker_deadline = math.inf
         # These topics may have stopped requesting lost messages because their buffers are full. ``take`` checks such a
         # topic again when the user reads one of its messages.
         self._topics_awaiting_room: dict[bytes, None] = {}
-        # The publisher lists its topics in pages. This maps each prefix to the offset of the next page to request.
-        self._next_pages: dict[bytes, int] = {}
-        self._topics_received_in_page = 0
-        self._repeat_topic_query_at = math.inf
-        # The publisher counts as lost if nothing arrives until this time.
-        self._publisher_lost_at = 0.0
-        # ``progress`` uses these three times to postpone repeated queries while a large message is arriving.
-        self._asked_for_topics_at = -math.inf
+        # While a large message is arriving, ``progress`` postpones further repairs, counting from the last one.
         self._asked_for_repair_at = -math.inf
         self._no_repair_before = -math.inf
+
+        self._listing = _TopicListQuery()
+        # The publisher counts as lost if nothing arrives until this time.
+        self._publisher_lost_at = 0.0
 
     def start(self, now: float) -> SubscriberEffects:
         """Send the subscriptions.
@@ -204,15 +244,15 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             effects += self._receive_topic(now, topic, header, frames[2:])
         return effects
 
+    # -- delays and timeouts -------------------------------------------------------------------------------------------
+
     def progress(self, now: float, progress: Progress) -> None:
         """Postpone timeouts and retries while a large message is arriving, because it delays all later messages."""
         if not progress.received_bytes:
             return
         self._publisher_lost_at = now + self._pulse.silence_s
         soon = now + self._pulse.heartbeat_s
-        self._repeat_topic_query_at = max(
-            self._repeat_topic_query_at, min(soon, self._asked_for_topics_at + MAX_ANSWER_DELAY_S)
-        )
+        self._listing.postpone(soon)
         self._no_repair_before = min(soon, self._asked_for_repair_at + MAX_ANSWER_DELAY_S)
 
     def backlog_bytes(self, socket: str) -> float:
@@ -231,22 +271,25 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     def handle_timeout(self, now: float) -> SubscriberEffects:
         """Request missing messages. If the publisher has timed out, subscribe again on a new connection."""
         if now >= self._publisher_lost_at:
-            self._change_state(NumberedSubscriberEvent.SILENT)
-            self._repeat_topic_query_at = math.inf
-            # Reconnecting can lose messages, and the subscriber cannot detect that loss before it knows each topic's
-            # starting sequence number. Until then, keep the socket if it is still connected.
-            knows_start_numbers = self._reads_new_topics_from_start
-            return [ReopenSocket(PUBLISHER, unless_connected=not knows_start_numbers), *self.start(now)]
-        effects = self._ask_for_topics(now) if now >= self._repeat_topic_query_at else []
-        if now >= max(self._topic_deadline, self._no_repair_before):
+            return self._resubscribe(now)
+        effects = self._ask_for_topics(now) if now >= self._listing.repeat_at else []
+        if now >= max(self._earliest_tracker_deadline, self._no_repair_before):
             effects += self._request_repairs(now)
         return effects
+
+    def _resubscribe(self, now: float) -> SubscriberEffects:
+        self._change_state(NumberedSubscriberEvent.SILENT)
+        self._listing.repeat_at = math.inf
+        # Reconnecting can lose messages, and the subscriber cannot detect that loss before it knows each topic's
+        # starting sequence number. Until then, keep the socket if it is still connected.
+        knows_start_numbers = self._reads_new_topics_from_start
+        return [ReopenSocket(PUBLISHER, unless_connected=not knows_start_numbers), *self.start(now)]
 
     def _request_repairs(self, now: float) -> SubscriberEffects:
         """Run the timers of the trackers, which ask for their missing messages."""
         topics = self._topics_with_deadline
         self._topics_with_deadline = {}
-        self._topic_deadline = math.inf
+        self._earliest_tracker_deadline = math.inf
         effects: SubscriberEffects = []
         for topic in topics:
             effects += self._apply_tracker_effects(topic, self._trackers[topic].handle_timeout(now))
@@ -256,8 +299,12 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
 
     def next_deadline(self) -> float:
         return min(
-            self._publisher_lost_at, max(self._topic_deadline, self._no_repair_before), self._repeat_topic_query_at
+            self._publisher_lost_at,
+            max(self._earliest_tracker_deadline, self._no_repair_before),
+            self._listing.repeat_at,
         )
+
+    # -- items that the user reads or discards -------------------------------------------------------------------------
 
     def take(self, item: Published | Missed) -> bool:
         """Free the buffer space of an item that the user has read. Returns True if ``next_deadline`` may be earlier."""
@@ -296,13 +343,14 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         if header.kind is HeaderKind.END:
             return self._end_page(now, frames[0], header.number, frames[1:])
         if header.kind is HeaderKind.BEGIN:
-            self._topics_received_in_page += 1
+            self._listing.topics_in_page += 1
         return self._receive_topic(now, frames[0], header, frames[1:])
 
     def _begin_run(self, run: int) -> SubscriberEffects:
         """Forget all topics, because the publisher is new or has restarted. Reports ``Missed`` for each old topic."""
         lost: SubscriberEffects = [DeliverItem(Missed(topic, None)) for topic in self._trackers]
-        self._reads_new_topics_from_start = self._wants_earlier_messages or self._run is not None
+        has_restarted = self._run is not None
+        self._reads_new_topics_from_start = self._wants_earlier_messages or has_restarted
         self._run = run
         self._trackers = {}
         self._topics_with_deadline = {}
@@ -312,18 +360,18 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     def _join(self, now: float, run: int) -> SubscriberEffects:
         lost = self._begin_run(run) if run != self._run else []
         self._change_state(NumberedSubscriberEvent.HELLO)
-        self._next_pages = dict.fromkeys(self._prefixes, 0)
+        self._listing.restart(self._prefixes)
         return [*lost, *self._ask_for_topics(now)]
 
     def _ask_for_topics(self, now: float) -> SubscriberEffects:
         """Request the next page of the publisher's topic list, or finish joining if the list is complete."""
-        self._topics_received_in_page = 0
-        self._asked_for_topics_at = now
-        self._repeat_topic_query_at = now + self._pulse.heartbeat_s
-        if self._next_pages:
-            prefix, position = next(iter(self._next_pages.items()))
-            return [self._query(LIST_TOPICS, position, prefix)]
-        self._repeat_topic_query_at = math.inf
+        if self._listing.is_complete():
+            return self._finish_joining(now)
+        prefix, offset = self._listing.begin_page(now, repeat_after_s=self._pulse.heartbeat_s)
+        return [self._query(LIST_TOPICS, offset, prefix)]
+
+    def _finish_joining(self, now: float) -> SubscriberEffects:
+        self._listing.repeat_at = math.inf
         self._reads_new_topics_from_start = True
         self._change_state(NumberedSubscriberEvent.END)
         effects: SubscriberEffects = []
@@ -334,24 +382,19 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return effects
 
     def _end_page(self, now: float, prefix: bytes, next_page: int, body: Frames) -> SubscriberEffects:
-        """Handle the END of a page of the topic list, and ask for the next page.
-
-        ``body`` says how many topics the page had. If some were lost, END is ignored, so that the page is requested
-        again after a timeout.
-        """
-        is_complete = list(body) == [b"%d" % self._topics_received_in_page]
-        if self.state is not NumberedSubscriberState.JOINING or prefix not in self._next_pages or not is_complete:
+        """Ask for the next page. If part of this one was lost, wait instead for the timeout that repeats the query."""
+        if self.state is not NumberedSubscriberState.JOINING or not self._listing.has_whole_page(prefix, body):
             return []
-        if next_page:
-            self._next_pages[prefix] = next_page
-        else:
-            del self._next_pages[prefix]
+        self._listing.end_page(prefix, next_page)
         return self._ask_for_topics(now)
 
     # -- topics --------------------------------------------------------------------------------------------------------
 
     def _receive_topic(self, now: float, topic: bytes, header: PublisherHeader, frames: Frames) -> SubscriberEffects:
-        """Pass a message, or news about a topic's sequence numbers, to that topic's tracker."""
+        """Pass a message, or news about a topic's sequence numbers, to that topic's tracker.
+
+        A tracker's ``expected`` is None until ``receive_subscribed`` tells it at which number to start.
+        """
         start_number = 1 if self._reads_new_topics_from_start else header.number
         tracker = self._trackers.get(topic)
         if tracker is None:
@@ -398,7 +441,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             self._topics_awaiting_room[topic] = None
         elif deadline is not None:
             self._topics_with_deadline[topic] = None
-            self._topic_deadline = min(self._topic_deadline, deadline)
+            self._earliest_tracker_deadline = min(self._earliest_tracker_deadline, deadline)
         return translated
 
     def _query(self, kind: bytes, number: int, name: bytes) -> SendMessage:

@@ -6,9 +6,6 @@ frames pass unchanged.
 
 The heartbeats of a session carry two *counters*: the messages received, and the bytes that the user has read. The first
 *confirms* messages, so that their sender can forget them. The second gives the sender credit for more.
-
-The user's hub object calls the methods from ``present`` to ``leave``, most of which ``TwoWayMachine`` documents. The
-socket's driver calls the other public methods.
 """
 
 from __future__ import annotations
@@ -61,6 +58,9 @@ NEEDS_AUTHENTICATOR: Final = (
 class HubMember:
     """What a hub knows about one peer.
 
+    The user addresses a peer by its name, ``session.name``. ``routing_id`` identifies its current connection.
+    ``peer_id`` stays the same across reconnects, which tells a returning peer from a new one with the same name.
+
     A bare DEALER has no ``peer_id``, and confirms nothing. Its session holds only a message that ZeroMQ has refused.
     """
 
@@ -81,6 +81,11 @@ class HubMember:
             return []
         return [SendMessage(SOCKET, (self.routing_id, *message)) for message in messages]
 
+    def welcome(self) -> list[Effect[None]]:
+        """Answer HELLO, resend the unconfirmed messages, and ask the peer to confirm them."""
+        session = self.session
+        return self.transmit([WELCOME, session.id, session.counters()], *session.unconfirmed, [PING])
+
     def heartbeat(self) -> list[Effect[None]]:
         if self.is_bare:
             return self.transmit([BARE_HEARTBEAT])
@@ -92,6 +97,10 @@ class HubMachine(TwoWayMachine):
 
     Silence is only reported, and discards nothing, because a short outage looks like a power loss. A peer is removed
     when its connection has ended, which the hub learns when ZeroMQ cannot route a heartbeat.
+
+    For example, a peer's cable is pulled. After ``silence_s``, the user gets ``PeerSilent``. When the connection ends,
+    ``unroutable`` sets ``leaves_at``. A HELLO before that time resumes the session, and the user gets ``PeerJoined``.
+    Otherwise, the user gets ``PeerLeft``.
     """
 
     def __init__(
@@ -103,12 +112,15 @@ class HubMachine(TwoWayMachine):
         self._by_routing_id: dict[bytes, HubMember] = {}
         # Each of these bare DEALERs has a message that ZeroMQ has refused.
         self._blocked: dict[HubMember, None] = {}
+        # The members are checked with each heartbeat, or earlier if one is due to fall silent or to leave.
         self._check_at = math.inf
         self._retry_at = math.inf
 
     def start(self, now: float) -> Effects:
         self._heartbeat_at = self._check_at = now + self._pulse.heartbeat_s
         return ()
+
+    # -- the user's calls, most of which ``TwoWayMachine`` documents ---------------------------------------------------
 
     def present(self) -> list[str]:
         """Return the names of the peers that are not silent. Any thread may call this."""
@@ -126,15 +138,19 @@ class HubMachine(TwoWayMachine):
             raise PeerLost(
                 f"the peer {name!r} has not joined, or has left. The peers are: {format_names(self._by_name)}"
             )
-        if not member.is_bare:
-            body = member.session.add(body)
-        elif len(body) == 1 and not body[0]:
-            raise UsageError(f"{name!r} is a bare DEALER, for which an empty message is a heartbeat: send some data")
-        elif not self.may_send(name):
-            raise ReceiverFull
-        if member.leaves_at is not None:
-            return ()
-        return (member.routing_id, *body)
+        if member.is_bare:
+            if len(body) == 1 and not body[0]:
+                raise UsageError(
+                    f"{name!r} is a bare DEALER, for which an empty message is a heartbeat: send some data"
+                )
+            if not self.may_send(name):
+                raise ReceiverFull
+            return (member.routing_id, *body)
+
+        # The session keeps the message until it is confirmed, so a disconnected peer gets it after its next HELLO.
+        message = member.session.add(body)
+        is_connected = member.leaves_at is None
+        return (member.routing_id, *message) if is_connected else ()
 
     def may_send(self, name: str) -> bool:
         member = self._by_name.get(name)
@@ -171,6 +187,8 @@ class HubMachine(TwoWayMachine):
             self._remove(member, "the hub was closed")
         self._discard_unread()
         return effects
+
+    # -- messages from peers -------------------------------------------------------------------------------------------
 
     def receive(self, now: float, socket: str, frames: Frames) -> Effects:
         if len(frames) < 2:
@@ -217,6 +235,8 @@ class HubMachine(TwoWayMachine):
             self._remove(member, "it was closed")
         return ()
 
+    # -- joining and leaving -------------------------------------------------------------------------------------------
+
     def _receive_first(self, now: float, frames: Frames) -> Effects:
         """Handle a message from a connection that belongs to no peer."""
         routing_id, first, *arguments = frames
@@ -239,7 +259,7 @@ class HubMachine(TwoWayMachine):
         return [*effects, *self.receive(now, SOCKET, frames)]
 
     def _receive_hello(self, now: float, routing_id: bytes, hello: HubGreeting) -> Effects:
-        """Check a greeting, start or resume its session, and resend the messages that the peer has not confirmed."""
+        """Check a greeting, and start or resume its session."""
         claimed = _name_in(hello.name)
         name = name_of_caller(routing_id) or claimed
         if not name or len(hello.name) > MAX_NAME_BYTES or len(hello.peer_id) != ID_BYTES:
@@ -248,22 +268,20 @@ class HubMachine(TwoWayMachine):
             return [_refusal(routing_id, f"its key has the name {name!r}, not {claimed!r}: use that name, or omit it")]
         if hello.frame_limit != self._frame_limit:
             return [_refusal(routing_id, f"pass max_frame_bytes={self._frame_limit.decode()}, as the hub does")]
-        effects: Effects = ()
-        member = self._by_name.get(name)
-        if member is None or member.peer_id != hello.peer_id:
-            member = HubMember(now, HubSession(name, self._random_bytes(ID_BYTES)), routing_id, hello.peer_id)
-            effects = self._admit(member)
-        elif not self._resume(now, member, routing_id, hello):
-            return self._reject()
-        session = member.session
-        return [*effects, *member.transmit([WELCOME, session.id, session.counters()], *session.unconfirmed, [PING])]
 
-    def _resume(self, now: float, member: HubMember, routing_id: bytes, hello: HubGreeting) -> bool:
-        """Move a session to a new connection. Returns False if the greeting is outdated."""
+        member = self._by_name.get(name)
+        if member is not None and member.peer_id == hello.peer_id:
+            return self._resume(now, member, routing_id, hello)
+        newcomer = HubMember(now, HubSession(name, self._random_bytes(ID_BYTES)), routing_id, hello.peer_id)
+        return [*self._admit(newcomer), *newcomer.welcome()]
+
+    def _resume(self, now: float, member: HubMember, routing_id: bytes, hello: HubGreeting) -> Effects:
+        """Move a session to a new connection, unless the greeting is outdated."""
         # A peer that has missed its WELCOME still has the counters of an earlier session.
         counters = hello.counters if hello.session_id == member.session.id else ZERO_COUNTERS
-        if not member.session.confirm(counters):
-            return False
+        are_counters_valid = member.session.confirm(counters)
+        if not are_counters_valid:
+            return self._reject()
         del self._by_routing_id[member.routing_id]
         self._by_routing_id[routing_id] = member
         member.routing_id = routing_id
@@ -271,7 +289,7 @@ class HubMachine(TwoWayMachine):
         member.leaves_at = None
         if member.is_silent:
             self._revive(member)
-        return True
+        return member.welcome()
 
     def _admit(self, member: HubMember) -> Effects:
         """Add a peer. It replaces one with the same name, whose connection may have outlived a power loss."""
@@ -297,6 +315,8 @@ class HubMachine(TwoWayMachine):
         self._blocked.pop(member, None)
         warn_of_unconfirmed(session, reason)
         self.inbox.append(PeerLeft(session.name, len(session.unconfirmed)))
+
+    # -- the driver's reports about connections ------------------------------------------------------------------------
 
     def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
         """Schedule the removal of a peer whose connection has closed. It may reconnect until then."""
@@ -336,6 +356,8 @@ class HubMachine(TwoWayMachine):
         if member is not None:
             member.heard_at = now
 
+    # -- timers --------------------------------------------------------------------------------------------------------
+
     def handle_timeout(self, now: float) -> Effects:
         effects: list[Effect[None]] = []
         is_heartbeat_due = now >= self._heartbeat_at
@@ -344,10 +366,7 @@ class HubMachine(TwoWayMachine):
         if now >= self._check_at:
             self._check_members(now)
         if now >= self._retry_at:
-            self._retry_at = math.inf
-            for member in self._blocked:
-                effects.append(SendMessage(SOCKET, (member.routing_id, *member.session.unconfirmed.popleft())))
-            self._blocked.clear()
+            effects += self._retry_blocked()
         if is_heartbeat_due:
             for member in self._by_name.values():
                 effects += member.heartbeat()
@@ -358,18 +377,27 @@ class HubMachine(TwoWayMachine):
         self._check_at = self._heartbeat_at
         for member in list(self._by_name.values()):
             if member.leaves_at is not None:
-                due_at = member.leaves_at
-            elif member.is_silent:
-                continue
-            else:
-                due_at = member.heard_at + self._pulse.silence_s
-            if now < due_at:
-                self._check_at = min(self._check_at, due_at)
-            elif member.leaves_at is not None:
-                self._remove(member, "its connection has ended")
-            else:
-                member.is_silent = True
-                self.inbox.append(PeerSilent(member.session.name))
+                if now < member.leaves_at:
+                    self._check_at = min(self._check_at, member.leaves_at)
+                else:
+                    self._remove(member, "its connection has ended")
+            elif not member.is_silent:
+                silent_at = member.heard_at + self._pulse.silence_s
+                if now < silent_at:
+                    self._check_at = min(self._check_at, silent_at)
+                else:
+                    member.is_silent = True
+                    self.inbox.append(PeerSilent(member.session.name))
+
+    def _retry_blocked(self) -> Effects:
+        """Resend each bare DEALER's refused message. If ZeroMQ refuses it again, it comes back through ``unsent``."""
+        self._retry_at = math.inf
+        effects = []
+        for member in self._blocked:
+            body = member.session.unconfirmed.popleft()
+            effects.append(SendMessage(SOCKET, (member.routing_id, *body)))
+        self._blocked.clear()
+        return effects
 
     def next_deadline(self) -> float:
         return min(self._check_at, self._retry_at)

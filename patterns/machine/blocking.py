@@ -65,6 +65,10 @@ class _SocketLock:
 
     A call that waits for messages holds the lock in a ``with`` block, and may call ``give_way`` to let other threads
     in. A short call uses ``try_acquire`` and ``release``, and falls back to ``acquire`` if the lock is taken.
+
+    For example, thread A waits for a message when thread B wants to send. B's ``acquire`` lists B as waiting, and
+    blocks. At the end of its slice, A calls ``give_way``, which releases the lock for a moment, so B sends. For the
+    next ``CONTENTION_PERIOD_S``, A uses shorter slices, so that B's further calls get the lock sooner.
     """
 
     def __init__(self, max_wait_s: float) -> None:
@@ -140,14 +144,20 @@ class _IdleSockets:
     """Lets the background ``DrainThread`` read a driver's sockets between the user's calls.
 
     This object has no strong reference to the driver, so that an abandoned driver can still be garbage collected.
+    It shares the dicts ``sockets`` and ``more_to_read`` with the driver, and uses them only under ``lock``.
     """
 
-    def __init__(self, lock: _SocketLock, sockets: dict[str, PatternSocket], more_to_read: dict[str, None]) -> None:
+    def __init__(
+        self,
+        lock: _SocketLock,
+        sockets: dict[str, PatternSocket],
+        more_to_read: dict[str, None],
+        run_machine: Callable[[], None] | None,
+    ) -> None:
         self._lock = lock
         self._sockets = sockets
         self._more_to_read = more_to_read
-        # A driver whose machine must keep running between the user's calls stores the method for that here.
-        self.run_machine: weakref.WeakMethod[Callable[[], None]] | None = None
+        self._run_machine = None if run_machine is None else weakref.WeakMethod(run_machine)
 
     def drain(self) -> None:
         """Empty ZeroMQ's queues, unless another thread is using the sockets.
@@ -158,13 +168,13 @@ class _IdleSockets:
         if not has_lock:
             return
         try:
-            if self.run_machine is None:
+            if self._run_machine is None:
                 for name, socket in list(self._sockets.items()):
                     has_backlog = socket.drain()
                     if has_backlog:
                         self._more_to_read[name] = None
             else:
-                run = self.run_machine()  # The result is None if the driver has been collected.
+                run = self._run_machine()  # The result is None if the driver has been collected.
                 if run is not None and self._sockets:
                     run()
         finally:
@@ -196,8 +206,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     ) -> None:
         super().__init__(machine, configs, context, owner)
         # The results for ``ask`` are stored by ticket. Items and errors without a ticket are queued for ``next``.
-        self._outcomes: dict[int, DeliverItem[Item] | ReportError] = {}
+        self._outcome_by_ticket: dict[int, DeliverItem[Item] | ReportError] = {}
         self._arrived: deque[DeliverItem[Item] | ReportError] = deque()
+        # ``stop`` ends the waits of ``next``, ``run`` and ``wait_until``. Only ``close`` also interrupts ``ask``.
         self.is_stopped = False
         self._is_closing = False
         self._caught_up_at = 0.0  # The driver last looked for messages and expired deadlines at this time.
@@ -219,9 +230,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         # These sockets may have more messages waiting, and are read before the next poll.
         self._more_to_read: dict[str, None] = {}
         self._receive_timeout: tuple[Socket | None, int] = (None, 0)  # Caches the last RCVTIMEO, in ms.
-        self._idle_sockets = _IdleSockets(self._socket_lock, self._sockets, self._more_to_read)
-        if self._machine.is_two_way:
-            self._idle_sockets.run_machine = weakref.WeakMethod(self._run_between_calls)
+        run_machine = self._run_between_calls if self._machine.is_two_way else None
+        self._idle_sockets = _IdleSockets(self._socket_lock, self._sockets, self._more_to_read, run_machine)
 
     def _open(self) -> None:
         super()._open()
@@ -276,6 +286,149 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if self._wakeup is not None:
             self._wakeup.close()
         self._create_process_state()
+
+    # -- calls that wait -----------------------------------------------------------------------------------------------
+
+    def ask(
+        self,
+        begin: Callable[Concatenate[float, int, P], Iterable[Effect[Item]]],
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> Item:
+        """Start an operation by calling ``begin(now, ticket, ...)``, and wait for the result.
+
+        ``ticket`` is a new id for the operation. If the wait is interrupted, the operation is cancelled.
+        """
+        with self._socket_lock:
+            self._check_open()
+            ticket = self._new_ticket()
+            try:
+                self._pending_tickets[ticket] = None
+                self.perform(begin(self._now(), ticket, *arguments, **keywords))
+                while ticket not in self._outcome_by_ticket:
+                    if self._is_closing:
+                        raise UsageError(CLOSED)
+                    self._wait(math.inf)
+            except BaseException:
+                has_finished = self._outcome_by_ticket.pop(ticket, None) is not None
+                if not has_finished and self.is_open:
+                    self.perform(self._machine.cancel(self._now(), ticket))
+                raise
+            finally:
+                self._pending_tickets.pop(ticket, None)
+            return _item_or_raise(self._outcome_by_ticket.pop(ticket))
+
+    def next(self, timeout_s: float | None = None, take: Callable[[Item], object] | None = None) -> Item | None:
+        """Wait for the next item from the state machine. Returns None on timeout, or once ``stop`` was called.
+
+        If given, ``take(item)`` is called while the socket lock is held, so ``take`` can safely use the state machine.
+        """
+        lock = self._socket_lock
+
+        # Fast path: under load, an item is usually waiting. Return it at once, unless it is time for ``catch_up``.
+        can_skip_reading = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
+        if can_skip_reading and self._sockets and not self.is_stopped:
+            has_lock = lock.try_acquire()
+            if has_lock:
+                try:
+                    if self._arrived:  # Another thread may have taken the item meanwhile.
+                        return self._take_next(take)
+                finally:
+                    lock.release()
+
+        self._check_open()
+        until = self.deadline_after(timeout_s)
+        with lock:
+            if self._arrived:
+                self.catch_up()
+            elif timeout_s is not None and self._now() >= until:  # The caller is polling with a zero timeout.
+                self._advance_machine()
+            while not self.is_stopped:
+                if self._arrived:
+                    return self._take_next(take)
+                if self._now() >= until:
+                    return None
+                self._wait(until)
+                lock.give_way()
+            return None
+
+    def _take_next(self, take: Callable[[Item], object] | None) -> Item:
+        outcome = self._arrived.popleft()
+        if isinstance(outcome, ReportError):
+            raise outcome.error
+        if take is not None:
+            take(outcome.item)
+        return outcome.item
+
+    def next_stream_part(self) -> Item | None:
+        """Wait for the next part of a stream. Raises ``UsageError`` if another thread closes the driver."""
+        item = self.next()
+        if item is None and self._is_closing:
+            raise UsageError(CLOSED)
+        return item
+
+    def items(self, for_s: float | None) -> Iterator[Item]:
+        """Yield items for ``for_s`` seconds, or until ``stop``. ``for_s=0`` yields at most one, without waiting."""
+        until = self.deadline_after(for_s)
+        remaining_s = for_s
+        while (item := self.next(remaining_s)) is not None:
+            yield item
+            if for_s is not None:
+                remaining_s = until - self._now()
+                if remaining_s <= 0:
+                    return
+
+    def run(self, for_s: float | None = None) -> None:
+        """Run the state machine for ``for_s`` seconds, or until ``stop`` is called. Raises any error it reports."""
+        self._check_open()
+        until = self.deadline_after(for_s)
+        with self._socket_lock:
+            while not self.is_stopped:
+                if self._now() < until:
+                    self._wait(until)
+                else:
+                    self._advance_machine()
+                has_error = self._arrived and isinstance(self._arrived[0], ReportError)
+                if has_error:
+                    _item_or_raise(self._arrived.popleft())
+                if self._now() >= until:
+                    return
+                self._socket_lock.give_way()
+
+    def wait_until(self, condition: Callable[[], bool], until: float) -> bool:
+        """Run the state machine until ``condition()`` is true. Returns False at ``until``, or after ``stop``.
+
+        Other threads can use the driver meanwhile.
+        """
+        lock = self.socket_lock()
+        with lock:
+            while not self.is_stopped:
+                if condition():
+                    return True
+                if self._now() >= until:
+                    self._advance_machine()
+                    return condition()
+                self._wait(until)
+                lock.give_way()
+            return False
+
+    def wait_error(self, timeout_s: float | None, reason: str) -> NetworkError:
+        """Return the error for a call whose ``wait_until`` has returned False."""
+        if self.is_stopped:
+            return UsageError(f"{self._owner} was stopped or closed during the call: {reason}")
+        with self._socket_lock:
+            return super().wait_error(timeout_s, reason)
+
+    def flush(
+        self, begin: Callable[[float], Iterable[Effect[Item]]], is_done: Callable[[], bool], timeout_s: float
+    ) -> None:
+        """Call ``begin(now)``, and run the state machine until ``is_done()``, even after ``stop``."""
+        until = self.deadline_after(timeout_s)
+        with self._socket_lock:
+            if self.is_open and not is_done():
+                self.act(begin)
+                while not is_done() and self._now() < until:
+                    self._wait(until)
 
     # -- calls that do not wait ----------------------------------------------------------------------------------------
 
@@ -335,147 +488,6 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Drop the delivered items that ``next`` has not returned yet."""
         self._arrived.clear()
 
-    # -- calls that wait -----------------------------------------------------------------------------------------------
-
-    def ask(
-        self,
-        begin: Callable[Concatenate[float, int, P], Iterable[Effect[Item]]],
-        *arguments: P.args,
-        **keywords: P.kwargs,
-    ) -> Item:
-        """Start an operation by calling ``begin(now, ticket, ...)``, and wait for the result.
-
-        ``ticket`` is a new id for the operation. If the wait is interrupted, the operation is cancelled.
-        """
-        with self._socket_lock:
-            self._check_open()
-            ticket = self._new_ticket()
-            try:
-                self._pending_tickets[ticket] = None
-                self.perform(begin(self._now(), ticket, *arguments, **keywords))
-                while ticket not in self._outcomes:
-                    if self._is_closing:
-                        raise UsageError(CLOSED)
-                    self._wait(math.inf)
-            except BaseException:
-                has_finished = self._outcomes.pop(ticket, None) is not None
-                if not has_finished and self.is_open:
-                    self.perform(self._machine.cancel(self._now(), ticket))
-                raise
-            finally:
-                self._pending_tickets.pop(ticket, None)
-            return _item_or_raise(self._outcomes.pop(ticket))
-
-    def next(self, timeout_s: float | None = None, take: Callable[[Item], object] | None = None) -> Item | None:
-        """Wait for the next item from the state machine. Returns None on timeout, or once ``stop`` was called.
-
-        If given, ``take(item)`` is called while the socket lock is held, so ``take`` can safely use the state machine.
-        """
-        lock = self._socket_lock
-
-        # Fast path: under load, an item is usually waiting. Return it at once, unless it is time for ``catch_up``.
-        can_skip_reading = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
-        if can_skip_reading and self._sockets and not self.is_stopped:
-            has_lock = lock.try_acquire()
-            if has_lock:
-                try:
-                    if self._arrived:  # Another thread may have taken the item meanwhile.
-                        return self._take_next(take)
-                finally:
-                    lock.release()
-
-        self._check_open()
-        until = self.deadline_after(timeout_s)
-        with lock:
-            if self._arrived:
-                self.catch_up()
-            elif timeout_s is not None and self._now() >= until:  # The caller is polling with a zero timeout.
-                self._advance_machine()
-            while not self.is_stopped:
-                if self._arrived:
-                    return self._take_next(take)
-                if self._now() >= until:
-                    return None
-                self._wait(until)
-                lock.give_way()
-            return None
-
-    def _take_next(self, take: Callable[[Item], object] | None) -> Item:
-        outcome = self._arrived.popleft()
-        if isinstance(outcome, ReportError):
-            raise outcome.error
-        if take is not None:
-            take(outcome.item)
-        return outcome.item
-
-    def next_stream_part(self) -> Item | None:
-        """Wait for the next part of a stream. Raises ``UsageError`` if another thread closes the driver."""
-        item = self.next()
-        if item is None and self._is_closing:
-            raise UsageError(CLOSED)
-        return item
-
-    def items(self, for_s: float | None) -> Iterator[Item]:
-        """Yield items for ``for_s`` seconds, or until ``stop``. ``for_s=0`` yields at most one, without waiting."""
-        until = self.deadline_after(for_s)
-        while (item := self.next(for_s)) is not None:
-            yield item
-            if for_s is not None:
-                for_s = until - self._now()
-                if for_s <= 0:
-                    return
-
-    def run(self, for_s: float | None = None) -> None:
-        """Run the state machine for ``for_s`` seconds, or until ``stop`` is called. Raises any error it reports."""
-        self._check_open()
-        until = self.deadline_after(for_s)
-        with self._socket_lock:
-            while not self.is_stopped:
-                if self._now() < until:
-                    self._wait(until)
-                else:
-                    self._advance_machine()
-                if self._arrived and isinstance(self._arrived[0], ReportError):
-                    _item_or_raise(self._arrived.popleft())  # This raises the error.
-                if self._now() >= until:
-                    return
-                self._socket_lock.give_way()
-
-    def wait_until(self, condition: Callable[[], bool], until: float) -> bool:
-        """Run the state machine until ``condition()`` is true. Returns False at ``until``, or after ``stop``.
-
-        Other threads can use the driver meanwhile.
-        """
-        lock = self.socket_lock()
-        with lock:
-            while not self.is_stopped:
-                if condition():
-                    return True
-                if self._now() >= until:
-                    self._advance_machine()
-                    return condition()
-                self._wait(until)
-                lock.give_way()
-            return False
-
-    def wait_error(self, timeout_s: float | None, reason: str) -> NetworkError:
-        """Return the error for a call whose ``wait_until`` has returned False."""
-        if self.is_stopped:
-            return UsageError(f"{self._owner} was stopped or closed during the call: {reason}")
-        with self._socket_lock:
-            return super().wait_error(timeout_s, reason)
-
-    def flush(
-        self, begin: Callable[[float], Iterable[Effect[Item]]], is_done: Callable[[], bool], timeout_s: float
-    ) -> None:
-        """Call ``begin(now)``, and run the state machine until ``is_done()``, even after ``stop``."""
-        until = self.deadline_after(timeout_s)
-        with self._socket_lock:
-            if self.is_open and not is_done():
-                self.act(begin)
-                while not is_done() and self._now() < until:
-                    self._wait(until)
-
     # -- reading the sockets -------------------------------------------------------------------------------------------
 
     def _wait(self, until: float) -> None:
@@ -489,15 +501,16 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             return
 
         # Wait until the caller's limit or the machine's deadline, but only for one slice, since this holds the lock.
-        if deadline is not None and deadline < until:
-            until = deadline
-        longest_s = self._socket_lock.longest_wait_s(now)
-        wait_s = until - now if until - now < longest_s else longest_s
+        wake_at = deadline if deadline is not None and deadline < until else until
+        slice_s = self._socket_lock.longest_wait_s(now)
+        wait_s = wake_at - now if wake_at - now < slice_s else slice_s
         wait_ms = math.ceil(wait_s * 1000) if wait_s > 0 else 0
         if len(self._name_by_socket) == 1:
             self._wait_in_socket(wait_ms)
+        elif self._more_to_read:
+            self._read_remaining()
         else:
-            self._poll(0 if self._more_to_read else wait_ms)
+            self._poll(wait_ms)
 
     def _wait_in_socket(self, wait_ms: int) -> None:
         """Block in ``recv`` on the only socket. This takes one or two system calls, whereas polling takes six."""
@@ -518,14 +531,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def _poll(self, wait_ms: int) -> None:
         """Poll the sockets, and receive one message from each that is readable.
 
-        Further messages are left for the next call, so that a user who waits for the first message gets it sooner.
+        Further messages are left for ``_read_remaining``, so that a user who waits for the first one gets it sooner.
         """
-        if self._more_to_read:
-            for unfinished in list(self._more_to_read):
-                may_have_more = self._receive_batch(unfinished)
-                if not may_have_more:
-                    self._more_to_read.pop(unfinished, None)
-            return
         for socket, _ in self._poller.poll(wait_ms):
             name = self._name_by_socket.get(socket)  # The previous message may have caused this socket to be replaced.
             if name is None:
@@ -533,6 +540,13 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             has_received = self._receive_one(name)
             if has_received:
                 self._more_to_read[name] = None
+
+    def _read_remaining(self) -> None:
+        """Read a batch from each socket that may have more messages, without blocking."""
+        for name in list(self._more_to_read):
+            may_have_more = self._receive_batch(name)
+            if not may_have_more:
+                self._more_to_read.pop(name, None)
 
     def _advance_machine(self) -> None:
         """Pass the waiting messages and then the expired deadlines to the state machine, without blocking."""
@@ -593,7 +607,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:
         """Keep a result of the state machine for the ``ask`` with its ticket, or else for ``next``."""
         if outcome.ticket != NO_TICKET:
-            self._outcomes[outcome.ticket] = outcome
+            self._outcome_by_ticket[outcome.ticket] = outcome
         else:
             self._arrived.append(outcome)
 

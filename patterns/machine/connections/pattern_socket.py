@@ -40,6 +40,33 @@ from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Socket, So
 WARNING_INTERVAL_S: Final = 60.0
 
 
+class _DuplicateIdWarner:
+    """Warns of peers whose routing id is already taken, because a ROUTER silently ignores their messages."""
+
+    def __init__(self, config: SocketConfig) -> None:
+        self._bind = config.bind
+        self._ignored = IgnoredPeers(uses_curve=zmq.CURVE_SECRETKEY in (config.options or {}))
+        self._quiet_until = 0.0
+
+    def accepted(self, descriptor: int) -> None:
+        self._ignored.accepted(descriptor)
+
+    def closed(self, descriptor: int) -> None:
+        self._ignored.closed(descriptor)
+
+    def check(self, recent_senders: dict[bytes, int]) -> None:
+        """Log a warning if some peer sends messages that the ROUTER never delivers."""
+        for routing_id, descriptor in recent_senders.items():
+            self._ignored.heard(descriptor, routing_id)
+        now = time.monotonic()
+        if now < self._quiet_until:
+            return
+        has_ignored_peer = self._ignored.find(now, lambda descriptor: TrafficMeter(descriptor).read())
+        if has_ignored_peer:
+            self._quiet_until = now + WARNING_INTERVAL_S
+            logger.warning("a peer of %s gets no replies, %s", ", ".join(endpoints_of(self._bind)), ROUTING_ID_ADVICE)
+
+
 class PatternSocket:
     """Wraps a ZeroMQ socket, and tracks its connections, traffic and unread messages.
 
@@ -48,7 +75,11 @@ class PatternSocket:
     The driver keeps them current by calling ``sample`` periodically.
 
     ``send`` and ``receive`` are attributes instead of methods, which saves a function call per message. They normally
-    lead straight to ZeroMQ, and are replaced while messages must be buffered or measured.
+    lead straight to ZeroMQ, and are redirected so that no message overtakes a buffered one:
+
+    - When ZeroMQ's queue is full, ``start_buffering`` points ``send`` at the send buffer, until a periodic check has
+      emptied that. ``_choose_sender`` makes every such switch.
+    - When ``drain`` has moved messages to the backlog, ``receive`` reads from there, until it finds the backlog empty.
     """
 
     socket: Socket
@@ -62,6 +93,7 @@ class PatternSocket:
         # Reporting every message to this object would be slow. So the driver calls ``note_message`` only while this
         # flag is set: from each connection event or sample until the next valid message.
         self.wants_next_message = True
+        self._has_message_since_sample = False
         self._machine = machine
         options = config.options or {}
         # Each endpoint that the socket connects to has a status. A status has a ``meter`` only while its connection is
@@ -70,28 +102,28 @@ class PatternSocket:
             EndpointStatus(owner, endpoint, has_server_key=zmq.CURVE_SERVERKEY in options)
             for endpoint in endpoints_of(config.connect)
         ]
+
         # The monitor reports when connections open, fail and close.
         self._monitor: SocketMonitor | None = None
         # The meters notice large messages in transit to and from a ROUTER's peers.
         self._peer_meters: PeerMeters | None = None
-        self._has_message_since_sample = False
-        # The backlog holds the messages that arrive between a blocking driver's calls.
-        self._backlog: Backlog | None = None
-        # A ROUTER silently ignores a peer whose routing id is taken. This helper finds such peers, for a warning.
-        self._ignored_peers: IgnoredPeers | None = None
         # The stall detector closes accepted connections that take no data.
         self._stall_detector: StallDetector | None = None
         # The loss counter counts the messages that a PUSH socket loses with a connection.
         self._loss_counter: LossCounter | None = None
+
+        # The backlog holds the messages that arrive between a blocking driver's calls.
+        self._backlog: Backlog | None = None
         # The send buffer holds the messages that do not fit into ZeroMQ's queue.
         self._send_buffer: SendBuffer | None = None
-        self._warn_of_duplicate_ids_at = 0.0
         self._warn_of_drops_at = 0.0
         self._owner = owner  # Warnings name this as the user of the socket.
+
+        self._duplicate_ids: _DuplicateIdWarner | None = None
         # A machine *meters* the peers of a ROUTER if it wants to know about their large messages in transit.
         listens_for_metered_peers = config.bind and machine.metered_peers(name) is not None
         if listens_for_metered_peers and zmq.PLAIN_SERVER not in options:
-            self._ignored_peers = IgnoredPeers(uses_curve=zmq.CURVE_SECRETKEY in options)
+            self._duplicate_ids = _DuplicateIdWarner(config)
 
     # -- opening and closing -------------------------------------------------------------------------------------------
 
@@ -109,14 +141,11 @@ class PatternSocket:
     def _attach_monitor(self, socket: Socket) -> None:
         """Create the monitor if anything needs it, and the helpers that depend on it, before the socket connects."""
         config = self.config
-        listens_on_tcp = any(endpoint.startswith("tcp:") for endpoint in endpoints_of(config.bind))
-        has_user_timeout = zmq.TCP_MAXRT in (config.options or {})
-        # A connection *stalls* if its peer stops taking data. A SUB socket sends too little for that to matter.
-        needs_stall_limit = listens_on_tcp and config.kind != zmq.SUB and not has_user_timeout
+        needs_stall_limit = _needs_stall_limit(config)
         wants_stall_detector = needs_stall_limit and reports_unanswered_probes()
         has_outgoing_connections = any(not status.endpoint.startswith("inproc:") for status in self._endpoint_statuses)
 
-        if self._ignored_peers is not None or wants_stall_detector or has_outgoing_connections:
+        if self._duplicate_ids is not None or wants_stall_detector or has_outgoing_connections:
             self._monitor = SocketMonitor.attach(socket)  # The result is None if sockets are scarce.
 
         if wants_stall_detector and self._monitor is not None:
@@ -151,12 +180,15 @@ class PatternSocket:
         config = self.config
         # For the meters, the function records each sender's routing id and file descriptor in this dict.
         recent_senders = None if self._peer_meters is None else self._peer_meters.seen
+        # A *named* routing id also carries the name of the key that its sender has authenticated with.
         is_named = config.puts_names_in_routing_ids and config.authenticates
+        needs_sender = is_named or recent_senders is not None
+        if not needs_sender:
+            return receiver_of(self.socket, config.frame_limit_bytes, config.zero_copy_receive)
         if recent_senders is not None and not is_named and not config.zero_copy_receive:
+            # This one function does the work of the two below, for the common case.
             return router_receiver_of(self.socket, config.frame_limit_bytes, recent_senders)
         receive = receiver_of(self.socket, config.frame_limit_bytes, config.zero_copy_receive)
-        if recent_senders is None and not is_named:
-            return receive
         return with_routing_id(self.socket, receive, recent_senders, is_named=is_named)
 
     def subscribe(self, topic: bytes) -> None:
@@ -194,7 +226,7 @@ class PatternSocket:
             return
         for address, event, value in self._monitor.events():
             # The value of ACCEPTED and DISCONNECTED is the connection's file descriptor.
-            for observer in (self._ignored_peers, self._stall_detector, self._loss_counter):
+            for observer in (self._duplicate_ids, self._stall_detector, self._loss_counter):
                 if observer is None:
                     continue
                 if event == zmq.Event.ACCEPTED:
@@ -251,8 +283,8 @@ class PatternSocket:
         """Do the periodic upkeep of the connections, and return the progress of large messages since the last call."""
         self._maintain_connections()
         if self._peer_meters is not None:
-            if self._ignored_peers is not None:
-                self._warn_of_duplicate_ids(self._ignored_peers, self._peer_meters.seen)
+            if self._duplicate_ids is not None:
+                self._duplicate_ids.check(self._peer_meters.seen)
             return list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
 
         # Without meters for a ROUTER's peers, all outgoing connections are reported together.
@@ -282,20 +314,6 @@ class PatternSocket:
             self._machine.count_lost(self.name, self._loss_counter.take_lost())
         if self._send_buffer is not None:
             self._flush_send_buffer(now, self._send_buffer)
-
-    def _warn_of_duplicate_ids(self, ignored: IgnoredPeers, recent_senders: dict[bytes, int]) -> None:
-        """Log a warning if some peer sends messages that the ROUTER never delivers."""
-        for routing_id, descriptor in recent_senders.items():
-            ignored.heard(descriptor, routing_id)
-        now = time.monotonic()
-        if now < self._warn_of_duplicate_ids_at:
-            return
-        has_ignored_peer = ignored.find(now, lambda descriptor: TrafficMeter(descriptor).read())
-        if has_ignored_peer:
-            self._warn_of_duplicate_ids_at = now + WARNING_INTERVAL_S
-            logger.warning(
-                "a peer of %s gets no replies, %s", ", ".join(endpoints_of(self.config.bind)), ROUTING_ID_ADVICE
-            )
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
@@ -362,3 +380,11 @@ class PatternSocket:
             return self._backlog.pop()
         self.receive = self._receive_from_socket
         return self.receive(flags)
+
+
+def _needs_stall_limit(config: SocketConfig) -> bool:
+    """Whether this socket must close accepted connections that *stall*, which means that their peer takes no data."""
+    listens_on_tcp = any(endpoint.startswith("tcp:") for endpoint in endpoints_of(config.bind))
+    has_user_timeout = zmq.TCP_MAXRT in (config.options or {})
+    # A SUB socket sends too little for a stall to matter.
+    return listens_on_tcp and config.kind != zmq.SUB and not has_user_timeout
