@@ -29,7 +29,7 @@ import msgspec
 from zmesh.functions.introspection.docstrings import parameter_descriptions
 from zmesh.serialization import graph
 from zmesh.serialization.constraints import Constraint
-from zmesh.serialization.declared import drop_undeclared, has_own_serializer
+from zmesh.serialization.declared import FieldReducer, has_own_serializer
 from zmesh.serialization.encoding import Reader, Writer
 from zmesh.serialization.graph import (
     TIME_EXAMPLES,
@@ -95,7 +95,7 @@ def arguments_schema(reader: Reader, defaults: dict[str, Any], docstring: str) -
         if field.name in defaults:
             # Show the default only if a caller could send it as JSON: encode it, and check that it loads again.
             with suppress(Mismatch, RecursionError):
-                default = drop_undeclared(field.type, defaults[field.name], dropped={})
+                default = FieldReducer(as_json=True).reduce(field.type, defaults[field.name])
                 decoded = Decoded(write(default, as_json=True), is_json=True)
                 Loader(decoded).load_whole(field.type, decoded.value)
                 properties[field.name]["default"] = decoded.value

@@ -93,6 +93,9 @@ def is_packed_array(value: object) -> bool:
     return type(value) is dict and type(value.get("data")) is ArrayBytes and value.keys() == _FIELDS
 
 
+# -- packing and reading -----------------------------------------------------------------------------------------------
+
+
 def check_sendable(array: Any) -> None:
     """Raise ``TypeError`` if the array cannot be serialized without loss."""
     if not _DTYPE.fullmatch(array.dtype.str):
@@ -112,21 +115,6 @@ def packed(array: Any) -> dict[str, Any]:
     return {"dtype": array.dtype.str, "shape": array.shape, "data": msgspec.msgpack.Ext(ARRAY_BYTES, flat.data)}
 
 
-def empty_rows(shape: Sequence[int]) -> int:
-    """The number of lists within the JSON of an array that has no items."""
-    # The running products count the lists at each depth: the shape (2, 3, 0) has 2 + 6 of them.
-    return sum(accumulate(shape, mul)) if 0 in shape else 0
-
-
-def surplus_rows(shape: Sequence[int]) -> int:
-    """Count the lists in an array's JSON beyond an allowance of four lists per item.
-
-    A shape such as ``(n, 1, 1, ...)`` wraps each item in one list per axis, which can turn 1 MiB into gigabytes.
-    """
-    *rows, items = accumulate(shape, mul, initial=1)
-    return max(0, sum(rows) - 4 * items) if items else 0
-
-
 def read_array(value: Any, scalar_type: Any = None) -> Any:
     """Convert a packed array or nested lists to an array of ``scalar_type``. Raises ``Mismatch``."""
     if isinstance(value, list):
@@ -142,8 +130,12 @@ def read_array(value: Any, scalar_type: Any = None) -> Any:
         raise Mismatch("", str(error)) from None
     if scalar_type is None or numpy.issubdtype(array.dtype, scalar_type):
         return array
+    return _cast_without_loss(array, scalar_type)
 
-    # The array has another item type than the declared one. Convert it, but only if nothing is lost.
+
+def _cast_without_loss(array: Any, scalar_type: Any) -> Any:
+    """Convert an array to another numeric type. Raises ``Mismatch`` if a value could change."""
+    numpy = sys.modules["numpy"]
     refusal = f"expected an array of {scalar_type.__name__}, got one of {array.dtype}"
     # ``sctypeDict`` has the concrete types, such as float32, but no families, such as ``numpy.floating``.
     is_number = scalar_type in numpy.sctypeDict.values() and numpy.dtype(scalar_type).kind in "iufc"
@@ -169,46 +161,7 @@ def layout_of(value: dict[str, Any]) -> tuple[str, list[int]]:
     return dtype, shape
 
 
-def as_lists(dtype: str, shape: list[int], data: memoryview) -> Any:
-    """Convert a packed array to nested lists without numpy. Return None unless it has numbers or strings."""
-    # A dtype such as "<f4" consists of the byte order, the kind, and the size of an item.
-    order = dtype[0].replace("|", "<")
-    items: list[Any]
-    try:
-        if dtype[1] == "U":
-            text = str(data, "utf-32-le" if order == "<" else "utf-32-be")
-            width = int(dtype[2:])
-            items = [text[first : first + width].rstrip("\0") for first in range(0, len(text), width)]
-        else:
-            items = [number for (number,) in struct.iter_unpack(order + _STRUCT_CODES[dtype[1:]], data)]
-    except (LookupError, ValueError, struct.error):
-        return None
-    if len(items) != math.prod(shape):
-        return None
-    # Group the flat items into rows, beginning with the innermost axis.
-    for axis in reversed(range(len(shape))):
-        size = shape[axis]
-        items = [items[row * size : (row + 1) * size] for row in range(math.prod(shape[:axis]))]
-    # The outermost axis has left a single row, which is the whole array.
-    return items[0]
-
-
-def is_exact_as_float(number: int, *, is_json: bool) -> bool:
-    """Whether an integer can be read as a float without loss.
-
-    JavaScript writes a large float as its shortest digits, followed by zeros. In JSON, such an integer is accepted too.
-    """
-    try:
-        rounded = float(number)
-    except OverflowError:
-        return False
-    if rounded == number:
-        return True
-    if not is_json:
-        return False
-    import decimal
-
-    return decimal.Decimal(repr(rounded)) == number
+# -- from nested lists to an array -------------------------------------------------------------------------------------
 
 
 def _from_lists(lists: list[Any], scalar_type: Any) -> Any:
@@ -301,3 +254,66 @@ def _check_floats(items: list[Any], array: Any, *, has_integers: bool) -> None:
             # JavaScript's way to write a large float is accepted: see ``is_exact_as_float``.
             if number != decimal.Decimal(str(array[index].real)):
                 raise ValueError(f"the integer {number} would lose digits")
+
+
+def is_exact_as_float(number: int, *, is_json: bool) -> bool:
+    """Whether an integer can be read as a float without loss.
+
+    JavaScript writes a large float as its shortest digits, followed by zeros. In JSON, such an integer is accepted too.
+    """
+    try:
+        rounded = float(number)
+    except OverflowError:
+        return False
+    if rounded == number:
+        return True
+    if not is_json:
+        return False
+    import decimal
+
+    return decimal.Decimal(repr(rounded)) == number
+
+
+# -- from a packed array to JSON ---------------------------------------------------------------------------------------
+
+
+def as_lists(dtype: str, shape: list[int], data: memoryview) -> Any:
+    """Convert a packed array to nested lists without numpy. Return None unless it has numbers or strings."""
+    # A dtype such as "<f4" consists of the byte order, the kind, and the size of an item.
+    order = dtype[0].replace("|", "<")
+    items: list[Any]
+    try:
+        if dtype[1] == "U":
+            text = str(data, "utf-32-le" if order == "<" else "utf-32-be")
+            width = int(dtype[2:])
+            items = [text[first : first + width].rstrip("\0") for first in range(0, len(text), width)]
+        else:
+            items = [number for (number,) in struct.iter_unpack(order + _STRUCT_CODES[dtype[1:]], data)]
+    except (LookupError, ValueError, struct.error):
+        return None
+    if len(items) != math.prod(shape):
+        return None
+    # Group the flat items into rows, beginning with the innermost axis. For the shape (2, 2), [a, b, c, d] becomes
+    # [[a, b], [c, d]], and then [[[a, b], [c, d]]].
+    for axis in reversed(range(len(shape))):
+        size = shape[axis]
+        row_count = math.prod(shape[:axis])
+        items = [items[row * size : (row + 1) * size] for row in range(row_count)]
+    # The outermost axis has left a single row, which is the whole array.
+    return items[0]
+
+
+def empty_rows(shape: Sequence[int]) -> int:
+    """The number of lists within the JSON of an array that has no items."""
+    # The running products count the lists at each depth: the shape (2, 3, 0) has 2 + 6 of them.
+    return sum(accumulate(shape, mul)) if 0 in shape else 0
+
+
+def surplus_rows(shape: Sequence[int]) -> int:
+    """Count the lists in an array's JSON beyond an allowance of four lists per item.
+
+    A shape such as ``(n, 1, 1, ...)`` wraps each item in one list per axis, which can turn 1 MiB into gigabytes.
+    """
+    # The shape (5, 1, 1) has 1 + 5 + 5 lists, and 5 items.
+    *lists_per_depth, items = accumulate(shape, mul, initial=1)
+    return max(0, sum(lists_per_depth) - 4 * items) if items else 0

@@ -38,6 +38,9 @@ _MAIN_MODULES: Final = ("__main__", "__mp_main__")
 Members = Iterable[list[str]]
 
 
+# -- names -------------------------------------------------------------------------------------------------------------
+
+
 def full_name(cls: type) -> str:
     cls = generic_origin(cls)
     return f"{cls.__module__}:{cls.__qualname__}"
@@ -81,6 +84,9 @@ def has_name(cls: type, name: str) -> bool:
     return short_name in (cls.__name__, generic_origin(cls).__name__)
 
 
+# -- the class that a name selects -------------------------------------------------------------------------------------
+
+
 def family(base: type) -> list[type]:
     """Return a class and its loaded subclasses, at any depth."""
     found = [base]
@@ -97,10 +103,8 @@ def family(base: type) -> list[type]:
 def nearest_loaded(declared: type, names: Iterable[str]) -> tuple[type, int] | None:
     """Choose the class to build for a received lineage. Returns the class and its index in ``names``, or None.
 
-    The choice is the first name that stands for the declared class, or for one of its loaded subclasses.
-
-    A name normally has to match with its module. The module is ignored in two cases: if either side defines the class
-    in its main script, and if the sender has the declared class itself in another module.
+    The choice is the first name that stands for the declared class, or for one of its loaded subclasses. For
+    ``["zoo:Puppy", "zoo:Dog", "zoo:Animal"]``, a receiver that has ``Dog`` but not ``Puppy`` gets ``(Dog, 1)``.
     """
     names = list(names)
     declared = generic_origin(declared)
@@ -108,23 +112,15 @@ def nearest_loaded(declared: type, names: Iterable[str]) -> tuple[type, int] | N
     # behind. The later one wins, except over the declared class.
     loaded = {full_name(cls): generic_origin(cls) for cls in family(declared)}
     loaded[full_name(declared)] = declared
+    # The sender may have ``zoo:Animal`` where the receiver has ``pets:Animal``. Then modules cannot be compared.
     declared_has_moved = full_name(declared) not in names and not is_framework_base(declared)
 
     for position, name in enumerate(names):
         if name in loaded:
             return loaded[name], position
-
-        # There is no exact match, so look for a class with the same name in another module.
-        module, _, qualified_name = name.rpartition(":")
-        if module:
-            candidates = [cls for cls in loaded.values() if cls.__qualname__ == qualified_name]
-        else:
-            candidates = [cls for cls in loaded.values() if cls.__name__ == qualified_name]
-        accepts_any_module = declared_has_moved or module in _MAIN_MODULES
-        if not accepts_any_module:
-            candidates = [cls for cls in candidates if cls.__module__ in _MAIN_MODULES]
-        if len(candidates) == 1:
-            return candidates[0], position
+        namesakes = _namesakes(name, loaded.values(), in_any_module=declared_has_moved)
+        if len(namesakes) == 1:
+            return namesakes[0], position
         if declared_has_moved and has_name(declared, name):
             return declared, position
 
@@ -132,6 +128,22 @@ def nearest_loaded(declared: type, names: Iterable[str]) -> tuple[type, int] | N
     if names and is_framework_base(declared):
         return declared, len(names)
     return None
+
+
+def _namesakes(name: str, loaded: Iterable[type], *, in_any_module: bool) -> list[type]:
+    """Return the classes that ``name`` may stand for, although their modules differ from the named one.
+
+    Without ``in_any_module``, either side must define the class in its main script, because one process may run
+    ``zoo.py`` as ``__main__`` while another imports it as ``zoo``.
+    """
+    module, _, class_name = name.rpartition(":")
+    if module:
+        namesakes = [cls for cls in loaded if cls.__qualname__ == class_name]
+    else:
+        namesakes = [cls for cls in loaded if cls.__name__ == class_name]
+    if in_any_module or module in _MAIN_MODULES:
+        return namesakes
+    return [cls for cls in namesakes if cls.__module__ in _MAIN_MODULES]
 
 
 def is_other_member(declared: type, names: list[str], members: Members) -> bool:
@@ -160,6 +172,9 @@ def record_of(cls: Any, declared: Record | None = None) -> Record | None:
     return kind.core if kind is not None and isinstance(kind.core, Record) else None
 
 
+# -- warnings ----------------------------------------------------------------------------------------------------------
+
+
 def describe_loss(name: str, arrives_as: type, dropped: Iterable[object], reason: str | None = None) -> str:
     """Return the warning for an instance that loses its class. The default reason is that the class is not loaded."""
     fields = ", ".join(sorted(map(shown, dropped))[:MAX_SHOWN_FIELDS])
@@ -183,6 +198,9 @@ def warn_of_undeclared_attributes(value: object) -> None:
     dropped = attributes.keys() - set(field_names(cls) or ())
     if dropped:
         warn_once(describe_loss(full_name(cls), cls, dropped, "they are only attributes. Declare them as fields"))
+
+
+# -- twins -------------------------------------------------------------------------------------------------------------
 
 
 def are_twins(one: Record, other: Record) -> bool:

@@ -4,37 +4,28 @@ A caller that gets JSON, or that uses the gateway, has only the schema. What a s
 must not reach that caller.
 
 For example, if a function is annotated to return ``User`` and returns a ``StoredUser``, only the fields of ``User`` are
-sent. ``has_only_declared_fields`` is the fast check that nothing needs to be dropped, and ``drop_undeclared`` does
+sent. ``has_only_declared_fields`` is the fast check that nothing needs to be dropped, and ``reduce_to_declared`` does
 the reduction.
 
-A declared type is a graph of the nodes in ``graph.py``:
-
-- A ``Record`` is a class with fields. If it is a pydantic model, it is called a *model*.
-- ``Alternatives`` is a union, ``Container`` a collection such as a list, and ``FixedTuple`` a tuple of fixed length.
-- A ``Wrapper`` is an alias or metadata around an ``inner`` type. A type's ``core`` is what remains without wrappers.
-- ``Delegated`` is a wrapper that pydantic validates and serializes, through its ``adapter``.
-
-A node's ``traits`` say what occurs anywhere within it, such as ``RECORDS``.
+A declared type is a graph of the nodes in ``graph.py``. A ``Record`` is any class with fields, whereas a *model* is one
+of pydantic's. A node's ``traits`` say what occurs anywhere within it, and its ``core`` lacks aliases and metadata.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
-from functools import partial
 from itertools import chain
 from typing import Any
 
+import msgspec
+
 from zmesh.serialization import graph, wire
-from zmesh.serialization.classes import is_framework_base
+from zmesh.serialization.classes import describe_loss, full_name, is_framework_base
 from zmesh.serialization.graph import Alternatives, Container, Delegated, FixedTuple, Flavor, Record, Type, Wrapper
-from zmesh.serialization.mismatch import Mismatch
+from zmesh.serialization.mismatch import Mismatch, warn_once
 from zmesh.serialization.sending import COLLECTIONS, as_data, custom_fields, has_serializer, with_parts
 from zmesh.serialization.unions import member_to_encode, members_to_try
-
-# The names of the fields that were left out, by the class of the value and the declared class.
-Dropped = dict[tuple[type, type], set[Any]]
-
 
 # -- checking ----------------------------------------------------------------------------------------------------------
 
@@ -69,43 +60,160 @@ def _all_match_exactly(core: Type, values: Collection[Any]) -> bool:
     return classes <= {getattr(core, "cls", dict)}
 
 
-# -- reducing a value of any type --------------------------------------------------------------------------------------
+# -- reducing ----------------------------------------------------------------------------------------------------------
 
 
-def drop_undeclared(declared: Type, value: Any, dropped: Dropped, as_json: bool = True) -> Any:
-    """Return the value with only its declared fields. The names of the other fields are added to ``dropped``.
+def reduce_to_declared(node: Type, value: object, *, as_json: bool = True, warns: bool = True) -> Any:
+    """The value with only its declared fields. One warning for each class names the fields that are dropped."""
+    reducer = FieldReducer(as_json)
+    reduced = reducer.reduce(node, value)
+    for (cls, declared_cls), fields in reducer.dropped.items():
+        if fields and warns:
+            name = "dict" if cls is dict else full_name(cls)
+            reason = "JSON and the gateway's replies have only the declared fields. Declare these to keep them"
+            warn_once(describe_loss(name, declared_cls, fields, reason))
+    return reduced
 
-    Wherever a type has its own pydantic serializer, the result has that serializer's output. With ``as_json``, the
-    result will be encoded as JSON, so pydantic writes in its JSON mode. Otherwise it will be encoded as MessagePack.
-    """
-    if graph.PYDANTIC not in declared.traits and graph.RECORDS not in declared.traits:
+
+class FieldReducer(msgspec.Struct):
+    """Walks one value along its declared type, and leaves out the undeclared fields. The value is not modified."""
+
+    # Whether the result will be encoded as JSON or as MessagePack. pydantic has a mode for each.
+    as_json: bool
+    # The names of the fields that were left out, by the class of the value and the declared class.
+    dropped: dict[tuple[type, type], set[Any]] = msgspec.field(default_factory=dict)
+
+    def reduce(self, declared: Type, value: Any) -> Any:
+        """Return the value with only its declared fields, or the output of the type's own pydantic serializer."""
+        if graph.PYDANTIC not in declared.traits and graph.RECORDS not in declared.traits:
+            return value
+        if isinstance(declared, Delegated) and has_own_serializer(declared) and graph.is_instance(declared, value):
+            # pydantic cannot write some values, such as arrays. Those are reduced part by part below.
+            with suppress(ValueError):
+                if self.as_json:
+                    return declared.adapter.dump_python(value, mode="json", by_alias=True)
+                if isinstance(declared.inner, Record):
+                    return declared.adapter.dump_python(value, round_trip=True)
+
+        if isinstance(declared, Wrapper):
+            return self.reduce(declared.inner, value)
+        if isinstance(declared, Alternatives):
+            member = member_to_encode(declared, value) or _member_by_shape(declared, value)
+            return value if member is None else self.reduce(member, value)
+        if isinstance(declared, Record):
+            return self._reduce_record(declared, value)
+
+        # Any collection may stand for a sequence, such as a tuple for a declared list.
+        is_collection = isinstance(value, COLLECTIONS)
+        if isinstance(declared, FixedTuple):
+            is_sequence = is_collection and len(value) == len(declared.items)
+        else:
+            is_sequence = is_collection and isinstance(declared, Container)
+        if not (is_sequence or declared.is_class_of(value)):
+            return value
+        return with_parts(declared, value, self.reduce)
+
+    def _reduce_record(self, declared: Record, value: Any) -> Any:
+        """Reduce a value whose declared type has fields."""
+        if is_framework_base(declared.cls):
+            # A base such as ``BaseModel`` declares nothing, so it is treated like ``Any``.
+            return value
+        if declared.flavor is Flavor.MODEL and declared.is_class_of(value):
+            return value if type(value) is declared.cls else self._reduce_model(declared, value)
+        if type(value) is declared.cls:
+            return with_parts(declared, value, self.reduce)
+
+        # The value has another class than the declared one, so reduce its encoded form.
+        data = _as_dict_or_list(value, self.as_json)
+        if declared.is_root:
+            # A pydantic ``RootModel`` is encoded as its only field.
+            return self.reduce(declared.fields[0].type, data)
+        if declared.is_array and type(data) is list:
+            return self._reduce_array(declared, type(value), data)
+        if type(data) is dict:
+            return self._reduce_map(declared, type(value), data)
         return value
-    if isinstance(declared, Delegated) and has_own_serializer(declared) and graph.is_instance(declared, value):
-        # Two kinds of values are converted part by part below instead: those that pydantic cannot write, such as
-        # arrays, and those for MessagePack whose type has no fields.
-        with suppress(ValueError):
-            if as_json:
-                return declared.adapter.dump_python(value, mode="json", by_alias=True)
-            if isinstance(declared.inner, Record):
-                return declared.adapter.dump_python(value, round_trip=True)
 
-    if isinstance(declared, Wrapper):
-        return drop_undeclared(declared.inner, value, dropped, as_json)
-    if isinstance(declared, Alternatives):
-        member = member_to_encode(declared, value) or _member_by_shape(declared, value)
-        return value if member is None else drop_undeclared(member, value, dropped, as_json)
-    if isinstance(declared, Record):
-        return _reduce_record(declared, value, dropped, as_json)
+    def _reduce_array(self, declared: Record, value_class: type, data: list[Any]) -> list[Any]:
+        """Drop the undeclared items of a value whose fields are encoded by position, as those of a named tuple are."""
+        declared_names = {field.name for field in declared.fields}
+        self.dropped[value_class, declared.cls] = set(wire.field_names(value_class) or ()) - declared_names
+        # The *tag*, which names a msgspec struct's class, comes first. ``map`` stops after the last declared field.
+        start = 0 if declared.tag is None else 1
+        return [*data[:start], *map(self.reduce, declared.parts(), data[start:])]
 
-    # Any collection may stand for a sequence, such as a tuple for a declared list.
-    is_collection = isinstance(value, COLLECTIONS)
-    if isinstance(declared, FixedTuple):
-        is_sequence = is_collection and len(value) == len(declared.items)
-    else:
-        is_sequence = is_collection and isinstance(declared, Container)
-    if not (is_sequence or declared.is_class_of(value)):
-        return value
-    return with_parts(declared, value, partial(drop_undeclared, dropped=dropped, as_json=as_json))
+    def _reduce_map(self, declared: Record, value_class: type, data: dict[Any, Any]) -> dict[Any, Any]:
+        """Drop the keys of ``data`` that ``declared`` does not declare."""
+        # Find the type of each declared key. A field may appear under its name, or under one of pydantic's aliases.
+        model_fields = getattr(declared.cls, "model_fields", {})
+        type_by_key: dict[Any, Type] = {}
+        lacks_required_field = False
+        for field in declared.fields:
+            alias = getattr(model_fields.get(field.name), "serialization_alias", None)
+            validation_aliases = (path[0] for path in field.aliases)
+            keys = data.keys() & {field.key, alias, *validation_aliases}
+            type_by_key |= dict.fromkeys(keys, field.type)
+            if field.is_required and not keys:
+                lacks_required_field = True
+
+        # Nothing is dropped from a value that does not match the type at all, nor under ``extra="allow"``.
+        is_unrelated = lacks_required_field and declared.cls not in value_class.__mro__
+        keeps_all = is_unrelated or declared.keeps_unknown
+        # The tag and a model's computed fields are part of the schema too.
+        computed = getattr(declared.cls, "model_computed_fields", {})
+        tag_and_computed_keys = {declared.tag_field, *computed, *(info.alias for info in computed.values())}
+        kept = [key for key in data if keeps_all or key in type_by_key or key in tag_and_computed_keys]
+        self.dropped.setdefault((value_class, declared.cls), set()).update(data.keys() - kept)
+
+        reduced = {}
+        for key in kept:
+            if key in type_by_key:
+                reduced[key] = self.reduce(type_by_key[key], data[key])
+            else:
+                reduced[key] = data[key]
+        return reduced
+
+    def _reduce_model(self, declared: Record, model: Any) -> Any:
+        """Write an instance of a model's subclass as the declared model.
+
+        Suppose that ``StoredUser`` extends ``User(name, email)``: it adds ``password``, and masks ``email``.
+
+        - ``name`` is written by the serializer of ``User``.
+        - ``password`` is *undeclared*, and is dropped.
+        - ``email`` is *overridden*. The serializer of ``User`` would reveal it, so ``StoredUser`` writes it afterwards.
+        """
+        value_class: Any = type(model)
+        overridden = (custom_fields(value_class) - custom_fields(declared.cls)) & declared.cls.model_fields.keys()
+        undeclared = set(value_class.model_fields)
+        if not declared.keeps_unknown:
+            undeclared.update(model.model_extra or ())
+        undeclared -= declared.written_keys
+        # A field that the declared model has, but does not write under its name, is not reported as dropped.
+        self.dropped.setdefault((value_class, declared.cls), set()).update(
+            undeclared - declared.cls.model_fields.keys()
+        )
+
+        by_alias = self.as_json or not wire.validates_by_name()
+        options = {"by_alias": by_alias, "warnings": False, "exclude": set(overridden | undeclared) or None}
+        serializer = declared.cls.__pydantic_serializer__
+        try:
+            data = serializer.to_python(
+                model, mode="json" if self.as_json else "python", round_trip=not self.as_json, **options
+            )
+        except ValueError:
+            # pydantic's JSON mode fails for some fields, such as arrays.
+            data = serializer.to_python(model, round_trip=True, **options)
+        if overridden:
+            return self._add_overridden_fields(declared, model, data, overridden)
+        return data
+
+    def _add_overridden_fields(self, declared: Record, model: Any, data: Any, overridden: Collection[str]) -> Any:
+        """Return ``data`` plus the fields in ``overridden``, as the model's own class writes them."""
+        dump: Any = wire.dump_model_as_json if self.as_json else wire.dump_model
+        from_subclass = dump(model, include=set(overridden))
+        if type(data) is dict and type(from_subclass) is dict:
+            return data | self._reduce_map(declared, type(model), from_subclass)
+        return data
 
 
 def has_own_serializer(declared: Type) -> bool:
@@ -140,114 +248,3 @@ def _as_dict_or_list(value: Any, as_json: bool = True) -> Any:
     if isinstance(value, COLLECTIONS):
         return list(value)
     return value if wire.field_names(type(value)) is None else as_data(value, {})
-
-
-# -- reducing a value with fields --------------------------------------------------------------------------------------
-
-
-def _reduce_record(declared: Record, value: Any, dropped: Dropped, as_json: bool) -> Any:
-    """Reduce a value whose declared type has fields. The names of omitted fields are added to ``dropped``."""
-    if is_framework_base(declared.cls):
-        # A base such as ``BaseModel`` declares nothing, so it is treated like ``Any``.
-        return value
-    if declared.flavor is Flavor.MODEL and declared.is_class_of(value):
-        return value if type(value) is declared.cls else _reduce_model(declared, value, dropped, as_json)
-    convert = partial(drop_undeclared, dropped=dropped, as_json=as_json)
-    if type(value) is declared.cls:
-        return with_parts(declared, value, convert)
-
-    # The value has another class than the declared one, so reduce its encoded form.
-    data = _as_dict_or_list(value, as_json)
-    if declared.is_root:
-        # A pydantic ``RootModel`` is encoded as its only field.
-        return convert(declared.fields[0].type, data)
-    if declared.is_array and type(data) is list:
-        return _reduce_array(declared, type(value), data, dropped, convert)
-    if type(data) is dict:
-        return _reduce_map(declared, type(value), data, dropped, as_json)
-    return value
-
-
-def _reduce_array(
-    declared: Record, value_class: type, data: list[Any], dropped: Dropped, convert: Callable[[Type, Any], Any]
-) -> list[Any]:
-    """Drop the undeclared items of a value whose fields are encoded by position, as those of a named tuple are."""
-    declared_names = {field.name for field in declared.fields}
-    dropped[value_class, declared.cls] = set(wire.field_names(value_class) or ()) - declared_names
-    # The *tag*, which names a msgspec struct's class, comes first. ``map`` stops after the last declared field.
-    start = 0 if declared.tag is None else 1
-    return [*data[:start], *map(convert, declared.parts(), data[start:])]
-
-
-def _reduce_map(
-    declared: Record, value_class: type, data: dict[Any, Any], dropped: Dropped, as_json: bool
-) -> dict[Any, Any]:
-    """Drop the keys of ``data`` that ``declared`` does not declare.
-
-    A value of an unrelated class that lacks a required field does not match ``declared`` at all, and keeps all its
-    keys.
-    """
-    # Find the type of each declared key. A field may appear under its name, or under one of pydantic's aliases.
-    model_fields = getattr(declared.cls, "model_fields", {})
-    type_by_key: dict[Any, Type] = {}
-    keeps_unknown = declared.keeps_unknown  # This is true for a model with ``extra="allow"``.
-    for field in declared.fields:
-        alias = getattr(model_fields.get(field.name), "serialization_alias", None)
-        validation_aliases = (path[0] for path in field.aliases)
-        keys = data.keys() & {field.key, alias, *validation_aliases}
-        type_by_key |= dict.fromkeys(keys, field.type)
-        is_missing = field.is_required and not keys
-        if is_missing and declared.cls not in value_class.__mro__:
-            keeps_unknown = True
-
-    # The tag and a model's computed fields are part of the schema too.
-    computed = getattr(declared.cls, "model_computed_fields", {})
-    tag_and_computed_keys = {declared.tag_field, *computed, *(info.alias for info in computed.values())}
-    kept = [key for key in data if keeps_unknown or key in type_by_key or key in tag_and_computed_keys]
-    dropped.setdefault((value_class, declared.cls), set()).update(data.keys() - kept)
-
-    reduced = {}
-    for key in kept:
-        if key in type_by_key:
-            reduced[key] = drop_undeclared(type_by_key[key], data[key], dropped, as_json)
-        else:
-            reduced[key] = data[key]
-    return reduced
-
-
-def _reduce_model(declared: Record, model: Any, dropped: Dropped, as_json: bool) -> Any:
-    """Write an instance of a model's subclass as the declared model. Fields that the subclass masks stay masked."""
-    value_class: Any = type(model)
-    # The subclass excludes these declared fields, or has its own serializers for them. The declared model's serializer
-    # would reveal them, so they are left out at first, and the subclass writes them at the end.
-    overridden = (custom_fields(value_class) - custom_fields(declared.cls)) & declared.cls.model_fields.keys()
-    undeclared = set(value_class.model_fields)
-    if not declared.keeps_unknown:
-        undeclared.update(model.model_extra or ())
-    undeclared -= declared.written_keys
-    # ``written_keys`` are the keys that the declared model sends. Its own fields are never reported as dropped, even if
-    # their names are not among those keys.
-    dropped.setdefault((value_class, declared.cls), set()).update(undeclared - declared.cls.model_fields.keys())
-
-    by_alias = as_json or not wire.validates_by_name()
-    options = {"by_alias": by_alias, "warnings": False, "exclude": set(overridden | undeclared) or None}
-    serializer = declared.cls.__pydantic_serializer__
-    try:
-        data = serializer.to_python(model, mode="json" if as_json else "python", round_trip=not as_json, **options)
-    except ValueError:
-        # pydantic's JSON mode fails for some fields, such as arrays.
-        data = serializer.to_python(model, round_trip=True, **options)
-    if overridden:
-        return _add_overridden_fields(declared, model, data, overridden, dropped, as_json)
-    return data
-
-
-def _add_overridden_fields(
-    declared: Record, model: Any, data: Any, overridden: Collection[str], dropped: Dropped, as_json: bool
-) -> Any:
-    """Return ``data`` plus the fields in ``overridden``, as the model's own class writes them."""
-    dump: Any = wire.dump_model_as_json if as_json else wire.dump_model
-    from_subclass = dump(model, include=set(overridden))
-    if type(data) is dict and type(from_subclass) is dict:
-        return data | _reduce_map(declared, type(model), from_subclass, dropped, as_json)
-    return data

@@ -13,10 +13,8 @@ all JSON, and to MessagePack that passes through the gateway (see ``declared.py`
 
 Nothing is pickled. A receiver builds only the classes that its annotations name, and their loaded subclasses.
 
-``reader_of`` turns an annotation into a ``Type``, a node of the graph of types. A type's ``core`` is the type without
-aliases and metadata. A ``Record`` is a class with fields or a ``TypedDict``, and ``Alternatives`` is a union. Two
-members of a union are *twins* if they are encoded alike. The bare function ``write`` is that of ``wire.py``, which
-encodes without a type.
+``reader_of`` returns the reader of an annotation, and ``Reader.writer`` is its writer. Both follow a ``Type``, which is
+the resolved annotation (``graph.py``).
 """
 
 from __future__ import annotations
@@ -39,6 +37,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, UsageError
 from zmesh.serialization import checks, classes, declared, graph, loading, sending, wire
 from zmesh.serialization.arrays import ARRAY_BYTES, ArrayBytes
+from zmesh.serialization.declared import reduce_to_declared
 from zmesh.serialization.graph import ARGUMENTS_MODULE, Flavor, Record, Type
 from zmesh.serialization.loading import Loader
 from zmesh.serialization.mismatch import MISSING, UNKNOWN, Mismatch, name_of, warn_once
@@ -82,7 +81,7 @@ EXPLAINED_BYTES: Final = 1024 * 1024
 UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError)
 # Shared state has no label for its encoding, so a packed value is stored with this prefix. It is a map that wraps a
 # value, cut off before that value (None takes one byte). So ``zmesh.unpack`` reads prefixed values too.
-PACKED_MARK: Final = write({wire.CLASS_KEY: [], wire.VALUE_KEY: None})[:-1]
+PACKED_MARK: Final = wire.write({wire.CLASS_KEY: [], wire.VALUE_KEY: None})[:-1]
 
 _JSON: Final = Encoding.JSON  # An attribute of an enumeration is slow to look up.
 # These patterns parse msgspec's errors, which end with the path of the wrong value.
@@ -133,10 +132,26 @@ def unpack(payload: Payload, kind: object = Any) -> Any:
         value = reader.read(payload, as_json=has_json)
     except Mismatch as error:
         raise UsageError(f"cannot deserialize this payload as {name_of(kind)}: {error}") from None
+    # Twins are members of a union that are encoded alike, so only a class name tells them apart.
     may_have_guessed = bool(reader.twins) and not has_json
     if may_have_guessed and not wire.may_contain(payload, wire.CLASS_MARK):
         warn_of_guesses(reader, value, "send it with pack(value, {0} | {1})")
     return value
+
+
+def reader_of(annotation: Any) -> Reader:
+    """The reader of an annotation. Raises ``Mismatch`` for a type that cannot be received."""
+    try:
+        return _cached_reader(annotation, "" if isinstance(annotation, type) else repr(annotation))
+    except TypeError:
+        # The annotation is not hashable, so its reader cannot be cached.
+        return Reader(resolve(annotation))
+
+
+@lru_cache(CACHED_TYPES)
+def _cached_reader(annotation: Any, _spelling: str) -> Reader:
+    """Create a reader. ``_spelling`` keeps ``A | B`` apart from ``B | A``, which is equal but decodes differently."""
+    return Reader(resolve(annotation))
 
 
 def decode_payload(payload: Payload, encoding: int, reader: Reader) -> Any:
@@ -149,28 +164,18 @@ def decode_payload(payload: Payload, encoding: int, reader: Reader) -> Any:
     if encoding:
         return reader.read(payload, as_json=encoding == _JSON)
 
-    # Bytes and text are wrapped in MessagePack with ``write``, so that the reader can check their constraints.
+    # Bytes and text are wrapped in MessagePack, so that the reader can check their constraints.
     annotation = reader.type.core.annotation
     if annotation in (Any, object, bytes):
-        return reader.read(write(payload))
+        return reader.read(wire.write(payload))
     has_json = annotation is not str and len(payload) > 1 and is_json(payload)
     has_declared_only_header = len(payload) > 0 and payload[0] in (wire.DECLARED_ONLY, wire.DECLARED_ONLY_ARRAY)
     try:
         return reader.read(payload, as_json=has_json, declared_only=has_declared_only_header)
     except Mismatch:
         with suppress(Mismatch, UnicodeDecodeError):
-            return reader.read(write(str(payload, "utf-8")))
+            return reader.read(wire.write(str(payload, "utf-8")))
         raise
-
-
-def payload_as_json(payload: Payload, encoding: int) -> bytes:
-    """Convert a message's payload to the JSON that a function would return, in one line. Raises ``Mismatch``.
-
-    Opaque bytes become a base64 string, like any other ``bytes`` value.
-    """
-    if encoding:
-        return as_json(bytes(payload), is_json=encoding == _JSON)
-    return write(payload, as_json=True)
 
 
 def message_writer(reader: Reader, *, as_json: bool) -> Callable[[Any], bytes]:
@@ -178,18 +183,6 @@ def message_writer(reader: Reader, *, as_json: bool) -> Callable[[Any], bytes]:
     if as_json:
         return reader.writer.write_declared
     return reader.writer.write if graph.RECORDS in reader.type.traits else sending.write_with_likely_names
-
-
-def reduce_to_declared(node: Type, value: object, *, as_json: bool = True, warns: bool = True) -> Any:
-    """The value with only its declared fields. One warning for each class names the fields that are dropped."""
-    dropped: declared.Dropped = {}
-    reduced = declared.drop_undeclared(node, value, dropped, as_json)
-    for (cls, declared_cls), fields in dropped.items():
-        if fields and warns:
-            name = "dict" if cls is dict else classes.full_name(cls)
-            reason = "JSON and the gateway's replies have only the declared fields. Declare these to keep them"
-            warn_once(classes.describe_loss(name, declared_cls, fields, reason))
-    return reduced
 
 
 def warn_of_guesses(reader: Reader, value: object, advice: str) -> None:
@@ -207,6 +200,9 @@ def warn_of_guesses(reader: Reader, value: object, advice: str) -> None:
                 )
 
 
+# -- writing -----------------------------------------------------------------------------------------------------------
+
+
 class Writer:
     """Encodes values of one type, so that they arrive with their classes. Any thread may use it.
 
@@ -220,72 +216,71 @@ class Writer:
         types = graph.all_types(node)
         records = [part for part in types if isinstance(part, Record) and part.flavor is not Flavor.TYPED_DICT]
         self._classes = [graph.generic_origin(part.cls) for part in records]
-        # A subclass can be defined at any time, so each value needs this check. For one class, it is a single C call.
-        self._find_subclass: Callable[[], object] = lambda: any(map(type.__subclasses__, self._classes))
+        # A subclass can be defined at any time, so this function is called for each value.
+        self._has_subclasses: Callable[[], object]
         if len(self._classes) == 1:
-            self._find_subclass = partial(type.__subclasses__, self._classes[0])
+            # A single C call is enough here. Its list is used as a truth value.
+            self._has_subclasses = partial(type.__subclasses__, self._classes[0])
+        else:
+            self._has_subclasses = lambda: any(map(type.__subclasses__, self._classes))
 
         self._has_typed_dicts = any(
             isinstance(part, Record) and part.flavor is Flavor.TYPED_DICT and part.cls is not dict for part in types
         )
         self._has_serializers = any(map(declared.has_own_serializer, _outside_models(node)))
         has_times = bool(node.traits & {graph.TIMES, graph.UNTYPED})
-        self._encode = wire.write_msgpack if has_times else wire.write_in_utc
+        self._write_as_it_is = wire.write_msgpack if has_times else wire.write_in_utc
         # This is true if the type has a union in which two members can be encoded alike.
-        self._has_overlaps = graph.OVERLAPS in node.traits
+        self._has_ambiguous_union = graph.OVERLAPS in node.traits
         # A time of day is written as a string, which would round a UTC offset with seconds. ``write`` refuses those.
         self._has_times_of_day = any(isinstance(part, graph.Scalar) and part.cls is datetime.time for part in types)
 
-        may_need_class_names = graph.RECORDS in node.traits or self._has_overlaps
         # The hot path calls this function to write MessagePack. It raises ``Mismatch`` or ``UNWRITABLE``. After a
         # failure, call ``write`` to get a helpful error.
-        self.quickly: Callable[[Any], bytes] = self._write_with_class_names if may_need_class_names else self._encode
+        self.quickly: Callable[[Any], bytes]
         if self._has_times_of_day:
             self.quickly = self.write
+        elif graph.RECORDS in node.traits or self._has_ambiguous_union:
+            self.quickly = self._write_with_class_names
+        else:
+            self.quickly = self._write_as_it_is
 
     def write(self, value: object, as_json: bool = False, *, declared_only: bool = False, warns: bool = True) -> bytes:
         """Encode a value. Raises ``Mismatch``. Pass ``warns=False`` for JSON that is discarded if it lacks a field."""
         try:
-            if not as_json:
+            if as_json:
+                data = self.write_declared(value, warns=warns)
+                # msgspec writes NaN and infinite floats as null.
+                if b"null" in data:
+                    checks.check_finite(self._type, value)
+            else:
                 data = self._write_msgpack(value)
                 if declared_only and graph.RECORDS in self._type.traits:
                     data = self._without_undeclared(value, data)
                 if self._has_times_of_day:
                     wire.check_offsets(value)
-                return data
-            data = self.write_declared(value, warns=warns)
-            # msgspec writes NaN and infinite floats as null.
-            if b"null" in data:
-                checks.check_finite(self._type, value)
         except RecursionError:
             raise Mismatch("", "the value is nested too deeply, or contains itself") from None
         return data
-
-    def has_untyped_json(self, value: object) -> bool:
-        """Whether it is certain that the type has no influence on the JSON of this value."""
-        return type(value) in (type(None), bool, int, str) and not (self._has_serializers or self._has_overlaps)
-
-    def may_name_classes(self) -> bool:
-        """Whether an instance might arrive as another class unless its class is named."""
-        return bool(self._classes) and (self._has_overlaps or bool(self._find_subclass()))
-
-    def _write_with_class_names(self, value: object) -> bytes:
-        """Encode a value as MessagePack, with class names only where the receiver needs them."""
-        if not (self._has_overlaps or self._find_subclass()):
-            data = self._encode(value)
-            if not self._has_typed_dicts or declared.has_only_declared_fields(self._type, value):
-                return data
-        named = sending.with_class_names(self._type, value)
-        # A subclass may have datetimes, even if the declared type has none.
-        return self._encode(value) if named is value else wire.write_msgpack(named)
 
     def _write_msgpack(self, value: object) -> bytes:
         try:
             return self._write_with_class_names(value)
         except UNWRITABLE as error:
             # For most values, the untyped writer raises a more helpful error.
-            write(value)
+            wire.write(value)
             raise Mismatch("", str(error)) from None
+
+    def _write_with_class_names(self, value: object) -> bytes:
+        """Encode a value as MessagePack, with class names only where the receiver needs them."""
+        if not (self._has_ambiguous_union or self._has_subclasses()):
+            data = self._write_as_it_is(value)
+            # No class needs a name. But the extra keys of a ``TypedDict`` arrive only if the payload lists them.
+            if not self._has_typed_dicts or declared.has_only_declared_fields(self._type, value):
+                return data
+        named = sending.with_class_names(self._type, value)
+        # A subclass may have datetimes, even if the declared type has none.
+        return self._write_as_it_is(value) if named is value else wire.write_msgpack(named)
 
     def _without_undeclared(self, value: object, whole: bytes) -> bytes:
         """Encode only the declared fields as MessagePack.
@@ -294,27 +289,38 @@ class Writer:
         """
         if not self._has_serializers and declared.has_only_declared_fields(self._type, value, checks_model_fields=True):
             return whole
-        return write(reduce_to_declared(self._type, value, as_json=False))
+        return wire.write(reduce_to_declared(self._type, value, as_json=False))
 
     def write_declared(self, value: object, *, warns: bool = True) -> bytes:
         """JSON with only the declared fields. Unlike ``write``, it writes NaN as null. Raises ``Mismatch``."""
         if not self._has_serializers:
             # An error here may come from an undeclared field, which is left out below.
             with suppress(Mismatch):
-                data = write(value, as_json=True)
+                data = wire.write(value, as_json=True)
                 if graph.RECORDS not in self._type.traits or declared.has_only_declared_fields(self._type, value):
                     return data
         try:
-            return write(reduce_to_declared(self._type, value, warns=warns), as_json=True)
+            return wire.write(reduce_to_declared(self._type, value, warns=warns), as_json=True)
         except RecursionError:
             raise Mismatch("", "the value is nested too deeply, or contains itself") from None
         except (ValueError, TypeError) as error:
             raise Mismatch("", str(error)) from None
 
+    def has_untyped_json(self, value: object) -> bool:
+        """Whether it is certain that the type has no influence on the JSON of this value."""
+        return type(value) in (type(None), bool, int, str) and not (self._has_serializers or self._has_ambiguous_union)
+
+    def may_name_classes(self) -> bool:
+        """Whether an instance might arrive as another class unless its class is named."""
+        return bool(self._classes) and (self._has_ambiguous_union or bool(self._has_subclasses()))
+
 
 def _outside_models(node: Type) -> list[Type]:
     """Return the types within ``node``, without descending into those that pydantic handles."""
     return graph.all_types(node, enters=lambda part: not (isinstance(part, graph.Delegated) and part.adapter))
+
+
+# -- reading -----------------------------------------------------------------------------------------------------------
 
 
 class _HasExtension(Exception):
@@ -324,8 +330,13 @@ class _HasExtension(Exception):
 class Reader:
     """Decodes and checks values of one type. Any thread may use it.
 
-    msgspec's decoder reads a payload in one pass if it checks all that the type declares, and if the payload names no
-    class and has no UTC offset. Anything else, and any error, is decoded as plain data and given to a ``Loader``.
+    There are two decoders. msgspec is fast, whereas the ``Loader`` is exact and explains its errors. A payload goes to
+    msgspec, unless one of these cases sends it to the loader:
+
+    - The type has something that msgspec cannot check. The constructor decides that.
+    - The payload has the mark of a class name or of a UTC offset, which msgspec would drop.
+    - msgspec meets an array that it cannot build, or may have rounded an integer to a float.
+    - msgspec refuses the value. Only ``read`` handles this case: ``quickly`` raises.
     """
 
     def __init__(self, node: Type, members: classes.Members = (), *, keeps_classes: bool = False) -> None:
@@ -346,7 +357,7 @@ class Reader:
         if traits & {graph.TIMES, graph.UNTYPED}:
             self._marks.append(wire.OFFSET_MARK)
 
-        # This is msgspec's decoder for JSON, or None if JSON always needs the loader.
+        # msgspec's decoder for JSON stays None if JSON always needs the loader.
         self._decode_json: Callable[[Payload], Any] | None = None
         # The hot path calls this function to read MessagePack. If it raises ``UNREADABLE``, the caller falls back on
         # ``read``.
@@ -385,7 +396,8 @@ class Reader:
             # The usual paths would build the subclasses that the payload names, so tell the loader not to.
             if declared_only and wire.CLASS_MARK in bytes(payload):
                 decoded = wire.Decoded(payload, is_json=False)
-                decoded.names_classes = decoded.is_declared_only = True
+                decoded.names_classes = True
+                decoded.is_declared_only = True
                 return Loader(decoded).load_whole(self.type, decoded.value)
             if as_json:
                 payload = wire.as_utf_8(payload)
@@ -414,7 +426,9 @@ class Reader:
         is_small = type(payload) is bytes and len(payload) < wire.SMALL_BYTES
         for mark in self._marks:
             # Search for the mark's first byte before the whole mark, because that is ten times as fast.
-            has_mark = (mark[0] in payload and mark in payload) if is_small else wire.may_contain(payload, mark)
+            if is_small and mark[0] not in payload:
+                continue
+            has_mark = mark in payload if is_small else wire.may_contain(payload, mark)
             if has_mark:
                 return self._read_marked(payload)
         try:
@@ -447,7 +461,10 @@ class Reader:
         return value
 
     def _read_json_checked(self, payload: Payload) -> Any:
-        if self._decode_json is None or (wire.CLASS_MARK in self._marks and wire.CLASS_MARK in bytes(payload)):
+        """Like ``_read_msgpack_checked``, for JSON."""
+        if self._decode_json is None:
+            return self._read_with_loader(payload, as_json=True)
+        if wire.CLASS_MARK in self._marks and wire.CLASS_MARK in bytes(payload):
             return self._read_with_loader(payload, as_json=True)
         value = self._decode_json(payload)
         if self._has_floats and checks.may_have_rounded(self.type, value):
@@ -471,7 +488,7 @@ class Reader:
         is_small_int = type(value) is int and value.bit_length() < 64
         is_simple = is_small_int or cls in (type(None), bool, str, float, bytes)
         if is_simple and graph.PYDANTIC not in self.type.traits:
-            return write(value)
+            return wire.write(value)
 
         if self._skips_validation(value):
             return self.record_checked(value)
@@ -482,8 +499,8 @@ class Reader:
                 return self.writer.write(value)
             checks.check_constraints(self.type, value, all_of_them=True)
         except RecursionError:
-            # The value is too deep to check. ``write`` either copes with it, or raises a helpful error.
-            return write(value)
+            # The value is too deep to check. ``wire.write`` either copes with it, or raises a helpful error.
+            return wire.write(value)
         return self.record_checked(value)
 
     def _skips_validation(self, value: Any) -> bool:
@@ -511,7 +528,7 @@ class Reader:
         """
         snapshot = self._snapshots.write(value)
         with suppress(Mismatch):
-            data = write(value)
+            data = wire.write(value)
             survives_round_trip = self._snapshots.write(self.restore(data)) == snapshot
             if survives_round_trip:
                 # The plain form is preferred, because every version reads it, and it tolerates changes of the type.
@@ -580,19 +597,7 @@ def _mismatch_from_msgspec(text: str) -> Mismatch:
     return Mismatch(path.lstrip("."), f"{problem[:1].lower()}{problem[1:]:.500}")
 
 
-def reader_of(annotation: Any) -> Reader:
-    """The reader of an annotation. Raises ``Mismatch`` for a type that cannot be received."""
-    try:
-        return _cached_reader(annotation, "" if isinstance(annotation, type) else repr(annotation))
-    except TypeError:
-        # The annotation is not hashable, so its reader cannot be cached.
-        return Reader(resolve(annotation))
-
-
-@lru_cache(CACHED_TYPES)
-def _cached_reader(annotation: Any, _spelling: str) -> Reader:
-    """Create a reader. ``_spelling`` keeps ``A | B`` apart from ``B | A``, which is equal but decodes differently."""
-    return Reader(resolve(annotation))
+# -- payloads of an unknown type ---------------------------------------------------------------------------------------
 
 
 _UNTYPED: Final = Reader(graph.Untyped(Any, graph.UNTYPED))
@@ -604,6 +609,16 @@ def read_untyped(payload: bytes) -> Any:
         return _UNTYPED.read(payload)
     except Mismatch as error:
         raise HandlerFailed("TypeError", f"the reply is not a valid function result: {error}") from None
+
+
+def payload_as_json(payload: Payload, encoding: int) -> bytes:
+    """Convert a message's payload to the JSON that a function would return, in one line. Raises ``Mismatch``.
+
+    Opaque bytes become a base64 string, like any other ``bytes`` value.
+    """
+    if encoding:
+        return as_json(bytes(payload), is_json=encoding == _JSON)
+    return wire.write(payload, as_json=True)
 
 
 def as_json(payload: bytes, *, is_json: bool) -> bytes:
@@ -622,10 +637,13 @@ def as_json(payload: bytes, *, is_json: bool) -> bytes:
     value = decoded.value
     if decoded.has_arrays or decoded.names_classes:
         value = wire.untyped(value, for_json=True)
-    return write(value, as_json=True)
+    return wire.write(value, as_json=True)
 
 
 _encode_json_with_all_digits: Final = msgspec.json.Encoder(decimal_format="number").encode
+
+
+# -- the identity of steps and spawned jobs ----------------------------------------------------------------------------
 
 
 def write_in_order(value: object) -> bytes:
@@ -639,11 +657,11 @@ def write_in_order(value: object) -> bytes:
         # msgspec sorts only keys that are strings, and members that can be compared. The rest is sorted below.
         written = _write_unsorted(value)
     if isinstance(value, Mapping):
-        return write(sorted(map(write_in_order, value.items())))
+        return wire.write(sorted(map(write_in_order, value.items())))
     if isinstance(value, set | frozenset):
-        return write(sorted(map(write_in_order, value)))
+        return wire.write(sorted(map(write_in_order, value)))
     if isinstance(value, list | tuple | deque):
-        return write(list(map(write_in_order, value)))
+        return wire.write(list(map(write_in_order, value)))
     if isinstance(value, msgspec.Struct):
         return write_in_order(msgspec.structs.asdict(value))
     if dataclasses.is_dataclass(value):
@@ -658,7 +676,7 @@ def _write_unsorted(value: object) -> bytes:
         return wire.write_in_utc(value)
     except UNWRITABLE:
         # This call raises a ``Mismatch`` that says what is wrong.
-        return write(value)
+        return wire.write(value)
 
 
 _encode_sorted: Final = msgspec.msgpack.Encoder(enc_hook=wire.plain, order="deterministic").encode

@@ -67,108 +67,53 @@ _MSGSPEC_ERRORS: Final = (msgspec.ValidationError, TypeError, ValueError, Overfl
 _resolve_cached: Final = lru_cache(CACHED_TYPES)(resolve)
 
 
-def load_from_msgpack(annotation: Any, value: Any) -> Any:
-    """msgspec's hook for the types that it does not know: models, arrays and paths."""
-    return _load_for_msgspec(annotation, value, is_json=False)
-
-
-def load_from_json(annotation: Any, value: Any) -> Any:
-    """Like ``load_from_msgpack``, for JSON."""
-    return _load_for_msgspec(annotation, value, is_json=True)
-
-
-def _load_for_msgspec(annotation: Any, value: Any, *, is_json: bool) -> Any:
-    try:
-        return Loader(is_json=is_json).build(_resolve_cached(annotation), value)
-    except Mismatch as error:
-        raise ValueError(str(error)) from None
-
-
-def new_instance(record: Record, values: dict[str, Any]) -> Any:
-    """Build an instance from field values, and fill in defaults. As in msgspec, ``__init__`` does not run."""
-    for field in record.fields:
-        if field.name not in values:
-            if field.is_required:
-                raise Mismatch(field.key, MISSING)
-            if field.factory is not None:
-                values[field.name] = field.factory()
-            elif field.default is not msgspec.NODEFAULT:
-                values[field.name] = field.default
-    try:
-        return _construct(record, values)
-    except (ValueError, TypeError) as error:
-        raise Mismatch("", _as_problem(str(error))) from None
-
-
-def _construct(record: Record, values: dict[str, Any]) -> Any:
-    cls = record.cls
-    if record.flavor is Flavor.TYPED_DICT:
-        return values
-    if record.flavor is Flavor.NAMED_TUPLE:
-        return tuple.__new__(cls, [values[field.name] for field in record.fields])
-    if record.flavor is Flavor.STRUCT:
-        return cls(**values)
-
-    # The class is a dataclass or an attrs class. Do the work of its generated ``__init__``.
-    instance = object.__new__(cls)
-    if hasattr(instance, "__attrs_pre_init__"):
-        instance.__attrs_pre_init__()
-    for name, value in values.items():
-        object.__setattr__(instance, name, value)
-    for attribute in getattr(cls, "__attrs_attrs__", ()):
-        if attribute.validator is not None:
-            attribute.validator(instance, attribute, values[attribute.name])
-    post_init = "__attrs_post_init__" if record.flavor is Flavor.ATTRS else "__post_init__"
-    if hasattr(instance, post_init):
-        getattr(instance, post_init)()
-    return instance
-
-
 class Loader:
     """Loads one payload. Its methods raise ``Mismatch`` or ``RecursionError``.
 
-    The loader walks the decoded data along its type. ``_load`` hands a whole part to msgspec where that is exact, and
-    otherwise ``build`` takes the part apart. For a type that pydantic validates, ``_prepare`` first resolves what
-    pydantic would get wrong: class names, arrays, and the members of unions.
+    The loader walks the data along its type, in one of two ways:
 
-    The choice of a union's member is remembered for each part of the data. Without that, trying the members of a
-    recursive union would take exponential time, as it does in pydantic.
+    - ``_load`` returns a finished value. It hands a whole part to msgspec where that is exact. Otherwise ``build``
+      takes one level apart, and calls ``_load`` for each piece.
+    - ``_prepare`` takes over within a type that pydantic validates, and returns input for pydantic. It finishes only
+      the pieces that pydantic would get wrong: subclasses, arrays, and some members of unions.
+
+    The same data may be tried as several types: as each member of a union, or as a subclass and then as its base. The
+    outcome is cached, because a recursive type would otherwise take exponential time, as it does in pydantic.
     """
 
     __slots__ = (
         "_built_instances",
         "_checks_floats",
-        "_chosen",
         "_has_class_names",
-        "_has_decimals",
-        "_has_no_extensions",
+        "_has_extras",
         "_ignored_names",
         "_is_declared_only",
         "_is_json",
         "_loss_warnings",
         "_matched_names",
         "_nearest",
-        "_sender_classes",
+        "_outcomes",
+        "_sender_members",
     )
 
     def __init__(self, decoded: wire.Decoded | None = None, members: Members = (), *, is_json: bool = False) -> None:
         """Create a loader for the payload ``decoded``. msgspec's hooks have no such object, and pass ``is_json``."""
         # These are the classes in the sender's type, if that is known.
-        self._sender_classes = members
+        self._sender_members = members
         self._is_json = decoded.is_json if decoded else is_json
         # If this is true, a class name in the data selects no subclass.
         self._is_declared_only = decoded.is_declared_only if decoded else is_json
         self._has_class_names = bool(decoded and decoded.names_classes)
-        self._has_decimals = bool(decoded and decoded.has_decimals)
+        has_decimals = bool(decoded and decoded.has_decimals)
         has_arrays = bool(decoded and decoded.has_arrays)
-        # Class names, decimals and arrays are zmesh's *extensions* of the data, which msgspec cannot convert directly.
-        self._has_no_extensions = not (self._has_class_names or self._has_decimals or has_arrays)
+        # Neither msgspec nor pydantic can take data with these extras as it is.
+        self._has_extras = self._has_class_names or has_decimals or has_arrays
         # This is true in the second pass of ``load_whole``, which checks each integer that becomes a float.
         self._checks_floats = False
 
         # This caches each choice between the members of a union, or between a class and its subclasses. The key is the
         # declared type and the data's ``id``. The value is the chosen type with the loaded value, or else the error.
-        self._chosen: dict[tuple[Type, int], tuple[Type, Any] | Mismatch] = {}
+        self._outcomes: dict[tuple[Type, int], tuple[Type, Any] | Mismatch] = {}
         # How many instances ``_prepare`` has built. Data that contains one cannot be given to pydantic as JSON.
         self._built_instances = 0
         # These count the class names in the payload that did and did not fit a declared class, for ``_best_member``.
@@ -184,7 +129,7 @@ class Loader:
         loaded = self._load_or_coerce(kind, value)
         if graph.FLOATS in kind.traits and may_have_rounded(kind, loaded):
             self._checks_floats = True
-            self._chosen.clear()
+            self._outcomes.clear()
             loaded = self._load_or_coerce(kind, value)
         for loss in self._loss_warnings:
             warn_once(loss)
@@ -218,11 +163,11 @@ class Loader:
             if isinstance(kind, Delegated) and kind.annotation is kind.inner.annotation:
                 # The wrapper only says that pydantic validates the class, and adds no metadata.
                 record = kind.inner
-            if isinstance(record, Record) and self._names_subclass(record, value):
-                return self._named_instance(kind, record, value)
+            if isinstance(record, Record) and self._match_subclass_name(record, value):
+                return self._load_subclass(kind, record, value)
 
         # A recursive type gets no shortcut: after an error, each level would convert all that is below it again.
-        may_use_msgspec = self._has_no_extensions and not self._checks_floats and graph.RECURSIVE not in kind.traits
+        may_use_msgspec = not (self._has_extras or self._checks_floats or graph.RECURSIVE in kind.traits)
         if may_use_msgspec and isinstance(kind, Container | Dictionary | Record) and kind.is_for_msgspec:
             with suppress(*_MSGSPEC_ERRORS):
                 return self._convert_with_msgspec(kind, value)
@@ -277,7 +222,7 @@ class Loader:
 
     def _untyped(self, value: Any) -> Any:
         """Convert data that has no declared type: drop class names, unpack arrays, and turn decimals into floats."""
-        return value if self._has_no_extensions else wire.untyped(value)
+        return wire.untyped(value) if self._has_extras else value
 
     def _load_scalar(self, kind: Scalar, value: Any) -> Any:
         cls = kind.cls
@@ -350,7 +295,8 @@ class Loader:
         raise Mismatch("", f"invalid key: {problem}")
 
     def _load_record(self, kind: Record, value: Any) -> Any:
-        # Pair each field with its data, by position or by key. ``steps`` has the same places, for the path of an error.
+        # Pair each field with its place in the data, which is an index or a key.
+        places: Iterable[tuple[RecordField, int | str]]
         if kind.is_array:
             # A msgspec struct may have a tag, a constant that identifies its class. The tag is the array's first item.
             tag_items = 0 if kind.tag is None else 1
@@ -360,21 +306,19 @@ class Loader:
             _check_length(value, min_length, max_length)
             if tag_items and value[0] != kind.tag:
                 raise Mismatch("[0]", f"expected {kind.tag!r}, got {shown(value[0])}")
-            given = list(zip(kind.fields, value[tag_items:], strict=False))
-            steps: list[Step] = list(range(tag_items, len(value)))
+            places = zip(kind.fields, range(tag_items, len(value)), strict=False)
         else:
             self._check_map(kind, value)
-            given = [(field, value[field.key]) for field in kind.fields if field.key in value]
-            steps = [field.key for field, _ in given]
+            places = [(field, field.key) for field in kind.fields if field.key in value]
 
         holds_call_arguments = kind.cls.__module__ == graph.ARGUMENTS_MODULE
         load = self._load_or_coerce if holds_call_arguments else self._load
         values = {}
-        for step, (field, part) in zip(steps, given, strict=False):
+        for field, place in places:
             try:
-                values[field.name] = load(field.type, part)
+                values[field.name] = load(field.type, value[place])
             except Mismatch as error:
-                raise error.inside(step) from None
+                raise error.inside(place) from None
 
         # If ``CLASS_KEY`` names no class, the sender has used it to list the extra keys of a ``TypedDict``.
         if kind.flavor is Flavor.TYPED_DICT and CLASS_KEY in value and not classes.names_in(value):
@@ -398,7 +342,7 @@ class Loader:
 
     # -- subclasses ----------------------------------------------------------------------------------------------------
 
-    def _names_subclass(self, declared: Record, value: Any) -> bool:
+    def _match_subclass_name(self, declared: Record, value: Any) -> bool:
         """Whether the data names a subclass of ``declared``. Also counts the name as matched or ignored.
 
         The name of an unrelated class is ignored, because the sender may use a stub, or may have renamed the class. But
@@ -411,7 +355,7 @@ class Loader:
             return False
         nearest = self._nearest_class(declared, value)
         if nearest is None:
-            if classes.is_other_member(declared.cls, classes.names_in(value), self._sender_classes):
+            if classes.is_other_member(declared.cls, classes.names_in(value), self._sender_members):
                 raise Mismatch("", f"expected `{declared.cls.__name__}`, got {shown(classes.names_in(value)[0])}")
             self._ignored_names += 1
             return False
@@ -427,43 +371,49 @@ class Loader:
             self._nearest[key] = classes.nearest_loaded(declared.cls, names)
         return self._nearest[key]
 
-    def _named_instance(self, kind: Type, declared: Record, value: dict[Any, Any]) -> Any:
-        """Build an instance whose map names a subclass.
+    def _load_subclass(self, kind: Type, declared: Record, value: dict[Any, Any]) -> Any:
+        """Load a map that names a subclass, or repeat the cached outcome.
 
-        The outcome is remembered, because each level of a recursive value may be tried as two classes.
+        ``kind`` and ``declared`` stand for the same class. ``kind`` also has pydantic's wrapper, if there is one.
         """
         key = (declared, id(value))
-        if key not in self._chosen:
+        if key not in self._outcomes:
             try:
-                self._chosen[key] = kind, self._subclass_or_declared(kind, declared, value)
+                self._outcomes[key] = kind, self._build_subclass_or_base(kind, declared, value)
             except Mismatch as error:
-                self._chosen[key] = error
-        outcome = self._chosen[key]
+                self._outcomes[key] = error
+        outcome = self._outcomes[key]
         if isinstance(outcome, Mismatch):
             # Raise a copy, because the cached error would collect the traceback of each raise.
             raise Mismatch(outcome.path, outcome.problem)
         _, instance = outcome
         return instance
 
-    def _subclass_or_declared(self, kind: Type, declared: Record, value: dict[Any, Any]) -> Any:
-        """Build the named subclass. If that is impossible, build a base class, and warn of the lost fields."""
-        # The distance is 0 if the named class itself is imported, and greater if only one of its bases is.
+    def _build_subclass_or_base(self, kind: Type, declared: Record, value: dict[Any, Any]) -> Any:
+        """Build the most specific class that accepts the map.
+
+        Suppose that ``Animal`` is declared, and that the map names ``Puppy``, ``Dog`` and ``Animal``. The nearest class
+        is ``Puppy`` at distance 0 or, if that is not imported, ``Dog`` at distance 1. If the nearest class is
+        unsupported or refuses the data, the result is an ``Animal``. Anything but a ``Puppy`` causes a warning.
+        """
         cls, distance = self._nearest_class(declared, value) or (declared.cls, 0)
         if cls is graph.generic_origin(declared.cls):
-            return self._as_base(kind, value, reason=None)
+            return self._build_base(kind, value, reason=None)
         subclass = classes.type_of(cls, declared)
         if subclass is None:
-            return self._as_base(kind, value, "its class has an annotation that cannot be resolved or serialized")
+            return self._build_base(kind, value, "its class has an annotation that cannot be resolved or serialized")
         try:
-            return self._as_base(subclass, value, reason=None) if distance else self.build(subclass, value)
+            if distance == 0:
+                return self.build(subclass, value)
+            return self._build_base(subclass, value, reason=None)
         except Mismatch as error:
             # The text of the error is left out, because it may show a secret.
             where = f"its field {shown(error.path)}" if error.path else "it"
             with suppress(Mismatch):
-                return self._as_base(kind, value, f"{where} is missing or invalid for the class in this process")
+                return self._build_base(kind, value, f"{where} is missing or invalid for the class in this process")
             raise
 
-    def _as_base(self, kind: Type, value: dict[Any, Any], reason: str | None) -> Any:
+    def _build_base(self, kind: Type, value: dict[Any, Any], reason: str | None) -> Any:
         """Build a base class from the map of a subclass. ``reason`` is None if the subclass is not imported."""
         base = cast("Record", kind.core)
         name = classes.names_in(value)[0]
@@ -496,11 +446,11 @@ class Loader:
             return member, self._with_all_keys(union, member, value, self._load(member, value))
 
         key = (union, id(value))
-        outcome = self._chosen.get(key)
+        outcome = self._outcomes.get(key)
         if outcome is None:
             outcome = self._best_member(union, candidates, value)
             if isinstance(value, dict | list):
-                self._chosen[key] = outcome
+                self._outcomes[key] = outcome
         if isinstance(outcome, Mismatch):
             raise Mismatch(outcome.path, outcome.problem)
         return outcome
@@ -508,8 +458,9 @@ class Loader:
     def _best_member(self, union: Alternatives, candidates: list[Type], value: Any) -> tuple[Type, Any] | Mismatch:
         """Try the candidates in order. Returns the best one with its value, or the first error if none fits.
 
-        The first member that fits normally wins. But if it has ignored class names in the data, as ``list[Cat]`` does
-        for a list of dogs, the search continues for a member that matches more of the names.
+        The first member that fits normally wins. But take ``list[Cat] | list[Dog]``, and two maps that name ``Dog``.
+        ``list[Cat]`` may fit, but it ignores both names, so the search continues. ``list[Dog]`` matches more names and
+        ignores none, so it wins. ``_match_subclass_name`` counts the names, at any depth, while a member is loaded.
         """
         errors = []
         best = None
@@ -523,11 +474,12 @@ class Loader:
                 errors.append(error)
                 continue
             matches = self._matched_names - matched_before
-            if matches > most_matches:
-                most_matches = matches
-                best = member, loaded
-                if self._ignored_names == ignored_before:
-                    break
+            if matches <= most_matches:
+                continue
+            if self._ignored_names == ignored_before:
+                return member, loaded
+            most_matches = matches
+            best = member, loaded
         return best or errors[0]
 
     def _with_all_keys(self, union: Alternatives, member: Type, value: Any, loaded: Any) -> Any:
@@ -549,8 +501,9 @@ class Loader:
 
         # JSON data is validated in pydantic's JSON mode, unless ``_prepare`` puts finished instances into it.
         instances_before = self._built_instances
+        # Without metadata, ``kind`` is the class that ``_load`` has chosen. Following the name again could loop.
         has_no_metadata = kind.annotation is kind.inner.annotation
-        prepared = self._prepare(kind.inner, value, by_alias, is_chosen=has_no_metadata)
+        prepared = self._prepare(kind.inner, value, by_alias, ignores_class_name=has_no_metadata)
         is_still_json = self._is_json and self._built_instances == instances_before
 
         try:
@@ -568,16 +521,16 @@ class Loader:
         check_constraints(kind.inner, loaded)
         return loaded
 
-    def _prepare(self, kind: Type, value: Any, by_alias: bool, *, is_chosen: bool = False) -> Any:  # noqa: C901  # one case for each kind of type
+    def _prepare(self, kind: Type, value: Any, by_alias: bool, *, ignores_class_name: bool = False) -> Any:  # noqa: C901  # one case for each kind of type
         """Rewrite data so that pydantic builds exactly what was sent. Most errors are left for pydantic to find.
 
         pydantic knows nothing of zmesh's class names and packed arrays, so those become instances here. With
         ``by_alias``, the names of fields become their aliases.
 
-        With ``is_chosen``, the class of the value itself is already decided, and a name in its map is ignored.
+        ``ignores_class_name`` applies only to the outermost map, whose class the caller has already chosen.
         """
-        data_needs_work = by_alias or self._checks_floats or not self._has_no_extensions
-        if not data_needs_work and kind.traits.isdisjoint(_PREPARED_TRAITS):
+        needs_rewriting = by_alias or self._checks_floats or self._has_extras
+        if not needs_rewriting and kind.traits.isdisjoint(_PREPARED_TRAITS):
             return value
         core = kind.core
         if not isinstance(core, Alternatives):
@@ -593,15 +546,16 @@ class Loader:
             case Scalar() if core.is_strict or (core.cls is float and type(value) is int):
                 # Only check the value, because pydantic would coerce or round it.
                 self._load_scalar(core, value)
+                return self._untyped(value)
             case Array() if is_packed_array(value):
                 return read_array(value, core.scalar_type)
             case Alternatives():
                 return self._prepare_union(core, value, by_alias)
             case Record() if core.is_root:
                 return prepare(core.fields[0].type, value)
-            case Record() if not is_chosen and self._names_subclass(core, value):
+            case Record() if not ignores_class_name and self._match_subclass_name(core, value):
                 self._built_instances += 1
-                return self._named_instance(classes.type_of(core.annotation) or core, core, value)
+                return self._load_subclass(classes.type_of(core.annotation) or core, core, value)
             case Record() if type(value) is dict:
                 return self._prepare_map(core, value, by_alias)
             case Record() | FixedTuple() if type(value) is list:
@@ -647,8 +601,11 @@ class Loader:
     def _prepare_union(self, union: Alternatives, value: Any, by_alias: bool) -> Any:
         """Prepare the data of a union for pydantic.
 
-        pydantic would choose a member by its own rules. Where that could go wrong, this method chooses the member, and
-        returns a finished value. Otherwise, it returns data, and leaves the choice to pydantic.
+        pydantic would choose a member by its own rules. Each case below has one of three results:
+
+        - pydantic could choose wrongly: ``choose`` returns a finished value.
+        - The member is predictable: ``_prepare`` rewrites the data for that member.
+        - The choice is left to pydantic: ``_untyped`` removes only the extras.
         """
         if self._must_choose(union, value):
             self._built_instances += 1
@@ -661,36 +618,32 @@ class Loader:
             return self._untyped(value)
         likeliest = candidates[0]
         is_ambiguous = len(candidates) > 1
+        is_map = type(value) is dict
 
-        # There are three cases: a map, other JSON data, and other MessagePack data. Each either returns a finished
-        # value, or decides whether ``likeliest`` can be assumed. In a *discriminated* union, a field names the member.
-        if type(value) is dict:
-            if is_ambiguous and not union.is_discriminated:
-                # A map can be rewritten only if its class is known. And a MessagePack sender writes all fields, so
-                # pydantic must not choose a larger class and fill in its defaults.
-                needs_rewriting = by_alias or self._checks_floats or not self._has_no_extensions
-                if needs_rewriting or (not self._is_json and _has_earlier_rival(union, likeliest, value)):
-                    self._built_instances += 1
-                    _, loaded = self.choose(union, value)
-                    return loaded
-            is_member_known = not is_ambiguous or self._has_class_names
-        elif self._is_json:
-            is_member_known = True
-        else:
-            # pydantic reads MessagePack data in lax mode, and might coerce a scalar or a list to another member.
-            is_scalar = type(value) is not list
-            if is_scalar or is_ambiguous:
-                with suppress(Mismatch):
-                    member, loaded = self.choose(union, value)
-                    # pydantic would run the validators of a loaded value a second time.
-                    if graph.VALIDATORS not in member.traits:
-                        return loaded
-            is_member_known = not is_ambiguous
+        if is_map and is_ambiguous:
+            if union.is_discriminated:
+                # A field of the map tells pydantic the member.
+                return self._prepare(likeliest, value, by_alias) if self._has_class_names else self._untyped(value)
+            # A map can be rewritten only if its class is known. And a MessagePack sender writes all fields, so
+            # pydantic must not choose a larger class and fill in its defaults.
+            needs_rewriting = by_alias or self._checks_floats or self._has_extras
+            if needs_rewriting or (not self._is_json and _has_earlier_rival(union, likeliest, value)):
+                self._built_instances += 1
+                _, loaded = self.choose(union, value)
+                return loaded
+            return self._untyped(value)
 
-        # pydantic will choose. If the likeliest member can be assumed, prepare the value's parts for that member.
-        if is_member_known:
+        is_unambiguous_collection = (is_map or type(value) is list) and not is_ambiguous
+        if is_unambiguous_collection or self._is_json:
             return self._prepare(likeliest, value, by_alias)
-        return self._untyped(value)
+
+        # What remains is a scalar or an ambiguous list from MessagePack, which pydantic might coerce to another member.
+        with suppress(Mismatch):
+            member, loaded = self.choose(union, value)
+            # pydantic would run the validators of a loaded value a second time.
+            if graph.VALIDATORS not in member.traits:
+                return loaded
+        return self._untyped(value) if is_ambiguous else self._prepare(likeliest, value, by_alias)
 
     def _must_choose(self, union: Alternatives, value: Any) -> bool:
         """Whether the member must not be left to pydantic: the data names its class, or the union is recursive.
@@ -703,6 +656,72 @@ class Loader:
             return True
         shape = SHAPES[type(value)]
         return graph.RECURSIVE in union.traits and sum(shape in member.shapes for member in union.leaves) > 1
+
+
+# -- msgspec's hooks ---------------------------------------------------------------------------------------------------
+
+
+def load_from_msgpack(annotation: Any, value: Any) -> Any:
+    """msgspec's hook for the types that it does not know: models, arrays and paths."""
+    return _load_for_msgspec(annotation, value, is_json=False)
+
+
+def load_from_json(annotation: Any, value: Any) -> Any:
+    """Like ``load_from_msgpack``, for JSON."""
+    return _load_for_msgspec(annotation, value, is_json=True)
+
+
+def _load_for_msgspec(annotation: Any, value: Any, *, is_json: bool) -> Any:
+    try:
+        return Loader(is_json=is_json).build(_resolve_cached(annotation), value)
+    except Mismatch as error:
+        raise ValueError(str(error)) from None
+
+
+# -- creating instances ------------------------------------------------------------------------------------------------
+
+
+def new_instance(record: Record, values: dict[str, Any]) -> Any:
+    """Build an instance from field values, and fill in defaults. As in msgspec, ``__init__`` does not run."""
+    for field in record.fields:
+        if field.name not in values:
+            if field.is_required:
+                raise Mismatch(field.key, MISSING)
+            if field.factory is not None:
+                values[field.name] = field.factory()
+            elif field.default is not msgspec.NODEFAULT:
+                values[field.name] = field.default
+    try:
+        return _construct(record, values)
+    except (ValueError, TypeError) as error:
+        raise Mismatch("", _as_problem(str(error))) from None
+
+
+def _construct(record: Record, values: dict[str, Any]) -> Any:
+    cls = record.cls
+    if record.flavor is Flavor.TYPED_DICT:
+        return values
+    if record.flavor is Flavor.NAMED_TUPLE:
+        return tuple.__new__(cls, [values[field.name] for field in record.fields])
+    if record.flavor is Flavor.STRUCT:
+        return cls(**values)
+
+    # The class is a dataclass or an attrs class. Do the work of its generated ``__init__``.
+    instance = object.__new__(cls)
+    if hasattr(instance, "__attrs_pre_init__"):
+        instance.__attrs_pre_init__()
+    for name, value in values.items():
+        object.__setattr__(instance, name, value)
+    for attribute in getattr(cls, "__attrs_attrs__", ()):
+        if attribute.validator is not None:
+            attribute.validator(instance, attribute, values[attribute.name])
+    post_init = "__attrs_post_init__" if record.flavor is Flavor.ATTRS else "__post_init__"
+    if hasattr(instance, post_init):
+        getattr(instance, post_init)()
+    return instance
+
+
+# -- the loader's helpers ----------------------------------------------------------------------------------------------
 
 
 def _convert_parts(convert: Callable[[Type, Any], Any], parts: Iterable[tuple[Step, Type, Any]]) -> list[Any]:

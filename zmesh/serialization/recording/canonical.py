@@ -3,6 +3,9 @@
 A *step* is a call within a durable job whose result is recorded. When the job is replayed, perhaps in another process,
 the result is found by a hash of the step's arguments. So equal arguments must always give the same bytes, and the form
 must never change.
+
+A value is first converted to its *form*, which is then encoded as MessagePack. The form of ``(1.0, {"b", "a"})`` is
+``[1, Ext(_SET, ...)]``, where the extension holds the encoded members in sorted order.
 """
 
 from __future__ import annotations
@@ -37,8 +40,7 @@ _NAMED: Final = 20
 # For the classes of these modules, ``str`` returns the whole value.
 _TEXT_MODULES: Final = ("fractions", "ipaddress")
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, deque)
-# A value of these types is its own form.
-# ``ATOMS`` are the types without parts, such as ``str`` and ``bytes``.
+# A value without parts, such as a string, is its own form. Only numbers may need a conversion.
 _UNCHANGED: Final = wire.ATOMS - {int, float}
 _encode: Final = wire.write_in_utc
 
@@ -56,23 +58,6 @@ def canonical(value: object, *, keeps_defaults: bool = False) -> bytes:
         raise Mismatch("", "the value is nested too deeply, or contains itself") from None
     except wire.UNWRITABLE as error:
         raise Mismatch("", str(error)) from None
-
-
-def qualified_name(work: Any) -> str:
-    """Return a name such as ``mail.Client.send``. A script has the name that it would have as a module."""
-    if inspect.ismethod(work):
-        # Name the class that the method is called on, because two classes may inherit the same method.
-        owner = work.__self__
-        owner_class = owner if isinstance(owner, type) else type(owner)
-        return f"{qualified_name(owner_class)}.{work.__name__}"
-    named = work if hasattr(work, "__qualname__") else type(work)
-    # The name of an enclosing function is left out, so that it may be renamed freely.
-    name: str = named.__qualname__.rpartition("<locals>.")[2]
-    module = getattr(named, "__module__", None)
-    if module in ("__main__", "__mp_main__"):
-        script = sys.modules[module]
-        module = getattr(script.__spec__, "name", None) or PurePath(getattr(script, "__file__", "")).stem
-    return f"{module}.{name}" if module else name
 
 
 def _form(value: Any, keeps_defaults: bool = False) -> Any:
@@ -114,13 +99,14 @@ def _other_form(value: Any, keeps_defaults: bool) -> Any:
     # A "field info" is the result of ``pydantic.Field(...)``.
     if is_field_info(value):
         return _form(wire.plain(value), keeps_defaults)
-    name = _name_of(value)
-    if name is None:
+    identity = _identity_of(value)
+    if identity is None:
+        # The encoder either knows the value, as it knows a path, or refuses it.
         return value
-    return msgspec.msgpack.Ext(_NAMED, _encode(_form(name, keeps_defaults)))
+    return msgspec.msgpack.Ext(_NAMED, _encode(_form(identity, keeps_defaults)))
 
 
-def _name_of(value: Any) -> tuple[Any, ...] | None:
+def _identity_of(value: Any) -> tuple[Any, ...] | None:
     """Return a tuple that identifies a time zone, a pattern, a function or a similar value, or else None.
 
     Such values cannot be serialized. An identifying name is enough, because the canonical form is never decoded.
@@ -149,12 +135,32 @@ def _name_of(value: Any) -> tuple[Any, ...] | None:
     return None
 
 
+def qualified_name(work: Any) -> str:
+    """Return a name such as ``mail.Client.send``. A script has the name that it would have as a module."""
+    if inspect.ismethod(work):
+        # Name the class that the method is called on, because two classes may inherit the same method.
+        owner = work.__self__
+        owner_class = owner if isinstance(owner, type) else type(owner)
+        return f"{qualified_name(owner_class)}.{work.__name__}"
+    named = work if hasattr(work, "__qualname__") else type(work)
+    # The name of an enclosing function is left out, so that it may be renamed freely.
+    name: str = named.__qualname__.rpartition("<locals>.")[2]
+    module = getattr(named, "__module__", None)
+    if module in ("__main__", "__mp_main__"):
+        script = sys.modules[module]
+        module = getattr(script.__spec__, "name", None) or PurePath(getattr(script, "__file__", "")).stem
+    return f"{module}.{name}" if module else name
+
+
 def _is_named_tuple(cls: type) -> bool:
     return issubclass(cls, tuple) and hasattr(cls, "_field_defaults")
 
 
 def _unordered(code: int, forms: Iterable[Any]) -> msgspec.msgpack.Ext:
     return msgspec.msgpack.Ext(code, b"".join(sorted(map(_encode, forms))))
+
+
+# -- the defaults of a class's fields ----------------------------------------------------------------------------------
 
 
 def _is_default(form: Any, default: Callable[[], Any] | None) -> bool:
@@ -167,13 +173,17 @@ def _is_default(form: Any, default: Callable[[], Any] | None) -> bool:
 
 def defaults_of(cls: Any) -> Iterator[tuple[str, Callable[[], Any]]]:
     """The fields whose default is the same each time, each with a function that returns it."""
-    for name, default, factory in _declared_defaults(cls):
-        if is_field_info(default):
-            factory = default.default_factory
-            default = msgspec.NODEFAULT if default.is_required() else default.default
-        elif type(default).__name__ == "Factory":
+    for name, declared, declared_factory in _declared_defaults(cls):
+        if is_field_info(declared):
+            # The default is within a ``pydantic.Field(...)``.
+            factory = declared.default_factory
+            default = msgspec.NODEFAULT if declared.is_required() else declared.default
+        else:
             # Both msgspec and attrs wrap a default factory in a class of this name.
-            factory = default.factory
+            is_wrapped_factory = type(declared).__name__ == "Factory"
+            factory = declared.factory if is_wrapped_factory else declared_factory
+            default = declared
+
         if factory is not None:
             if _is_constant(factory):
                 yield name, factory
@@ -182,7 +192,10 @@ def defaults_of(cls: Any) -> Iterator[tuple[str, Callable[[], Any]]]:
 
 
 def _declared_defaults(cls: Any) -> Iterator[tuple[str, Any, Any]]:
-    """Yield the name, the default and the default factory of the fields of a class."""
+    """Yield the name, the default and the default factory of the fields of a class, as its library stores them.
+
+    Only dataclasses store the factory separately. A msgspec struct yields nothing for its leading required fields.
+    """
     no_default = msgspec.NODEFAULT
     if wire.is_model(cls):
         yield from ((name, field, None) for name, field in cls.model_fields.items())
@@ -211,11 +224,18 @@ def _is_constant(factory: Any) -> bool:
         return True
     # A class with fields, such as nested options, is constant if all its defaults are.
     if isinstance(factory, type):
-        has_fields = hasattr(factory, "__dataclass_fields__") or hasattr(factory, "__attrs_attrs__")
-        has_fields = has_fields or issubclass(factory, msgspec.Struct) or _is_named_tuple(factory)
-        if not (has_fields or wire.is_model(factory)):
+        has_fields = (
+            hasattr(factory, "__dataclass_fields__")
+            or hasattr(factory, "__attrs_attrs__")
+            or issubclass(factory, msgspec.Struct)
+            or _is_named_tuple(factory)
+            or wire.is_model(factory)
+        )
+        if not has_fields:
             return False
-        return len(list(defaults_of(factory))) == len(list(_declared_defaults(factory)))
+        constant_fields = list(defaults_of(factory))
+        all_fields = list(_declared_defaults(factory))
+        return len(constant_fields) == len(all_fields)
     # A function is constant if it uses no names and no arguments, like ``lambda: ["new"]``.
     code = getattr(factory, "__code__", None)
     return code is not None and not (code.co_names or code.co_freevars or code.co_argcount)
