@@ -16,6 +16,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from heapq import nlargest, nsmallest
+from itertools import chain
 from operator import attrgetter
 from typing import Annotated, Any, Final
 
@@ -108,6 +109,9 @@ class Range(Struct, array_like=True, frozen=True, gc=False, tag=3):
 
 class AgeRange(Range, frozen=True):
     """Read ``count`` keys with a prefix: the oldest ones, or the youngest ones that were created up to a revision.
+
+    Locks use it, because each waiter creates a key. Of keys created at the revisions 5, 9 and 12, ``count=1`` reads the
+    holder's (5), and ``count=1, created_by=11`` reads that of the last waiter's predecessor (9).
 
     It is encoded as a ``Range`` with two more elements. Only the leader decodes those, and only in reads that bypass
     the log, so all versions apply the log alike. A leader before version 0.7 answers as for the ``Range``.
@@ -275,6 +279,68 @@ class KeyValueStore:
         result: Result = _APPLY[type(command)](self, command)
         return result
 
+    # -- commands ------------------------------------------------------------------------------------------------------
+
+    def _apply_in_session(self, call: SessionCommand) -> Result:
+        lease = self._leases.get(call.lease)
+        if lease is None:
+            return CommandRefused(CommandRefusalReason.SESSION_ENDED)
+        answer = lease.answer_to(call)
+        if answer is None:
+            answer = lease.answers[call.sequence] = _APPLY[type(call.command)](self, call.command)
+        return answer
+
+    def _transact(self, txn: Txn) -> TxnDone | CommandRefused:
+        items = self._items
+        succeeded = True
+        for compare in txn.compares:
+            if not holds(compare, items.current.get(compare.key)):
+                succeeded = False
+                break
+        operations = txn.then if succeeded else txn.else_
+
+        # Check the leases first, so that a refused transaction changes nothing.
+        for operation in operations:
+            if isinstance(operation, Put) and operation.lease and operation.lease not in self._leases:
+                return CommandRefused(CommandRefusalReason.NO_LEASE)
+
+        revision = items.revision + 1
+        room = ANSWER_BYTES
+        answers: list[int | ReadResult] = []
+        for operation in operations:
+            if isinstance(operation, Put):
+                answers.append(items.put(operation, revision))
+            elif isinstance(operation, Delete):
+                answers.append(items.delete(operation.key, revision))
+            else:
+                found, room = items.find(operation, room)
+                answers.append(found)
+        return TxnDone(succeeded, items.revision, tuple(answers))
+
+    def _grant(self, grant: GrantLease) -> LeaseGranted:
+        self.last_lease += 1
+        self._leases[self.last_lease] = Lease(grant.ttl_ms)
+        return LeaseGranted(self.last_lease)
+
+    def _revoke(self, revoke: RevokeLease) -> LeasesEnded:
+        return self._end((revoke.lease,))
+
+    def _expire(self, expire: ExpireLeases) -> LeasesEnded:
+        return self._end(expire.leases)
+
+    def _end(self, leases: tuple[int, ...]) -> LeasesEnded:
+        """End leases, and delete their keys under one revision. The order is the same with and without snapshots."""
+        ended = []
+        revision = self.revision + 1
+        for number in leases:
+            if self._leases.pop(number, None) is not None:
+                for key in sorted(self._items.attached.get(number, ())):
+                    self._items.delete(key, revision)
+                self._items.key_leases.discard(number)
+                self._items.unused_leases.discard(number)
+                ended.append(number)
+        return LeasesEnded(tuple(ended))
+
     # -- reads ---------------------------------------------------------------------------------------------------------
 
     def read(self, reads: tuple[Read, ...]) -> TxnDone:
@@ -309,6 +375,10 @@ class KeyValueStore:
     def unused_leases(self) -> Collection[int]:
         """The ``key_leases`` whose keys have all been replaced or deleted."""
         return self._items.unused_leases
+
+    def keys_of(self, lease: int) -> list[str]:
+        """The keys that are deleted when this lease ends."""
+        return list(self._items.attached.get(lease, ()))
 
     def ttl_ms_of(self, lease: int) -> int:
         return self._leases[lease].ttl_ms
@@ -357,72 +427,6 @@ class KeyValueStore:
         for item in piece.items:
             if item.key in current and current[item.key].mod_revision == item.mod_revision:
                 current[item.key] = item
-
-    # -- commands ------------------------------------------------------------------------------------------------------
-
-    def _apply_in_session(self, call: SessionCommand) -> Result:
-        lease = self._leases.get(call.lease)
-        if lease is None:
-            return CommandRefused(CommandRefusalReason.SESSION_ENDED)
-        answer = lease.answer_to(call)
-        if answer is None:
-            answer = lease.answers[call.sequence] = _APPLY[type(call.command)](self, call.command)
-        return answer
-
-    def _transact(self, txn: Txn) -> TxnDone | CommandRefused:
-        items = self._items
-        succeeded = True
-        for compare in txn.compares:
-            if not holds(compare, items.current.get(compare.key)):
-                succeeded = False
-                break
-        operations = txn.then if succeeded else txn.else_
-
-        # Check the leases first, so that a refused transaction changes nothing.
-        for operation in operations:
-            if isinstance(operation, Put) and operation.lease and operation.lease not in self._leases:
-                return CommandRefused(CommandRefusalReason.NO_LEASE)
-
-        revision = items.revision + 1
-        room = ANSWER_BYTES
-        answers: list[int | ReadResult] = []
-        for operation in operations:
-            if isinstance(operation, Put):
-                answers.append(items.put(operation, revision))
-            elif isinstance(operation, Delete):
-                answers.append(items.delete(operation.key, revision))
-            else:
-                found, room = items.find(operation, room)
-                answers.append(found)
-        return TxnDone(succeeded, items.revision, tuple(answers))
-
-    def _grant(self, grant: GrantLease) -> LeaseGranted:
-        self.last_lease += 1
-        self._leases[self.last_lease] = Lease(grant.ttl_ms)
-        return LeaseGranted(self.last_lease)
-
-    def keys_of(self, lease: int) -> list[str]:
-        """The keys that are deleted when this lease ends."""
-        return list(self._items.attached.get(lease, ()))
-
-    def _revoke(self, revoke: RevokeLease) -> LeasesEnded:
-        return self._end((revoke.lease,))
-
-    def _expire(self, expire: ExpireLeases) -> LeasesEnded:
-        return self._end(expire.leases)
-
-    def _end(self, leases: tuple[int, ...]) -> LeasesEnded:
-        """End leases, and delete their keys under one revision. The order is the same with and without snapshots."""
-        ended = []
-        revision = self.revision + 1
-        for number in leases:
-            if self._leases.pop(number, None) is not None:
-                for key in sorted(self._items.attached.get(number, ())):
-                    self._items.delete(key, revision)
-                self._items.key_leases.discard(number)
-                self._items.unused_leases.discard(number)
-                ended.append(number)
-        return LeasesEnded(tuple(ended))
 
 
 _APPLY: Final[Mapping[type, Callable[[KeyValueStore, Any], Any]]] = {
@@ -493,6 +497,7 @@ class Items:
         self.used_bytes = 0
         # This maps each lease to its keys. A lease without keys has no entry.
         self.attached: dict[int, dict[str, None]] = {}
+        # A lease is a key lease from its first user's key until it ends. It is also unused while it has no keys.
         self.key_leases: set[int] = set()
         self.unused_leases: set[int] = set()
         self.history = EventHistory(revision)
@@ -506,7 +511,7 @@ class Items:
             self.used_bytes += len(item.key) + len(item.value)
             self._order.add(item.key)
             self._ages.add(item.key, item.create_revision)
-            self._attach(item.key, 0, item.lease)
+            self._move_to_lease(item.key, 0, item.lease)
 
     def put(self, put: Put, revision: int) -> int:
         """Write a key under a new revision. Returns its new version."""
@@ -520,18 +525,18 @@ class Items:
             self.used_bytes += len(key) + len(value)
             created = revision
             version = 1
-            held_by = 0
+            previous_lease = 0
         else:
             self.used_bytes += len(value) - len(before.value)
             created = before.create_revision
             version = before.version + 1
-            held_by = before.lease
+            previous_lease = before.lease
         item = KeyValue(key, value, created, revision, version, lease)
         self.current[key] = item
         self.history.add(item)
         self.revision = revision
-        if lease != held_by:
-            self._attach(key, held_by, lease)
+        if lease != previous_lease:
+            self._move_to_lease(key, previous_lease, lease)
         return version
 
     def delete(self, key: str, revision: int) -> int:
@@ -545,10 +550,10 @@ class Items:
         self.history.add(KeyValue(key, b"", 0, revision, 0, 0))
         self.revision = revision
         if before.lease:
-            self._attach(key, before.lease, 0)
+            self._move_to_lease(key, before.lease, 0)
         return before.version
 
-    def _attach(self, key: str, from_lease: int, to_lease: int) -> None:
+    def _move_to_lease(self, key: str, from_lease: int, to_lease: int) -> None:
         """Move a key from one lease to another. 0 stands for no lease."""
         if from_lease:
             keys = self.attached[from_lease]
@@ -590,6 +595,7 @@ class Items:
         return ReadResult(tuple(found), more=False), room
 
     def _select_by_age(self, read: AgeRange, items: Iterable[KeyValue]) -> list[KeyValue]:
+        # The index holds whole queues, so it cannot serve a read that skips keys.
         if read.after:
             return read.select(items)
         return read.select(self.current[key] for key in self._ages.candidates(read, items))
@@ -670,23 +676,19 @@ class OrderedKeys:
 
     def under(self, prefix: str, after: str = "") -> Iterator[str]:
         """The keys with this prefix, in order; with ``after``, only those greater than it."""
-        start = prefix
-        find = bisect_left
+        if not self._blocks:
+            return
+        first_block = max(0, bisect_right(self._firsts, max(prefix, after)) - 1)
         if after and after >= prefix:
-            start = after
-            find = bisect_right
-        number = max(0, bisect_right(self._firsts, start) - 1)
-        # Only the first block needs a search. The slice is empty if there are no keys at all.
-        for block in self._blocks[number : number + 1]:
-            for key in block[find(block, start) :]:
+            start = bisect_right(self._blocks[first_block], after)
+        else:
+            start = bisect_left(self._blocks[first_block], prefix)
+        for number in range(first_block, len(self._blocks)):
+            for key in self._blocks[number][start:]:
                 if not key.startswith(prefix):
                     return
                 yield key
-        for following in range(number + 1, len(self._blocks)):
-            for key in self._blocks[following]:
-                if not key.startswith(prefix):
-                    return
-                yield key
+            start = 0
 
 
 MIN_INDEXED_KEYS: Final = 16  # A shorter queue is scanned.
@@ -702,7 +704,8 @@ class AgeIndex:
     __slots__ = ("_queues",)
 
     def __init__(self) -> None:
-        # By the length of a prefix and then by the prefix, these are sorted lists of (create revision, key).
+        # A queue is a sorted list of (create revision, key). The prefixes are grouped by length, so that a key finds
+        # its queues with one lookup per length: {8: {"~lock/a/": [(5, "~lock/a/y"), (9, "~lock/a/x"), ...]}}.
         self._queues: dict[int, dict[str, list[tuple[int, str]]]] = {}
 
     def add(self, key: str, create_revision: int) -> None:
@@ -756,21 +759,21 @@ class EventHistory:
 
     The events of a revision are stored completely or not at all. Each replica has its own history: snapshots contain
     none, so a store made from a snapshot begins its history there.
+
+    ``since`` normally scans backwards from the newest event. But when a member is lost, thousands of watches move here,
+    and each would scan the same events. Once scans have wasted enough time, the history builds an index. If that ends
+    at revision 90, ``since(70, ...)`` looks up the revisions 70 to 90 there, and scans only the later ones.
     """
 
-    __slots__ = ("_by_key", "_events", "_searched", "_size", "_sorted_to", "oldest")
+    __slots__ = ("_events", "_index", "_scanned_in_vain", "_size", "oldest")
 
     def __init__(self, revision: int) -> None:
         """``revision`` is the last one whose events are not stored here."""
         self.oldest = revision + 1
         self._events: deque[KeyValue] = deque()
         self._size = 0
-        # Thousands of watches move at once when a member is lost, and each asks for its changes. An index serves them:
-        # a sorted list of (key, position, event), for the events up to the revision ``_sorted_to``.
-        self._by_key: list[tuple[str, int, KeyValue]] = []
-        self._sorted_to = 0
-        # Searches have scanned this many events in vain since the index was built.
-        self._searched = 0
+        self._index: _EventsByKey | None = None
+        self._scanned_in_vain = 0
 
     def __len__(self) -> int:
         return len(self._events)
@@ -784,40 +787,50 @@ class EventHistory:
             gone = events.popleft()
             self._size -= len(gone.value)
             self.oldest = gone.mod_revision + 1
-            if self._by_key and self.oldest > self._sorted_to:
-                self._by_key = []
+            if self._index is not None and self.oldest > self._index.last_revision:
+                self._index = None
 
     def since(self, revision: int, watched: Read) -> tuple[KeyValue, ...] | Compacted:
         """The changes of a key, or of the keys with a prefix, from this revision on. Older events are not looked at."""
         if revision < self.oldest:
             return Compacted(self.oldest)
 
-        # Rebuild the index once scans have wasted as much time as that takes.
-        if self._searched > SEARCHED_EVENTS and self._events:
-            self._by_key = sorted([(event.key, position, event) for position, event in enumerate(self._events)])
-            self._sorted_to = self._events[-1].mod_revision
-            self._searched = 0
+        if self._scanned_in_vain > SEARCHED_EVENTS and self._events:
+            self._index = _EventsByKey(self._events)
+            self._scanned_in_vain = 0
 
         found = []
-        # Scan the events that are newer than the index. Older events are then looked up in the index.
-        first = max(revision, self._sorted_to + 1)
-        searched = 0
+        scan_from = revision
+        if self._index is not None and revision <= self._index.last_revision:
+            found = self._index.since(revision, watched)
+            scan_from = self._index.last_revision + 1
+
+        scanned = []
         # A replica asks for all keys after each commit, so that case has a shortcut.
         covers_all = isinstance(watched, Range) and not watched.prefix
         for event in reversed(self._events):
-            if event.mod_revision < first:
+            if event.mod_revision < scan_from:
                 break
             if covers_all or _covers(watched, event.key):
-                found.append(event)
+                scanned.append(event)
             else:
-                searched += 1
-        self._searched += searched
-        found.reverse()
-        if revision < first:
-            found = self._sorted_since(revision, watched) + found
+                self._scanned_in_vain += 1
+        scanned.reverse()
+        found += scanned
         return tuple(found)
 
-    def _sorted_since(self, revision: int, watched: Read) -> list[KeyValue]:
+
+class _EventsByKey:
+    """An unchanging index of the events up to ``last_revision``."""
+
+    __slots__ = ("_by_key", "last_revision")
+
+    def __init__(self, events: deque[KeyValue]) -> None:
+        self._by_key = sorted([(event.key, position, event) for position, event in enumerate(events)])
+        self.last_revision = events[-1].mod_revision
+
+    def since(self, revision: int, watched: Read) -> list[KeyValue]:
+        """The watched events from this revision on, in the order in which they happened."""
         found = []
         first_key = watched.key if isinstance(watched, Get) else watched.prefix
         start = bisect_left(self._by_key, (first_key,))
@@ -860,6 +873,9 @@ class SessionAnswer(Struct, array_like=True, frozen=True, gc=False):
     result: Result
 
 
+_SnapshotEntry = LeaseState | SessionAnswer | KeyValue
+
+
 class Piece(Struct, array_like=True, frozen=True, gc=False):
     """Piece ``number``, from 0, of the state after the entry ``applied``."""
 
@@ -885,31 +901,28 @@ class StoreSnapshot(Struct, frozen=True):
 
     def pieces(self) -> Iterator[Piece]:
         """The whole state in order: leases, answers, keys. There is at least one piece."""
-        # These lists collect the leases, answers and keys of the next piece.
-        parts: tuple[list[Any], ...] = ([], [], [])
-        size = count = number = 0
-        whole: tuple[Iterable[LeaseState | SessionAnswer | KeyValue], ...] = self.leases, self.answers, self.items
-        for part, entries in zip(parts, whole, strict=True):
-            for entry in entries:
-                if size >= PIECE_BYTES or count >= PIECE_ENTRIES:
-                    yield self._piece(number, is_last=False, parts=parts)
-                    size = 0
-                    count = 0
-                    number += 1
-                part.append(entry)
-                size += _size(entry)
-                count += 1
-        yield self._piece(number, is_last=True, parts=parts)
+        number = 0
+        entries: list[_SnapshotEntry] = []
+        size = 0
+        whole: Iterable[_SnapshotEntry] = chain(self.leases, self.answers, self.items)
+        for entry in whole:
+            if size >= PIECE_BYTES or len(entries) >= PIECE_ENTRIES:
+                yield self._piece(number, entries, is_last=False)
+                number += 1
+                entries = []
+                size = 0
+            entries.append(entry)
+            size += _size(entry)
+        yield self._piece(number, entries, is_last=True)
 
-    def _piece(self, number: int, is_last: bool, parts: tuple[list[Any], ...]) -> Piece:
-        """Move the entries of ``parts`` into a piece."""
-        leases, answers, items = map(tuple, parts)
-        for part in parts:
-            part.clear()
+    def _piece(self, number: int, entries: list[_SnapshotEntry], *, is_last: bool) -> Piece:
+        leases = tuple([entry for entry in entries if isinstance(entry, LeaseState)])
+        answers = tuple([entry for entry in entries if isinstance(entry, SessionAnswer)])
+        items = tuple([entry for entry in entries if isinstance(entry, KeyValue)])
         return Piece(self.applied, self.revision, self.last_lease, number, is_last, leases, answers, items)
 
 
-def _size(entry: LeaseState | SessionAnswer | KeyValue) -> int:
+def _size(entry: _SnapshotEntry) -> int:
     if isinstance(entry, KeyValue):
         return len(entry.value) + len(entry.key.encode()) + ENTRY_BYTES
     if isinstance(entry, SessionAnswer) and isinstance(entry.result, TxnDone):

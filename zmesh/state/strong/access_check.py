@@ -4,7 +4,17 @@ The replica that receives a request enforces the policy. The sending node runs t
 request fails without a round trip.
 
 The policy speaks of *acts* on names, such as taking the lock NAME or calling the function NAME, but the store knows
-only keys. Most of this module therefore translates an access to a key into the act that it stands for.
+only keys. Most of this module therefore translates an access to a key into the act that it stands for::
+
+    key                                      reading needs    writing needs
+    a user's KEY, its chunks, ~by/KEY        READ KEY         WRITE KEY
+    ~job/FUNCTION/...                        ASK FUNCTION     ASK or OFFER FUNCTION (see ``_needs_of_job_key``)
+    ~work/NAME/node, ~work/NAME/slot         ASK NAME         OFFER NAME
+    other keys of NAME under ``LOCKS``       LOCK NAME        LOCK NAME
+    keys under ``VOTERS_PREFIX``             nothing          ADMINISTER
+    other internal keys                      nothing          ``PLACING``
+
+``ASK`` is the permission to call a name, and ``OFFER`` the permission to serve it.
 
 ``AccessControl`` has the policy. Its ``enforced`` policy refuses requests, and its ``observed`` one is a dry run that
 only reports them. Its ``enforced_or_observed`` is None if there is neither. A policy can also require that the values
@@ -76,9 +86,6 @@ class StrongAccessCheck:
 
     Each request is translated into the permissions that it *needs*, as (act, target) pairs. The policy must grant
     every one of them.
-
-    Internal keys begin with "~", and have their own rules. For example, access to "~lock/NAME/" needs permission to
-    take the lock NAME.
     """
 
     def __init__(self, own: str, access: AccessControl, keys_of: Callable[[int], Iterable[str]]) -> None:
@@ -99,11 +106,9 @@ class StrongAccessCheck:
         """Whether the policy allows a node's request. None means "not known yet": the node should retry."""
         if self._access.enforced_or_observed is None:
             return True
-        if not all(
-            self._access.may_write_value(node_id, put.key, put.value)
-            for put in self._puts_to_check_for_encryption(message)
-        ):
-            return False
+        for put in self._puts_to_check_for_encryption(message):
+            if not self._access.may_write_value(node_id, put.key, put.value):
+                return False
         if self._forges_caller(node_id, message):
             return False
         needs = self._needs_to_check(node_id, self._needs_of_message(message))
@@ -112,26 +117,16 @@ class StrongAccessCheck:
             return False
         return None if None in verdicts else True
 
-    def _forges_caller(self, node_id: str, message: StrongMessage) -> bool:
-        """Whether a request forges a job's caller, by storing the job's arguments under another node's name."""
-        if not isinstance(message, SubmitCommands) or self._access.enforced is None:
-            return False
-        for data in message.commands:
-            # Avoid decoding a command that cannot contain a job's key.
-            if JOBS.encode() not in data:
-                continue
-            command = decode(data)
-            inner = command.command if isinstance(command, SessionCommand) else command
-            if not isinstance(inner, Txn):
-                continue
-            for operation in (*inner.then, *inner.else_):
-                if not isinstance(operation, Put):
-                    continue
-                if operation.key.startswith(JOBS) and data_name(operation.key) == JOB_ARGUMENTS:
-                    caller, _ = caller_of(operation.value)
-                    if caller != node_id:
-                        return True
-        return False
+    def explain(self, node_id: str, message: StrongMessage) -> str:
+        """Explain why a request was refused, usually by naming the first missing permission."""
+        for put in self._puts_to_check_for_encryption(message):
+            if not self._access.may_store_value(put.key, put.value):
+                return explain_unsealed(put.key)
+        if self._forges_caller(node_id, message):
+            return f"the node {node_id} may only spawn jobs with itself as the caller"
+        needs = self._needs_to_check(node_id, self._needs_of_message(message))
+        missing = next(need for need in needs if not self._access.is_granted(node_id, *need))
+        return self._access.explain(node_id, *missing)
 
     def renewable(self, node_id: str, message: RenewLeases) -> RenewLeases:
         """Return ``message`` with only the leases that the node is allowed to renew.
@@ -156,6 +151,27 @@ class StrongAccessCheck:
         # A node whose rights are not known yet (None) keeps its lease.
         return all(self._access.may(node_id, *need) is not False for need in held)
 
+    def _forges_caller(self, node_id: str, message: StrongMessage) -> bool:
+        """Whether a request forges a job's caller, by storing the job's arguments under another node's name."""
+        if not isinstance(message, SubmitCommands) or self._access.enforced is None:
+            return False
+        for data in message.commands:
+            # Avoid decoding a command that cannot contain a job's key.
+            if JOBS.encode() not in data:
+                continue
+            command = decode(data)
+            inner = command.command if isinstance(command, SessionCommand) else command
+            if not isinstance(inner, Txn):
+                continue
+            for operation in (*inner.then, *inner.else_):
+                if not isinstance(operation, Put):
+                    continue
+                if operation.key.startswith(JOBS) and data_name(operation.key) == JOB_ARGUMENTS:
+                    caller, _ = caller_of(operation.value)
+                    if caller != node_id:
+                        return True
+        return False
+
     def _needs_to_check(self, node_id: str, needs: Iterable[Need]) -> Iterator[Need]:
         """Yield the permissions in ``needs`` that must be checked against the policy, without duplicates.
 
@@ -168,23 +184,13 @@ class StrongAccessCheck:
         """
         for need in dict.fromkeys(needs):
             act, target = need
-            if need == PLACING:
-                if not self._access.may_replicate_state(node_id):
-                    yield Act.READ, ANYTHING
-                    yield need
-            elif act is not Act.ASK or not self._access.is_granted(node_id, Act.OFFER, target):
+            if act is Act.ASK and self._access.is_granted(node_id, Act.OFFER, target):
+                continue
+            if need != PLACING:
                 yield need
-
-    def explain(self, node_id: str, message: StrongMessage) -> str:
-        """Explain why a request was refused, usually by naming the first missing permission."""
-        for put in self._puts_to_check_for_encryption(message):
-            if not self._access.may_store_value(put.key, put.value):
-                return explain_unsealed(put.key)
-        if self._forges_caller(node_id, message):
-            return f"the node {node_id} may only spawn jobs with itself as the caller"
-        needs = self._needs_to_check(node_id, self._needs_of_message(message))
-        missing = next(need for need in needs if not self._access.is_granted(node_id, *need))
-        return self._access.explain(node_id, *missing)
+            elif not self._access.may_replicate_state(node_id):
+                yield Act.READ, ANYTHING
+                yield Act.WRITE, ANYTHING
 
     def _puts_to_check_for_encryption(self, message: StrongMessage) -> Iterator[Put]:
         """Yield the writes in ``message`` that must be checked for encryption, if any policy requires encryption."""
@@ -247,8 +253,7 @@ def _needs_of_operations(operations: Iterable[Compare | Operation]) -> Iterator[
             if owner := owner_of(operation.key):
                 yield from _needs_of_operations([Put(owner, b"")])
             elif isinstance(operation, Put) and operation.key.startswith(JOBS):
-                unleased_value = None if operation.lease else operation.value
-                yield from _needs_of_job_key(Act.WRITE, operation.key, unleased_value)
+                yield from _needs_of_job_key(Act.WRITE, operation.key, operation)
             else:
                 yield from _needs_of_key(Act.WRITE, operation.key)
         elif isinstance(operation, Range) and operation.prefix.startswith(STATE_CHUNKS):
@@ -265,13 +270,13 @@ def _needs_of_key(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Ne
     With ``is_prefix``, the permission must cover all keys that start with ``key``. A policy cannot match part of a
     word, so the prefix "rooms/ha" needs access to all of "rooms/".
     """
-    # The keys of jobs need a permission for their function. A prefix that can match the jobs of several functions needs
-    # permission to read everything.
-    is_job_key = key.startswith(JOBS)
-    if is_job_key and (not is_prefix or "/" in key.removeprefix(JOBS)):
-        yield from _needs_of_job_key(act, key, None)
+    # The keys of jobs need a permission for their function. A prefix that can match the jobs of several functions, such
+    # as "~job/re" or "~j", needs permission to read everything.
+    spans_functions = is_prefix and "/" not in key.removeprefix(JOBS)
+    if key.startswith(JOBS) and not spans_functions:
+        yield from _needs_of_job_key(act, key)
         return
-    if is_job_key or (is_prefix and key and JOBS.startswith(key)):
+    if is_prefix and key and (key.startswith(JOBS) or JOBS.startswith(key)):
         yield Act.READ, ANYTHING
         return
 
@@ -291,45 +296,44 @@ def _needs_of_key(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Ne
         return
 
     # The record of a key's writer is treated like that key. Any node may read the remaining internal keys.
-    key = key.removeprefix(WRITER_PREFIX)
-    if key.startswith(RESERVED_KEYS):
+    subject = key.removeprefix(WRITER_PREFIX)
+    if subject.startswith(RESERVED_KEYS):
         if act is Act.WRITE:
             yield PLACING
     elif is_prefix:
-        yield act, pattern_below(key)
+        yield act, pattern_below(subject)
     else:
-        yield act, key
+        yield act, subject
 
 
-def _needs_of_job_key(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
+def _needs_of_job_key(act: Act, key: str, put: Put | None = None) -> Iterator[Need]:
     """Yield the permission that is needed to access a job's key.
 
     Permission to call a function (``ASK``) covers what callers do with its jobs, such as spawning, reading and
     cancelling them. All other access needs permission to serve the function (``OFFER``).
 
-    ``value`` is the value being written. It is None for reads, deletes, and writes that have a lease.
+    ``put`` is the operation if it stores a value. A ``WRITE`` without one deletes the key, or renews its lease.
     """
     name, _, remainder = key.removeprefix(JOBS).partition("/")
-    if not name:
-        # Keys under "~job//" list the functions that have jobs. Reading them needs no permission, because the registry
-        # shows function names to every node anyway.
-        if act is Act.WRITE:
-            # A caller may add a function to the list, by writing an empty value to "~job//FUNCTION".
-            needed_act = Act.ASK if value == b"" else Act.OFFER
-            yield needed_act, remainder or ANYTHING
+    if act is not Act.WRITE:
+        # Keys under "~job//" have no name. They list the functions that have jobs, which the registry shows anyway.
+        if name:
+            yield Act.ASK, name
         return
 
-    if act is not Act.WRITE:
-        is_open_to_callers = True
-    elif value is None:
+    if not name:
+        # A caller may add a function to that list, by writing an empty value to "~job//FUNCTION".
+        is_open_to_callers = put is not None and not put.lease and put.value == b""
+    elif put is None or put.lease:
+        # A put with a lease counts as a deletion, because the key is deleted when the lease ends.
         is_open_to_callers = remainder.startswith(("live/job/", "ended/"))
     elif remainder.startswith("status/"):
-        is_open_to_callers = value.startswith(CALLERS_STATES)
+        is_open_to_callers = put.value.startswith(CALLERS_STATES)
     else:
         data = data_name(key)
         is_open_to_callers = remainder.startswith(CALLERS_KEYS) or data == JOB_ARGUMENTS or data.startswith(JOB_ANSWER)
     needed_act = Act.ASK if is_open_to_callers else Act.OFFER
-    yield needed_act, name
+    yield needed_act, name or remainder or ANYTHING
 
 
 def data_name(key: str) -> str:

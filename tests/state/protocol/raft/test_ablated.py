@@ -45,7 +45,7 @@ def follow_quietly(self: Raft, now: float, sender: str, term: int) -> Follower |
 
 def forget_the_writes_under_way(self: DiskState, first: int) -> None:
     self.stored_index = min(self.stored_index, first - 1)
-    self.written = min(self.written, first - 1)
+    self.submitted_index = min(self.submitted_index, first - 1)
 
 
 @pytest.mark.ablation

@@ -59,12 +59,113 @@ class ChangeResult(enum.Enum):
     BEHIND = "behind"
 
 
+class PeerState(enum.Enum):
+    """How the log is sent to a peer."""
+
+    # The leader sends one message at a time, until it knows where the logs differ.
+    PROBE = "probe"
+    # The leader pipelines its messages, within the window.
+    REPLICATE = "replicate"
+    # The peer needs entries that are no longer in the log, so it gets the snapshot.
+    SNAPSHOT = "snapshot"
+
+
+class OutgoingSnapshot(Struct):
+    """The progress of the snapshot that a peer is receiving. One piece is in flight at a time."""
+
+    point: SnapshotPoint
+    needed_piece: int = 0
+    # The needed piece was sent in this round. It was lost if an answer of a later round still asks for it.
+    sent_round: int = 0
+    # The leader last read that piece, sent it, or asked about it at this time.
+    waiting_since: float = 0.0
+
+
+class Peer(Struct, eq=False):
+    """A follower or learner. Its disk has the log up to ``match``; ``next`` is the next entry to send."""
+
+    name: str
+    heard_at: float
+    next: int
+    # Answers of earlier rounds come from another process of that name, which may have had another disk.
+    first_round: int
+    match: int = 0
+    answered_round: int = 0
+    # The peer was last asked to confirm reads in this round, and at this time.
+    asked_round: int = 0
+    asked_at: float = NEVER
+    sent_commit: int = 0
+    state: PeerState = PeerState.PROBE
+    is_probe_in_flight: bool = False
+    # A majority does not need this peer, so it gets new commands only at the next catch-up.
+    is_spare: bool = False
+    # Each unanswered message with entries is listed as ``(last index, size in bytes)``.
+    in_flight: deque[tuple[int, int]] = field(default_factory=deque)
+    in_flight_bytes: int = 0
+    # Rejections of earlier rounds concern entries that were already sent again.
+    resend_round: int = 0
+    # The peer has a snapshot in progress exactly while its state is ``SNAPSHOT``.
+    snapshot: OutgoingSnapshot | None = None
+    # A peer that is no longer a member gets the log until this time.
+    leaves_at: float | None = None
+
+    def has_room(self, settings: RaftSettings) -> bool:
+        """Whether entries may be sent to it now."""
+        if self.state is PeerState.REPLICATE:
+            return len(self.in_flight) < settings.window_messages and self.in_flight_bytes < settings.window_bytes
+        return self.state is PeerState.PROBE and not self.is_probe_in_flight
+
+    def sent(self, end: int, size: int) -> None:
+        """Record that entries up to ``end`` (exclusive) were sent."""
+        if self.state is PeerState.REPLICATE:
+            self.in_flight.append((end - 1, size))
+            self.in_flight_bytes += size
+            self.next = end
+        else:
+            self.is_probe_in_flight = True
+
+    def matched(self, match: int) -> bool:
+        """Record that its disk has the log up to ``match``, which never decreases. Returns whether that is new."""
+        is_new = match > self.match
+        if is_new:
+            self.match = match
+            while self.in_flight:
+                last_index, size = self.in_flight[0]
+                if last_index > match:
+                    break
+                self.in_flight.popleft()
+                self.in_flight_bytes -= size
+        has_snapshot = self.snapshot is not None and match >= self.snapshot.point.index
+        if self.state is PeerState.PROBE or has_snapshot:
+            self._become(PeerState.REPLICATE, self.match + 1)
+        self.next = max(self.next, self.match + 1)
+        return is_new
+
+    def probe(self, next_index: int) -> None:
+        """Search from ``next_index`` on, because the peer lacks an entry before ``next``."""
+        self._become(PeerState.PROBE, next_index)
+
+    def send_snapshot(self, point: SnapshotPoint) -> OutgoingSnapshot:
+        """Switch to sending the snapshot."""
+        self._become(PeerState.SNAPSHOT, point.index + 1)
+        self.snapshot = OutgoingSnapshot(point)
+        return self.snapshot
+
+    def _become(self, state: PeerState, next_index: int) -> None:
+        self.state = state
+        self.next = next_index
+        self.is_probe_in_flight = False
+        self.snapshot = None
+        self.in_flight.clear()
+        self.in_flight_bytes = 0
+
+
 class Leader:
     """The state of a node during one term as leader. Once ``is_over`` is true, the node must become a follower.
 
     The leader appends proposals to its log, and tracks in a ``Peer`` how much of the log each other member has. An
     entry is committed once a majority of the voters has it on disk. Only that majority gets new entries at once. The
-    other peers are *spares*, which get them in batches, at the next *catch-up*.
+    other peers are *spares*, which get them in batches, at the next *catch-up* (see ``SpareCatchUp``).
 
     An ``Append`` without entries serves three purposes:
 
@@ -75,6 +176,8 @@ class Leader:
 
     Each message carries the current *round*, a number that its answer repeats. The leader starts a new round whenever
     it must tell fresh answers from old ones: for a question, for a new or restarted peer, and when it sends data again.
+    For example, a read that begins in round 7 starts round 8. An answer with round 7 may have been sent before the read
+    began, so only answers with round 8 or later confirm the read.
     """
 
     def __init__(self, state: RaftState, now: float, ticket: int) -> None:
@@ -85,22 +188,18 @@ class Leader:
         self.peers: dict[str, Peer] = {}
         self.round = 1
         self.state = state
-        # This caches the last message with entries, the index after those entries, and the log's last index then.
-        self._last_append: tuple[Append, int, int] | None = None
+        # ``_append_from`` reuses its last result, until the log, the commit index or the round changes.
+        self._cached_append: tuple[Append, int] | None = None
+        self._last_index_when_cached = 0
         self._uncommitted_bytes = 0
         self._heartbeat_at = now + state.settings.heartbeat_s
-        # At this time, the voters that ``_ask_majority`` has left out are asked too.
+        # At this time, the voters that ``_ask_fewest`` has left out are asked too.
         self._ask_all_at = inf
         self._update_peers(now)
 
         # The first entry of this term has this index.
         self.first_index = state.log.last_index + 1
-        # At this time, all peers get the entries and the commit index that they lack. Further writes postpone it, but
-        # not beyond ``_catch_up_by``.
-        self._catch_up_at: float | None = None
-        self._catch_up_by = 0.0
-        # Spare peers get the log only up to this index.
-        self._spare_index = 0
+        self._catch_up = SpareCatchUp()
 
         # This voter takes over the leadership if it has the whole log by ``_successor_until``.
         self._successor = ""
@@ -108,19 +207,17 @@ class Leader:
 
         # An entry of the new term is needed to commit those of earlier terms (see ``advance_commit``).
         state.append(state.term, EntryKind.NO_OP, [b""])
-        self._replicate()
+        self._replicate_to_all()
 
     @property
     def deadline(self) -> float:
-        if self._catch_up_at is None:
-            return min(self._heartbeat_at, self._ask_all_at)
-        return min(self._heartbeat_at, self._ask_all_at, self._catch_up_at)
+        return min(self._heartbeat_at, self._ask_all_at, self._catch_up.due_at)
 
     def handle_timeout(self, now: float) -> None:
         """Send what is due, including heartbeats. Step down if no majority has answered for an election timeout."""
-        if self._catch_up_at is not None and now >= self._catch_up_at:
-            self._catch_up_at = None
-            self._replicate()
+        if now >= self._catch_up.due_at:
+            self._catch_up.due_at = inf
+            self._replicate_to_all()
             self._send_commit()
         if now >= self._ask_all_at:
             self._ask_all(now)
@@ -167,9 +264,9 @@ class Leader:
         # A new write normally postpones the catch-up. But if earlier entries are still uncommitted, a voter may be
         # silent, and they need a spare for their commit. A scheduled catch-up then keeps its time.
         are_earlier_entries_committed = self.state.commit >= first - 1
-        may_reschedule = self._catch_up_at is None or are_earlier_entries_committed
+        may_reschedule = self._catch_up.due_at == inf or are_earlier_entries_committed
         if self.peers and may_reschedule:
-            self._schedule_catch_up(now)
+            self._catch_up.schedule(now, self.state.settings)
         return range(first, first + len(payloads))
 
     def _choose_spares(self) -> None:
@@ -186,13 +283,6 @@ class Leader:
                 needed -= 1
             # While the voters change, a commit needs two majorities, so no peer is a spare.
             peer.is_spare = not is_needed and not configuration.outgoing
-
-    def _schedule_catch_up(self, now: float) -> None:
-        """Debounce the catch-up, so that it does not compete with a series of writes that wait for each other."""
-        settings = self.state.settings
-        if self._catch_up_at is None:
-            self._catch_up_by = now + settings.max_catch_up_s
-        self._catch_up_at = min(now + settings.catch_up_s, self._catch_up_by)
 
     @property
     def has_committed(self) -> bool:
@@ -213,15 +303,15 @@ class Leader:
             return
         self._uncommitted_bytes = max(self._uncommitted_bytes - state.commit_to(reached), 0)
         if self.peers:
-            self._schedule_catch_up(now)
+            self._catch_up.schedule(now, self.state.settings)
         self._finish_change(now)
         self._confirm_leadership(now)
 
     # -- sending the log -----------------------------------------------------------------------------------------------
 
-    def _replicate(self) -> None:
+    def _replicate_to_all(self) -> None:
         """Send all peers, including the spares, the entries that they lack."""
-        self._spare_index = self.state.log.last_index
+        self._catch_up.last_index = self.state.log.last_index
         for peer in self.peers.values():
             self._replicate_to(peer)
 
@@ -229,7 +319,7 @@ class Leader:
         """Send the entries that a peer lacks, within its window."""
         state = self.state
         log = self.state.log
-        last = self._spare_index if peer.is_spare else log.last_index
+        last = self._catch_up.last_index if peer.is_spare else log.last_index
         while peer.next <= last and peer.has_room(state.settings):
             if peer.next <= log.base_index:
                 self._continue_snapshot(peer.heard_at, peer)
@@ -240,30 +330,31 @@ class Leader:
             if peer.state is PeerState.PROBE and size > min(PROBE_BYTES, state.settings.append_bytes):
                 self._send_log_check(peer)  # A probe may be rejected, so it carries little data.
             else:
-                peer.commit = message.commit
+                peer.sent_commit = message.commit
                 state.effects.append(Send(peer.name, message, is_ordered=True))
 
     def _append_from(self, first: int) -> tuple[Append, int]:
         """A message with entries from ``first`` on, and the index after them. Peers at the same index share one."""
         state = self.state
         log = self.state.log
-        if self._last_append is not None:
-            message, end, last_index = self._last_append
-            is_current = message.commit == state.commit and message.round == self.round and last_index == log.last_index
+        if self._cached_append is not None and self._last_index_when_cached == log.last_index:
+            message, end = self._cached_append
+            is_current = message.commit == state.commit and message.round == self.round
             if is_current and message.previous_index == first - 1:
                 return message, end
         end = log.end_within(first, state.settings.append_bytes)
         previous_term = log.term_at(first - 1) or 0
         batches = log.batches(first, end)
         message = Append(state.group_id, state.term, self.round, first - 1, previous_term, state.commit, batches)
-        self._last_append = message, end, log.last_index
+        self._cached_append = message, end
+        self._last_index_when_cached = log.last_index
         return message, end
 
     def send_heartbeats(self, now: float) -> None:
         last_change = self.state.configurations[-1].log_index
         for peer in list(self.peers.values()):
             # A removed member is forgotten once it has been sent the commit of its removal, or its time is up.
-            if peer.leaves_at is not None and (now >= peer.leaves_at or peer.commit >= last_change):
+            if peer.leaves_at is not None and (now >= peer.leaves_at or peer.sent_commit >= last_change):
                 del self.peers[peer.name]
                 continue
             if peer.state is PeerState.REPLICATE and peer.next <= self.state.log.base_index:
@@ -292,7 +383,7 @@ class Leader:
 
         The message is ordered after the entries in flight, so the peer rejects it only if it lacks that entry.
         """
-        peer.commit = self.state.commit
+        peer.sent_commit = self.state.commit
         message = self._empty_append(peer, peer.next - 1)
         self.state.effects.append(Send(peer.name, message, is_ordered=bool(peer.in_flight)))
 
@@ -300,16 +391,15 @@ class Leader:
         state = self.state
         term = state.log.term_at(previous) if peer.state is not PeerState.SNAPSHOT else None
         if term is None:
-            # Every log matches at index 0.
-            previous = 0
-            term = 0
+            # Name index 0 with term 0 instead, where every log matches.
+            return Append(state.group_id, state.term, self.round, 0, 0, state.commit, ())
         return Append(state.group_id, state.term, self.round, previous, term, state.commit, ())
 
     def _send_commit(self) -> None:
         """Send the commit index to peers that have not received it with entries, even if they are still writing."""
         for peer in self.peers.values():
             sent = peer.next - 1 if peer.state is PeerState.REPLICATE else peer.match
-            if peer.commit < min(sent, self.state.commit):
+            if peer.sent_commit < min(sent, self.state.commit):
                 self._send_log_check(peer)
 
     # -- answers -------------------------------------------------------------------------------------------------------
@@ -325,7 +415,7 @@ class Leader:
         if not peer.is_spare:
             self.state.timeout_scale.record_delay(now, now - peer.heard_at)
         peer.heard_at = now
-        peer.round = max(peer.round, round_number)
+        peer.answered_round = max(peer.answered_round, round_number)
         if self.reads.are_awaiting_confirmation:
             self._answer_reads(now)
         return peer
@@ -357,7 +447,8 @@ class Leader:
     def rejected(self, peer: Peer, message: Rejected) -> None:
         """Go back to where the logs can agree: the peer lacks the entry before those that it was sent.
 
-        Late answers to earlier messages are ignored.
+        The hint is the peer's last entry that may agree, such as entry 9 of term 2. If this log has term 2 only up to
+        entry 7, the next probe begins at entry 8. Late answers to earlier messages are ignored.
         """
         is_matched_since = message.previous_index <= peer.match
         answers_earlier_probe = peer.state is PeerState.PROBE and message.previous_index != peer.next - 1
@@ -387,43 +478,52 @@ class Leader:
         _, timeout_s = self.state.settings.election_timeout_s
         return any(peer.state is PeerState.SNAPSHOT and now - peer.heard_at < timeout_s for peer in self.peers.values())
 
+    def _continue_snapshot(self, now: float, peer: Peer) -> None:
+        """Start to send the latest snapshot, or check on its piece in flight if the answer is overdue.
+
+        Each piece takes three steps. ``_read_piece`` asks the driver for its data, ``piece_read`` sends the data, and
+        ``piece_stored`` gets the peer's answer, which names the next piece.
+        """
+        min_timeout_s, _ = self.state.settings.election_timeout_s
+        snapshot = peer.snapshot
+        if snapshot is None or snapshot.point != self.state.snapshot:
+            snapshot = peer.send_snapshot(self.state.snapshot)
+            self._read_piece(now, peer.name, snapshot)
+        elif now - snapshot.waiting_since >= min_timeout_s:
+            self._ask_for_needed_piece(now, peer.name, snapshot)
+
+    def _read_piece(self, now: float, to: str, snapshot: OutgoingSnapshot) -> None:
+        snapshot.waiting_since = now
+        snapshot.sent_round = self.round
+        self.state.effects.append(ReadPiece(to, snapshot.point, snapshot.needed_piece))
+
     def piece_read(self, now: float, to: str, point: SnapshotPoint, number: int, data: bytes, *, is_last: bool) -> None:
         """Send a piece if the peer still needs it."""
-        peer = self.peers.get(to)
         state = self.state
-        if peer is not None and peer.point == point and peer.piece == number:
-            peer.piece_at = now
-            peer.piece_round = self.round
+        snapshot = self.peers[to].snapshot if to in self.peers else None
+        if snapshot is not None and snapshot.point == point and snapshot.needed_piece == number:
+            snapshot.waiting_since = now
+            snapshot.sent_round = self.round
             piece = SnapshotPiece(state.group_id, state.term, self.round, point, number, is_last, data)
             state.effects.append(Send(to, piece, is_ordered=True))
 
     def piece_stored(self, now: float, peer: Peer, message: PieceStored) -> None:
         """Send the piece that the peer needs, unless that is still on its way."""
-        is_in_flight = message.next_number == peer.piece and message.round <= peer.piece_round
-        if peer.point is not None and peer.point.index == message.index and not is_in_flight:
-            peer.piece = message.next_number
-            self._read_piece(now, peer, peer.point)
+        snapshot = peer.snapshot
+        if snapshot is None or snapshot.point.index != message.index:
+            return
+        is_in_flight = message.next_number == snapshot.needed_piece and message.round <= snapshot.sent_round
+        if not is_in_flight:
+            snapshot.needed_piece = message.next_number
+            self._read_piece(now, peer.name, snapshot)
 
-    def _continue_snapshot(self, now: float, peer: Peer) -> None:
-        """Start again if there is a later snapshot. Ask whether an unanswered piece was lost, or is only slow."""
+    def _ask_for_needed_piece(self, now: float, to: str, snapshot: OutgoingSnapshot) -> None:
+        """Tell a lost piece from a slow one, by sending an empty piece behind it in a new round."""
         state = self.state
-        timeout_s, _ = state.settings.election_timeout_s
-        if peer.point != state.snapshot:
-            peer.send_snapshot(state.snapshot)
-            self._read_piece(now, peer, state.snapshot)
-        elif now - peer.piece_at >= timeout_s:
-            peer.piece_at = now
-            self.round += 1
-            # This empty piece travels behind the real one. If its answer still asks for the real one, that was lost.
-            empty_piece = SnapshotPiece(
-                state.group_id, state.term, self.round, state.snapshot, NO_PIECE, is_last=False, data=b""
-            )
-            state.effects.append(Send(peer.name, empty_piece, is_ordered=True))
-
-    def _read_piece(self, now: float, peer: Peer, point: SnapshotPoint) -> None:
-        peer.piece_at = now
-        peer.piece_round = self.round
-        self.state.effects.append(ReadPiece(peer.name, point, peer.piece))
+        snapshot.waiting_since = now
+        self.round += 1
+        empty = SnapshotPiece(state.group_id, state.term, self.round, snapshot.point, NO_PIECE, is_last=False, data=b"")
+        state.effects.append(Send(to, empty, is_ordered=True))
 
     # -- members -------------------------------------------------------------------------------------------------------
 
@@ -469,7 +569,7 @@ class Leader:
         """Append a configuration. It takes effect at once on each node that appends it."""
         self.state.append(self.state.term, EntryKind.CONFIGURATION, [configuration.to_bytes()])
         self._update_peers(now)
-        self._replicate()
+        self._replicate_to_all()
 
     def _finish_change(self, now: float) -> None:
         """Take the next step of a change of members, once its last configuration is committed.
@@ -523,34 +623,37 @@ class Leader:
         return self.reads.ticket
 
     def _confirm_leadership(self, now: float, *, is_urgent: bool = True) -> None:
-        """Ask the voters whether they still follow, if reads wait for that."""
-        if self.reads.need_new_round and self.has_committed:
-            self.round += 1
-            self.reads.asked(self.round)
-            # An urgent read asks all voters. Other reads try a bare majority first, which takes fewer messages.
-            has_asked_majority = False
-            if not is_urgent:
-                has_asked_majority = self._ask_majority(now)
-            if not has_asked_majority:
-                self._ask_all(now)
-            self._answer_reads(now)
+        """Ask the voters whether they still follow, if reads wait for that.
 
-    def _ask_majority(self, now: float) -> bool:
-        """Ask only as many voters to confirm the leadership as a majority needs, the least recently asked first.
+        An urgent read asks all voters. Other reads try a bare majority first, which takes fewer messages.
+        """
+        if not self.reads.need_new_round or not self.has_committed:
+            return
+        self.round += 1
+        self.reads.asked(self.round)
+        if is_urgent:
+            self._ask_all(now)
+        else:
+            self._ask_fewest(now)
+        # A sole voter is its own majority, and waits for no answer.
+        self._answer_reads(now)
 
-        Returns False if that is not possible, for example because too few voters are *idle*: they have the whole log,
-        and have answered the last question. These questions replace the heartbeats, so that regular renewals of leases
-        add few messages to an idle group.
+    def _ask_fewest(self, now: float) -> None:
+        """Ask only as many voters as a majority needs, the least recently asked first. Failing that, ask all.
+
+        Only *idle* voters are chosen: they have the whole log, and have answered the last question. These questions
+        replace the heartbeats, so that regular renewals of leases add few messages to an idle group.
         """
         configuration = self.state.configuration
         last_index = self.state.log.last_index
         peers = sorted(self.peers.values(), key=lambda peer: peer.asked_at)
-        idle = [peer for peer in peers if peer.match == last_index and peer.round >= peer.asked_round]
+        idle = [peer for peer in peers if peer.match == last_index and peer.answered_round >= peer.asked_round]
         voters = [peer for peer in idle if configuration.is_voter(peer.name)]
         needed = len(configuration.voters) // 2
         are_enough_idle = 0 < needed <= len(voters)
         if not are_enough_idle or self.is_changing_members or self._successor:
-            return False
+            self._ask_all(now)
+            return
 
         for peer in voters[:needed]:
             self._ask_to_confirm(now, peer)
@@ -559,7 +662,6 @@ class Leader:
         if len(idle) == len(peers):
             # No heartbeat is needed until some peer has gone a whole interval without a question.
             self._heartbeat_at = max(self._heartbeat_at, min(peer.asked_at for peer in peers) + heartbeat_s)
-        return True
 
     def _ask_all(self, now: float) -> None:
         self._ask_all_at = inf
@@ -574,7 +676,7 @@ class Leader:
 
     def _answer_reads(self, now: float) -> None:
         """Release the reads whose round a majority has answered."""
-        rounds = {name: peer.round for name, peer in self.peers.items()}
+        rounds = {name: peer.answered_round for name, peer in self.peers.items()}
         rounds[self.state.name] = self.round
         ready = self.reads.confirmed(self.state.configuration.majority_value(rounds))
         if ready is not None:
@@ -588,7 +690,7 @@ class Leader:
         """Hand over to another voter as soon as it has the whole log. Until then no proposals are accepted."""
         self._successor = successor
         self._successor_until = now + min(self.state.settings.election_timeout_s)
-        self._replicate()
+        self._replicate_to_all()
         self._send_timeout_now()
 
     def most_advanced(self) -> str:
@@ -607,101 +709,25 @@ class Leader:
             self.state.send(peer.name, TimeoutNow(self.state.group_id, self.state.term))
 
 
-class PeerState(enum.Enum):
-    """How the log is sent to a peer."""
+class SpareCatchUp:
+    """The timer after which all peers, including the spares, get the entries and the commit index that they lack.
 
-    # The leader sends one message at a time, until it knows where the logs differ.
-    PROBE = "probe"
-    # The leader pipelines its messages, within the window.
-    REPLICATE = "replicate"
-    # The peer needs entries that are no longer in the log, so it gets the snapshot.
-    SNAPSHOT = "snapshot"
+    Suppose that A leads, B is needed for the majority, and C is a spare. A client writes the entries 5, 6 and 7, each
+    after the commit of the previous one. B gets three messages, and each write postpones the timer. When the client
+    pauses, the timer fires, and C gets all three entries in one message, for one write to its disk.
+    """
 
+    def __init__(self) -> None:
+        self.due_at = inf
+        # The log ended here when it was last sent to all peers. Spares wait for the entries after this index.
+        self.last_index = 0
+        self._latest_due_at = 0.0
 
-class Peer(Struct, eq=False):
-    """A follower or learner. Its disk has the log up to ``match``; ``next`` is the next entry to send."""
-
-    name: str
-    heard_at: float
-    next: int
-    # Answers of earlier rounds come from another process of that name, which may have had another disk.
-    first_round: int
-    match: int = 0
-    # The peer has answered all rounds up to this one.
-    round: int = 0
-    # The peer was last asked to confirm reads in this round, and at this time.
-    asked_round: int = 0
-    asked_at: float = NEVER
-    # This commit index was last sent to the peer.
-    commit: int = 0
-    state: PeerState = PeerState.PROBE
-    # A probe was sent, and is still unanswered.
-    is_probed: bool = False
-    # A majority does not need this peer, so it gets new commands only at the next catch-up.
-    is_spare: bool = False
-    # Each unanswered message with entries is listed as ``(last index, size in bytes)``.
-    in_flight: deque[tuple[int, int]] = field(default_factory=deque)
-    in_flight_bytes: int = 0
-    # Rejections of earlier rounds concern entries that were already sent again.
-    resend_round: int = 0
-    # While the snapshot at ``point`` is being sent, ``piece`` is the number of the piece that the peer needs.
-    point: SnapshotPoint | None = None
-    piece: int = 0
-    # That piece was last sent or asked about at ``piece_at``, and was sent in ``piece_round``.
-    piece_at: float = 0.0
-    piece_round: int = 0
-    # A peer that is no longer a member gets the log until this time.
-    leaves_at: float | None = None
-
-    def has_room(self, settings: RaftSettings) -> bool:
-        """Whether entries may be sent to it now."""
-        if self.state is PeerState.REPLICATE:
-            return len(self.in_flight) < settings.window_messages and self.in_flight_bytes < settings.window_bytes
-        return self.state is PeerState.PROBE and not self.is_probed
-
-    def sent(self, end: int, size: int) -> None:
-        """Record that entries up to ``end`` (exclusive) were sent."""
-        if self.state is PeerState.REPLICATE:
-            self.in_flight.append((end - 1, size))
-            self.in_flight_bytes += size
-            self.next = end
-        else:
-            self.is_probed = True
-
-    def matched(self, match: int) -> bool:
-        """Record that its disk has the log up to ``match``, which never decreases. Returns whether that is new."""
-        is_new = match > self.match
-        if is_new:
-            self.match = match
-            while self.in_flight:
-                last_index, size = self.in_flight[0]
-                if last_index > match:
-                    break
-                self.in_flight.popleft()
-                self.in_flight_bytes -= size
-        has_snapshot = self.state is PeerState.SNAPSHOT and self.point is not None and match >= self.point.index
-        if self.state is PeerState.PROBE or has_snapshot:
-            self._become(PeerState.REPLICATE, self.match + 1)
-        self.next = max(self.next, self.match + 1)
-        return is_new
-
-    def probe(self, next_index: int) -> None:
-        """Search from ``next_index`` on, because the peer lacks an entry before ``next``."""
-        self._become(PeerState.PROBE, next_index)
-
-    def send_snapshot(self, point: SnapshotPoint) -> None:
-        """Switch to sending the snapshot."""
-        self._become(PeerState.SNAPSHOT, point.index + 1)
-        self.point = point
-        self.piece = 0
-
-    def _become(self, state: PeerState, next_index: int) -> None:
-        self.state = state
-        self.next = next_index
-        self.is_probed = False
-        self.point = None
-        self.in_flight.clear()
-        self.in_flight_bytes = 0
+    def schedule(self, now: float, settings: RaftSettings) -> None:
+        """Start or postpone the timer. It fires at most ``max_catch_up_s`` after its start."""
+        if self.due_at == inf:
+            self._latest_due_at = now + settings.max_catch_up_s
+        self.due_at = min(now + settings.catch_up_s, self._latest_due_at)
 
 
 class PendingReads:

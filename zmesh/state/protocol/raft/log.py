@@ -1,7 +1,7 @@
 """The state that all roles of a node share: ``RaftState``, with the log in memory and the state of the disk.
 
 The log in memory may be ahead of the disk, because writes run in the background. Each write has a number, its *token*,
-and an entry is *stable* once its write has finished. The *hard state* is the node's term and vote. "The paper" is the
+and an entry is *stored* once its write has finished. The *hard state* is the node's term and vote. "The paper" is the
 Raft paper, which ``node.py`` cites.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from itertools import accumulate
-from math import exp2
+from math import exp2, inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import Struct
@@ -228,6 +228,8 @@ class RaftState:
         if write is not None:
             self.effects.append(write)
 
+    # -- election timeouts ---------------------------------------------------------------------------------------------
+
     def draw_timeout_s(self) -> float:
         """How long to wait for a leader or for votes."""
         timeout_s = self._rng.uniform(*self.settings.election_timeout_s)
@@ -260,7 +262,7 @@ class TimeoutScale:
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self._peak = 1.0
-        self._peak_at = float("-inf")
+        self._peak_at = -inf
 
     def record_delay(self, now: float, delay_s: float) -> None:
         """Record the delay of a message or timer. One beyond the longest timeout is an outage, and is ignored."""
@@ -285,6 +287,9 @@ class Log:
 
     All payloads are in one list; separate lists record where each section of one term and kind begins. So an entry
     costs only its slot in the list, and messages, files and the state machine get slices of it.
+
+    For example, with ``base_index`` 10 and five payloads, the log has the entries 11 to 15. If ``_first_indexes`` is
+    [11, 14], then ``_sections[0]`` has the term and kind of 11 to 13, and ``_sections[1]`` those of 14 and 15.
     """
 
     __slots__ = (
@@ -347,16 +352,15 @@ class Log:
         dropped_count = index - self.base_index
         self.size_bytes -= sum(map(len, self._payloads[:dropped_count]))
         del self._payloads[:dropped_count]
-        # This many sections end at or before ``index``.
-        stale = bisect_right(self._first_indexes, index + 1) - 1
-        if stale > 0:
-            del self._first_indexes[:stale]
-            del self._sections[:stale]
-        if not self._payloads:
+        if self._payloads:
+            # The section of the first remaining entry becomes the first section, and begins at that entry.
+            position = bisect_right(self._first_indexes, index + 1) - 1
+            del self._first_indexes[:position]
+            del self._sections[:position]
+            self._first_indexes[0] = index + 1
+        else:
             self._first_indexes.clear()
             self._sections.clear()
-        elif self._first_indexes[0] <= index:
-            self._first_indexes[0] = index + 1
         self.base_index = index
         self.base_term = term or 0
 
@@ -388,13 +392,14 @@ class Log:
         found = []
         position = bisect_right(self._first_indexes, first) - 1
         offset = self.base_index + 1
-        while first < end:
+        start = first
+        while start < end:
             stop = end
             if position + 1 < len(self._first_indexes):
                 stop = min(end, self._first_indexes[position + 1])
             section = self._sections[position]
-            found.append(EntryBatch(section.term, section.kind, self._payloads[first - offset : stop - offset]))
-            first = stop
+            found.append(EntryBatch(section.term, section.kind, self._payloads[start - offset : stop - offset]))
+            start = stop
             position += 1
         return tuple(found)
 
@@ -430,10 +435,6 @@ class Log:
         return self.base_index, self.base_term
 
 
-# This stands for the end of the disk's log after a failed write, which may have left entries beyond all known ones.
-UNKNOWN_END: Final = 1 << 62
-
-
 class _Write(Struct):
     """A running write. When it is done, the disk agrees with the log up to ``last``."""
 
@@ -447,6 +448,13 @@ class DiskState:
 
     Another thread writes, and the node continues meanwhile. A message that must stay true after a power failure, such
     as a vote, is held until all writes that were running are done.
+
+    An entry is first appended to the log, then submitted to the disk, and then stored. So
+    ``stored_index <= submitted_index <= log.last_index``.
+
+    Suppose that the entries up to 4 are stored, a write of 5 to 9 is running, and a new leader replaces 7 to 9.
+    ``truncated`` lowers ``submitted_index`` and the running write's ``last`` to 6, so that the old entries never count
+    as stored. They still reach the disk, so the next write first truncates the file at 7.
     """
 
     def __init__(self, hard_state: HardState, last_index: int) -> None:
@@ -456,11 +464,11 @@ class DiskState:
         # After a failed write, the next one must wait until this time.
         self.retry_at: float | None = None
         self._token = 0
-        # This hard state, and the entries up to ``written``, were submitted to the disk. They may not be stable yet.
         self._submitted_hard_state = hard_state
-        self.written = last_index
-        # The disk's log will end at this index once all running writes are done.
-        self._end = last_index
+        self.submitted_index = last_index
+        # Once the running writes are done, the file ends at this index, including entries that the log has dropped.
+        # After a failed write, the end is unknown, and counts as infinite.
+        self._file_end: float = last_index
         self._writes: deque[_Write] = deque()
         # Each held message is paired with the token of the write that it waits for.
         self._held: deque[tuple[int, Send]] = deque()
@@ -470,44 +478,26 @@ class DiskState:
         """Whether there may be unwritten changes."""
         return bool(self._writes) or self.retry_at is not None
 
-    def next_token(self, hard_state: HardState | None = None, last: int = 0) -> int:
-        """Begin a write. Returns its token."""
+    def begin_write(self, last: int = 0) -> int:
+        """Record a running write of the entries up to ``last``, and return its token. A snapshot's write has none."""
         self._token += 1
-        self._writes.append(_Write(self._token, last, hard_state or self._submitted_hard_state))
+        self._writes.append(_Write(self._token, last, self._submitted_hard_state))
         return self._token
-
-    def truncated(self, first: int) -> None:
-        """Record that the log was truncated at ``first``: the disk's entries from there on no longer belong to it."""
-        self.stored_index = min(self.stored_index, first - 1)
-        self.written = min(self.written, first - 1)
-        for write in self._writes:
-            write.last = min(write.last, first - 1)
-
-    def covered(self, index: int) -> None:
-        """Record that a snapshot on the disk covers everything up to ``index``."""
-        self.stored_index = max(self.stored_index, index)
-        self.written = max(self.written, index)
-
-    def restarted(self, index: int) -> None:
-        """Record that the disk has a snapshot up to ``index``, and no log."""
-        self.stored_index = self.written = self._end = index
-        for write in self._writes:
-            write.last = min(write.last, index)
 
     def write(self, term: int, vote: str, log: Log) -> Persist | None:
         """Write all changes since the last write; None if there are none."""
         has_same_hard_state = self._submitted_hard_state == (term, vote)
-        has_same_log = self.written == log.last_index and self._end <= log.last_index
+        has_same_log = self.submitted_index == log.last_index and self._file_end <= log.last_index
         if (has_same_hard_state and has_same_log) or self.retry_at is not None:
             return None
         hard_state = None
         if not has_same_hard_state:
             hard_state = HardState(term, vote)
             self._submitted_hard_state = hard_state
-        first = self.written + 1
-        truncate_from = first if self._end >= first else 0
-        self.written = self._end = log.last_index
-        token = self.next_token(self._submitted_hard_state, log.last_index)
+        first = self.submitted_index + 1
+        truncate_from = first if self._file_end >= first else 0
+        self.submitted_index = self._file_end = log.last_index
+        token = self.begin_write(log.last_index)
         return Persist(token, hard_state, truncate_from, first, log.batches(first, log.last_index + 1))
 
     def hold(self, sends: list[Send]) -> list[Send]:
@@ -542,9 +532,29 @@ class DiskState:
             return False
         self._writes.clear()
         self._held.clear()
-        self.written = self.stored_index
-        self._end = UNKNOWN_END
+        self.submitted_index = self.stored_index
+        self._file_end = inf
         # No real hard state has this term, so the next write includes the hard state again.
         self._submitted_hard_state = HardState(-1)
         self.retry_at = retry_at
         return True
+
+    # -- changes of the log other than appends -------------------------------------------------------------------------
+
+    def truncated(self, first: int) -> None:
+        """Record that the log was truncated at ``first``: the disk's entries from there on no longer belong to it."""
+        self.stored_index = min(self.stored_index, first - 1)
+        self.submitted_index = min(self.submitted_index, first - 1)
+        for write in self._writes:
+            write.last = min(write.last, first - 1)
+
+    def covered(self, index: int) -> None:
+        """Record that a snapshot on the disk covers everything up to ``index``."""
+        self.stored_index = max(self.stored_index, index)
+        self.submitted_index = max(self.submitted_index, index)
+
+    def restarted(self, index: int) -> None:
+        """Record that the disk has a snapshot up to ``index``, and no log."""
+        self.stored_index = self.submitted_index = self._file_end = index
+        for write in self._writes:
+            write.last = min(write.last, index)

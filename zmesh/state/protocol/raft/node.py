@@ -56,7 +56,8 @@ class Raft:
     """A member of a group, or a node that is about to become one.
 
     The driver reports each write by its token (``persisted``, ``persist_failed``) and calls ``handle_timeout`` at
-    ``next_deadline``.
+    ``next_deadline``. An input changes the role or the shared state, which collects the effects. ``_finish`` then
+    returns them.
 
     Each role is an object, and its state ends with it::
 
@@ -160,6 +161,230 @@ class Raft:
             self._role.peer_lost(node)
         return self._finish(now)
 
+    # -- roles: they change here and nowhere else ----------------------------------------------------------------------
+
+    def become_follower(self, now: float, term: int) -> Follower:
+        """Wait for the leader of ``term``, with a new election timeout. A follower, too, starts afresh."""
+        state = self.state
+        role = self._role
+        check(term >= state.term, f"the Raft term went back from {state.term} to {term}")
+        if term > state.term:
+            state.term = term
+            state.vote = ""
+        if isinstance(role, Leader):
+            self._last_ticket = role.reads.ticket
+            if role.reads.are_open:
+                state.effects.append(ReadsLost(self._last_ticket))
+        follower = Follower(state, now)
+        self._role = follower
+        return follower
+
+    def _campaign(self, now: float, *, is_transfer: bool = False) -> None:
+        """Try to become leader. If the leader itself asked for that, skip the pre-vote (the thesis, 3.10).
+
+        A node without a vote or a working disk, or with a log that is about to be replaced, continues to wait.
+        """
+        state = self.state
+        if not state.may_lead or self._snapshot_receiver.is_installing or state.disk.retry_at is not None:
+            self.become_follower(now, state.term)
+        elif is_transfer:
+            self._become_candidate(now, is_transfer=True)
+        else:
+            if state.is_failing_over:
+                state.failover_backoff_step += 1
+            self._role = Candidate(state, now, is_pre_vote=True)
+
+    def _become_candidate(self, now: float, *, is_transfer: bool) -> None:
+        self._campaigned_at = now
+        self.state.term += 1
+        self.state.vote = self.state.name
+        self._role = Candidate(self.state, now, is_pre_vote=False, is_transfer=is_transfer)
+
+    def _finish(self, now: float) -> list[RaftEffect]:
+        """Finish an input: check whether an election or a leadership has ended, and return the effects."""
+        state = self.state
+        # A won pre-vote starts the election, and a won election makes this node the leader.
+        while isinstance(self._role, Candidate) and self._role.is_won:
+            if self._role.is_pre_vote:
+                self._become_candidate(now, is_transfer=False)
+            else:
+                state.is_failing_over = False
+                self._role = Leader(state, now, self._last_ticket)
+        role = self._role
+        if (isinstance(role, Candidate) and role.is_lost) or (isinstance(role, Leader) and role.is_over):
+            role = self.become_follower(now, state.term)
+
+        # Most inputs change nothing here, so a ``RoleChanged`` is only built if it could differ from the last one.
+        reported = self._last_role_change
+        if role is not self._last_role_object or state.term != reported.term or role.leader != reported.leader:
+            self._last_role_object = role
+            self._last_role_change = RoleChanged(self.role, state.term, role.leader)
+            # A new role object may look the same from outside, as when a follower only restarts its timeout.
+            if self._last_role_change != reported:
+                state.effects.append(self._last_role_change)
+        return state.take_effects()
+
+    # -- messages ------------------------------------------------------------------------------------------------------
+
+    def receive(self, now: float, sender: str, message: RaftMessage) -> list[RaftEffect]:
+        """Process a message from another node. Messages of other groups are dropped."""
+        if message.group_id != self.state.group_id:
+            return []
+        self.handlers[type(message)](self, now, sender, message)
+        return self._finish(now)
+
+    def handle_vote_request(self, now: float, sender: str, message: VoteRequest) -> None:
+        """RequestVote (the paper, 5.2 and 5.4.1; pre-votes: the thesis, 9.6).
+
+        A node that hears a leader ignores the request and its term, so that no candidate disturbs that leader (the
+        thesis, 4.2.3), unless the leader itself asked for the election.
+        """
+        state = self.state
+        # A pre-vote names the term that its sender would begin, so it is stale if that term has already begun.
+        is_stale = message.term <= state.term if message.is_pre_vote else message.term < state.term
+        if is_stale:
+            refusal = VoteAnswer(state.group_id, state.term, is_granted=False, is_pre_vote=message.is_pre_vote)
+            state.send(sender, refusal)
+            return
+        if not message.is_transfer and self.hears_leader(now):
+            return
+
+        is_up_to_date = state.is_up_to_date(message.last_index, message.last_term)
+        if message.is_pre_vote:
+            self._answer_pre_candidate(now, sender, message.term, is_up_to_date)
+        else:
+            self.answer_candidate(now, sender, message.term, is_up_to_date)
+
+    def _answer_pre_candidate(self, now: float, sender: str, term: int, is_up_to_date: bool) -> None:
+        """Say whether this node would vote in ``term``. That promises nothing, so it does not wait for the disk."""
+        state = self.state
+        if is_up_to_date:
+            state.send(sender, VoteAnswer(state.group_id, term, is_granted=True, is_pre_vote=True))
+            self._yield_to_rival(now, sender)
+        else:
+            state.send(sender, VoteAnswer(state.group_id, state.term, is_granted=False, is_pre_vote=True))
+
+    def _yield_to_rival(self, now: float, rival: str) -> None:
+        """After a term that has elected nobody, give up a pre-vote for a rival whose name sorts first.
+
+        Random timeouts do not separate candidates if a message takes about as long as they differ: both win their
+        pre-votes, and split the vote again. A node yields only once per term, since the rival may be unable to win.
+        """
+        state = self.state
+        has_term_failed = state.term > state.log.last_term
+        may_yield = self.role is Role.PRE_CANDIDATE and self._yielded_term < state.term
+        if may_yield and has_term_failed and rival < state.name:
+            self._yielded_term = state.term
+            self.become_follower(now, state.term)
+
+    def hears_leader(self, now: float) -> bool:
+        role = self._role
+        return isinstance(role, Leader) or (isinstance(role, Follower) and role.hears_leader(now))
+
+    def answer_candidate(self, now: float, sender: str, term: int, is_up_to_date: bool) -> None:
+        """Vote once per term, for a log with everything that may be committed. Answer when the vote is on the disk."""
+        state = self.state
+        if term > state.term:
+            self.become_follower(now, term)
+        is_granted = is_up_to_date and state.vote in ("", sender)
+        if is_granted:
+            state.vote = sender
+            if state.is_failing_over:
+                # Lengthen the next timeout by two steps of the backoff. The candidate needs two disk writes and two
+                # messages before this node can hear from it as the leader.
+                state.failover_backoff_step += 2
+            # A vote restarts the election timeout.
+            self.become_follower(now, term)
+        state.send_when_persisted(sender, VoteAnswer(state.group_id, state.term, is_granted, is_pre_vote=False))
+
+    def _handle_vote_answer(self, now: float, sender: str, message: VoteAnswer) -> None:
+        state = self.state
+        role = self._role
+        if not message.is_pre_vote:
+            state.timeout_scale.record_delay(now, now - self._campaigned_at)
+        if message.is_pre_vote and message.is_granted:
+            # A granted pre-vote repeats the term that this node would begin. Other answers have the voter's own term.
+            is_current = message.term == state.term + 1
+        elif message.term > state.term:
+            self.become_follower(now, message.term)
+            return
+        else:
+            is_current = message.term == state.term
+        if is_current and isinstance(role, Candidate) and role.is_pre_vote == message.is_pre_vote:
+            role.count_vote(sender, message.is_granted)
+
+    def _handle_timeout_now(self, now: float, _sender: str, message: TimeoutNow) -> None:
+        if message.term == self.state.term and not isinstance(self._role, Leader):
+            self._campaign(now, is_transfer=True)
+
+    def _handle_append(self, now: float, sender: str, message: Append) -> None:
+        """AppendEntries (the paper, 5.3)."""
+        follower = self.follow_sender(now, sender, message.term)
+        if follower is not None:
+            follower.append(message)
+
+    def _handle_snapshot_piece(self, now: float, sender: str, message: SnapshotPiece) -> None:
+        """InstallSnapshot (the paper, 7). If the log has the snapshot's last entry, only the commit index changes."""
+        follower = self.follow_sender(now, sender, message.term)
+        state = self.state
+        point = message.point
+        if follower is None:
+            return
+        if point.index <= state.commit:
+            follower.agreed_up_to(point.index)
+        elif state.log.term_at(point.index) == point.term:
+            state.commit_to(point.index)
+            follower.agreed_up_to(point.index)
+        else:
+            self._snapshot_receiver.receive(sender, message)
+
+    def follow_sender(self, now: float, sender: str, term: int) -> Follower | None:
+        """Follow the sender of a leader's message.
+
+        Returns None if the sender's term is over (it gets a ``Rejected``), or if a snapshot is replacing this node's
+        log.
+        """
+        state = self.state
+        role = self._role
+        if term < state.term:
+            state.send(
+                sender, Rejected(state.group_id, state.term, round=0, previous_index=0, hint_index=0, hint_term=0)
+            )
+            return None
+        if term > state.term or not isinstance(role, Follower):
+            check(term > state.term or not isinstance(role, Leader), f"{sender} is a second Raft leader in term {term}")
+            role = self.become_follower(now, term)
+        role.record_leader_message(now, sender)
+        return None if self._snapshot_receiver.is_installing else role
+
+    def _handle_answer(self, now: float, sender: str, message: Appended | Rejected | PieceStored) -> None:
+        """Process a follower's answer. A later term ends this node's leadership."""
+        if message.term > self.state.term:
+            self.become_follower(now, message.term)
+        leader = self._role
+        if message.term != self.state.term or not isinstance(leader, Leader):
+            return
+        peer = leader.heard(now, sender, message.round)
+        if peer is None:
+            return
+        if isinstance(message, Appended):
+            leader.appended(now, peer, message.match)
+        elif isinstance(message, Rejected):
+            leader.rejected(peer, message)
+        else:
+            leader.piece_stored(now, peer, message)
+
+    handlers: ClassVar[Mapping[type, Callable[[Raft, float, str, Any], None]]] = {
+        VoteRequest: handle_vote_request,
+        VoteAnswer: _handle_vote_answer,
+        TimeoutNow: _handle_timeout_now,
+        Append: _handle_append,
+        SnapshotPiece: _handle_snapshot_piece,
+        Appended: _handle_answer,
+        Rejected: _handle_answer,
+        PieceStored: _handle_answer,
+    }
+
     # -- the disk ------------------------------------------------------------------------------------------------------
 
     def persisted(self, now: float, token: int) -> list[RaftEffect]:
@@ -228,8 +453,8 @@ class Raft:
         role = self._role
         settings = state.settings
         new_entries = state.commit - state.snapshot.index
-        is_large = is_large or state.log.size_bytes > settings.snapshot_bytes
-        is_due = new_entries >= max(settings.snapshot_entries, min_entries) or (new_entries > 0 and is_large)
+        frees_room = is_large or state.log.size_bytes > settings.snapshot_bytes
+        is_due = new_entries >= max(settings.snapshot_entries, min_entries) or (new_entries > 0 and frees_room)
         return is_due and not (isinstance(role, Leader) and role.is_sending_snapshot(now))
 
     def reclaimable_bytes(self, now: float, min_entries: int) -> int:
@@ -288,223 +513,16 @@ class Raft:
             role.status(now) if isinstance(role, Leader) else (),
         )
 
-    # -- roles: they change here and nowhere else ----------------------------------------------------------------------
-
-    def become_follower(self, now: float, term: int) -> Follower:
-        """Follow the leader of this term, as soon as it sends a message."""
-        state = self.state
-        role = self._role
-        check(term >= state.term, f"the Raft term went back from {state.term} to {term}")
-        if term > state.term:
-            state.term = term
-            state.vote = ""
-        if isinstance(role, Leader):
-            self._last_ticket = role.reads.ticket
-            if role.reads.are_open:
-                state.effects.append(ReadsLost(self._last_ticket))
-        follower = Follower(state, now)
-        self._role = follower
-        return follower
-
-    def _campaign(self, now: float, *, is_transfer: bool = False) -> None:
-        """Try to become leader. If the leader itself asked for that, skip the pre-vote (the thesis, 3.10).
-
-        A node without a vote or a working disk, or with a log that is about to be replaced, continues to wait.
-        """
-        state = self.state
-        if not state.may_lead or self._snapshot_receiver.is_installing or state.disk.retry_at is not None:
-            self.become_follower(now, state.term)
-        elif is_transfer:
-            self._become_candidate(now, is_transfer=True)
-        else:
-            if state.is_failing_over:
-                state.failover_backoff_step += 1
-            self._role = Candidate(state, now, is_pre_vote=True)
-
-    def _become_candidate(self, now: float, *, is_transfer: bool) -> None:
-        self._campaigned_at = now
-        self.state.term += 1
-        self.state.vote = self.state.name
-        self._role = Candidate(self.state, now, is_pre_vote=False, is_transfer=is_transfer)
-
-    def _finish(self, now: float) -> list[RaftEffect]:
-        """Finish an input: check whether an election or a leadership has ended, and return the effects."""
-        state = self.state
-        # A won pre-vote starts the election, and a won election makes this node the leader.
-        while isinstance(self._role, Candidate) and self._role.is_won:
-            if self._role.is_pre_vote:
-                self._become_candidate(now, is_transfer=False)
-            else:
-                state.is_failing_over = False
-                self._role = Leader(state, now, self._last_ticket)
-        role = self._role
-        if (isinstance(role, Candidate) and role.is_lost) or (isinstance(role, Leader) and role.is_over):
-            role = self.become_follower(now, state.term)
-
-        reported = self._last_role_change
-        if role is not self._last_role_object or state.term != reported.term or role.leader != reported.leader:
-            self._last_role_object = role
-            self._last_role_change = RoleChanged(self.role, state.term, role.leader)
-            # A new role object may look the same from outside, as when a follower only restarts its timeout.
-            if self._last_role_change != reported:
-                state.effects.append(self._last_role_change)
-        return state.take_effects()
-
-    # -- messages ------------------------------------------------------------------------------------------------------
-
-    def receive(self, now: float, sender: str, message: RaftMessage) -> list[RaftEffect]:
-        """Process a message from another node. Messages of other groups are dropped."""
-        if message.group_id != self.state.group_id:
-            return []
-        self.handlers[type(message)](self, now, sender, message)
-        return self._finish(now)
-
-    def handle_vote_request(self, now: float, sender: str, message: VoteRequest) -> None:
-        """RequestVote (the paper, 5.2 and 5.4.1; pre-votes: the thesis, 9.6).
-
-        A node that hears a leader ignores the request and its term, so that no candidate disturbs that leader (the
-        thesis, 4.2.3), unless the leader itself asked for the election.
-        """
-        state = self.state
-        is_up_to_date = state.is_up_to_date(message.last_index, message.last_term)
-        if message.term < state.term or (message.is_pre_vote and message.term == state.term):
-            state.send(
-                sender, VoteAnswer(state.group_id, state.term, is_granted=False, is_pre_vote=message.is_pre_vote)
-            )
-        elif not message.is_transfer and self.hears_leader(now):
-            return
-        elif message.is_pre_vote:
-            term = message.term if is_up_to_date else state.term
-            state.send(sender, VoteAnswer(state.group_id, term, is_up_to_date, is_pre_vote=True))
-            if is_up_to_date:
-                self._yield_to_rival(now, sender)
-        else:
-            self.answer_candidate(now, sender, message.term, is_up_to_date)
-
-    def _yield_to_rival(self, now: float, rival: str) -> None:
-        """After a term that has elected nobody, give up a pre-vote for a rival whose name sorts first.
-
-        Random timeouts do not separate candidates if a message takes about as long as they differ: both win their
-        pre-votes, and split the vote again. A node yields only once per term, since the rival may be unable to win.
-        """
-        state = self.state
-        has_term_failed = state.term > state.log.last_term
-        may_yield = self.role is Role.PRE_CANDIDATE and self._yielded_term < state.term
-        if may_yield and has_term_failed and rival < state.name:
-            self._yielded_term = state.term
-            self.become_follower(now, state.term)
-
-    def hears_leader(self, now: float) -> bool:
-        role = self._role
-        return isinstance(role, Leader) or (isinstance(role, Follower) and role.hears_leader(now))
-
-    def answer_candidate(self, now: float, sender: str, term: int, is_up_to_date: bool) -> None:
-        """Vote once per term, for a log with everything that may be committed. Answer when the vote is on the disk."""
-        state = self.state
-        if term > state.term:
-            self.become_follower(now, term)
-        is_granted = is_up_to_date and state.vote in ("", sender)
-        if is_granted:
-            state.vote = sender
-            if state.is_failing_over:
-                # Lengthen the next timeout by two steps of the backoff. The candidate needs two disk writes and two
-                # messages before this node can hear from it as the leader.
-                state.failover_backoff_step += 2
-            self.become_follower(now, term)
-        state.send_when_persisted(sender, VoteAnswer(state.group_id, state.term, is_granted, is_pre_vote=False))
-
-    def _handle_vote_answer(self, now: float, sender: str, message: VoteAnswer) -> None:
-        state = self.state
-        role = self._role
-        if not message.is_pre_vote:
-            state.timeout_scale.record_delay(now, now - self._campaigned_at)
-        # Only a granted pre-vote has the next term.
-        is_granted_pre_vote = message.is_pre_vote and message.is_granted
-        expected_term = state.term + 1 if is_granted_pre_vote else state.term
-        if message.term > state.term and not is_granted_pre_vote:
-            self.become_follower(now, message.term)
-        elif not isinstance(role, Candidate) or role.is_pre_vote != message.is_pre_vote:
-            return
-        elif message.term == expected_term:
-            role.count_vote(sender, message.is_granted)
-
-    def _handle_timeout_now(self, now: float, _sender: str, message: TimeoutNow) -> None:
-        if message.term == self.state.term and not isinstance(self._role, Leader):
-            self._campaign(now, is_transfer=True)
-
-    def _handle_append(self, now: float, sender: str, message: Append) -> None:
-        """AppendEntries (the paper, 5.3)."""
-        follower = self.follow_sender(now, sender, message.term)
-        if follower is not None:
-            follower.append(message)
-
-    def _handle_snapshot_piece(self, now: float, sender: str, message: SnapshotPiece) -> None:
-        """InstallSnapshot (the paper, 7). If the log has the snapshot's last entry, only the commit index changes."""
-        follower = self.follow_sender(now, sender, message.term)
-        state = self.state
-        point = message.point
-        if follower is None:
-            return
-        if point.index > state.commit and state.log.term_at(point.index) != point.term:
-            self._snapshot_receiver.receive(sender, message)
-            return
-        if point.index > state.commit:
-            state.commit_to(point.index)
-        follower.agreed_up_to(point.index)
-
-    def follow_sender(self, now: float, sender: str, term: int) -> Follower | None:
-        """Follow the sender of a leader's message.
-
-        Returns None if the sender's term is over (it gets a ``Rejected``), or if a snapshot is replacing this node's
-        log.
-        """
-        state = self.state
-        role = self._role
-        if term < state.term:
-            state.send(
-                sender, Rejected(state.group_id, state.term, round=0, previous_index=0, hint_index=0, hint_term=0)
-            )
-            return None
-        if term > state.term or not isinstance(role, Follower):
-            check(term > state.term or not isinstance(role, Leader), f"{sender} is a second Raft leader in term {term}")
-            role = self.become_follower(now, term)
-        role.record_leader_message(now, sender)
-        return None if self._snapshot_receiver.is_installing else role
-
-    def _handle_answer(self, now: float, sender: str, message: Appended | Rejected | PieceStored) -> None:
-        """Process a follower's answer. A later term ends this node's leadership."""
-        if message.term > self.state.term:
-            self.become_follower(now, message.term)
-        leader = self._role
-        if message.term != self.state.term or not isinstance(leader, Leader):
-            return
-        peer = leader.heard(now, sender, message.round)
-        if peer is None:
-            return
-        if isinstance(message, Appended):
-            leader.appended(now, peer, message.match)
-        elif isinstance(message, Rejected):
-            leader.rejected(peer, message)
-        else:
-            leader.piece_stored(now, peer, message)
-
-    handlers: ClassVar[Mapping[type, Callable[[Raft, float, str, Any], None]]] = {
-        VoteRequest: handle_vote_request,
-        VoteAnswer: _handle_vote_answer,
-        TimeoutNow: _handle_timeout_now,
-        Append: _handle_append,
-        SnapshotPiece: _handle_snapshot_piece,
-        Appended: _handle_answer,
-        Rejected: _handle_answer,
-        PieceStored: _handle_answer,
-    }
-
 
 class Follower:
     """The state of a node that follows a leader, or waits for one. At its ``deadline`` it tries to become leader.
 
     Its answers report a state, not receipts: how far its disk agrees with the leader's log. So an answer makes up for
     all lost ones before it, and one is enough for everything that one write put on the disk.
+
+    For example, an ``Append`` with the entries 5 to 7 raises ``_agreed_index`` to 7, and starts a write. A heartbeat
+    during that write is answered with 4. When the write is done, ``Raft.persisted`` calls ``answer``, which reports 7,
+    and records that in ``_acknowledged_index``.
     """
 
     def __init__(self, state: RaftState, now: float, leader: str = "") -> None:
@@ -568,8 +586,10 @@ class Follower:
             first += len(batch.payloads)
         self._agreed_index = max(self._agreed_index, previous + count_entries(message.batches))
 
-        if min(message.commit, self._agreed_index) > state.commit:
-            state.commit_to(min(message.commit, self._agreed_index))
+        # Entries beyond the agreed index may be left over from another leader, and must not be committed.
+        commit = min(message.commit, self._agreed_index)
+        if commit > state.commit:
+            state.commit_to(commit)
             # After a single write, the leader sends the new commit index in an empty message. An answer would only
             # repeat the previous one, so it is skipped. That message may also serve as a heartbeat, so two answers in a
             # row are never skipped.
@@ -670,15 +690,14 @@ class SnapshotReceiver:
         self.state = state
         self._source: _SnapshotSource | None = None
         self._next_piece = 0
-        # This is the token of the running write, or 0.
-        self._token = 0
+        self._running_write_token: int | None = None
         self._round = 0
 
     def receive(self, sender: str, message: SnapshotPiece) -> None:
         """Write a piece if it is the next one."""
         self._round = message.round
         disk = self.state.disk
-        if self._token or disk.retry_at is not None:
+        if self._running_write_token is not None or disk.retry_at is not None:
             return  # The piece is answered once it is written, or else the leader sends it again.
         source = _SnapshotSource(sender, message.term, message.point)
         if source != self._source:
@@ -689,18 +708,18 @@ class SnapshotReceiver:
             return
         effects = self.state.effects
         point = message.point
-        self._token = disk.next_token()
-        effects.append(StorePiece(self._token, point, message.number, message.data))
+        self._running_write_token = disk.begin_write()
+        effects.append(StorePiece(self._running_write_token, point, message.number, message.data))
         if message.is_last:
             self.is_installing = True
-            self._token = disk.next_token()
-            effects.append(InstallSnapshot(self._token, point))
+            self._running_write_token = disk.begin_write()
+            effects.append(InstallSnapshot(self._running_write_token, point))
 
     def persisted(self, token: int) -> SnapshotPoint | None:
         """Process finished writes up to this one. Returns the snapshot if they have installed it."""
-        if not self._token or token < self._token or self._source is None:
+        if self._running_write_token is None or token < self._running_write_token or self._source is None:
             return None
-        self._token = 0
+        self._running_write_token = None
         if not self.is_installing:
             self._next_piece += 1
             self._answer()
@@ -715,7 +734,7 @@ class SnapshotReceiver:
         self.is_installing = False
         self._source = None
         self._next_piece = 0
-        self._token = 0
+        self._running_write_token = None
 
     def _answer(self) -> None:
         state = self.state
