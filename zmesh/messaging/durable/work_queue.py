@@ -100,6 +100,46 @@ class Reassignment(NamedTuple):
     after: int
 
 
+class _StaleCopies(NamedTuple):
+    """A node may still store reassigned messages of a sequence, up to the number ``last``."""
+
+    node_id: str
+    last: int
+
+
+class _Reclaims:
+    """Tracks which sequences the sender has reclaimed, and what their receivers have released.
+
+    A release is valid only between ``begin`` and ``end``. Once a receiver has been told which messages are still
+    assigned to it, it resumes delivery, so acting on a late release could get a message handled twice.
+    """
+
+    def __init__(self) -> None:
+        self._open: set[OutboxKey] = set()
+        # Maps a sequence to the number of the slow item that blocks it.
+        self.slow_items: dict[OutboxKey, int] = {}
+
+    def begin(self, sequences: Iterable[OutboxKey]) -> None:
+        self._open.update(sequences)
+
+    def accept_release(self, released: SequencePosition) -> bool:
+        """Record the slow item that a release names. Returns False if the release is not valid."""
+        sequence = released.to_agent, released.priority
+        if sequence not in self._open:
+            return False
+        self.slow_items[sequence] = released.last
+        return True
+
+    def end(self, sequence: OutboxKey) -> None:
+        self._open.discard(sequence)
+
+    def keep_only(self, agents: Collection[int]) -> None:
+        self.slow_items = {
+            (agent, priority): number for (agent, priority), number in self.slow_items.items() if agent in agents
+        }
+        self._open = {(agent, priority) for agent, priority in sorted(self._open) if agent in agents}
+
+
 class WorkQueue:
     """The sender's side of the work queue: decides which work items go to another agent.
 
@@ -140,14 +180,9 @@ class WorkQueue:
         self._absences = AbsenceTracker(takeover_s)
         # These spans belong to a ``Reassignment`` that has not ended.
         self._moving: dict[SentSpan, None] = {}
-        # Reassigned messages may still be on the disk of their previous node. This maps their sequences to the last
-        # reassigned number and that node.
-        self._moved_away: dict[OutboxKey, tuple[int, str]] = {}
-        # Maps a sequence to the number of the slow item that blocks it.
-        self._slow_items: dict[OutboxKey, int] = {}
-        # These sequences were reclaimed, and only their releases are accepted. Once a receiver has been told which
-        # messages are still assigned to it, it resumes delivery, so a late release is no longer valid.
-        self._reclaimed: set[OutboxKey] = set()
+        # The nodes of these sequences have yet to be told of a reassignment.
+        self._moved_away: dict[OutboxKey, _StaleCopies] = {}
+        self._reclaims = _Reclaims()
         # The receivers of these sequences have lost kept messages, and ``KeptRecovery`` decides what to resend. Each
         # value is the last number that the agent's node has reported, or None.
         self.lost_kept: dict[OutboxKey, int | None] = {}
@@ -193,7 +228,7 @@ class WorkQueue:
                     node_id, DurableBatchAck(self._journal_id, asked=positions[at : at + MAX_DURABLE_BATCH])
                 )
 
-    # -- choosing work to reassign -------------------------------------------------------------------------------------
+    # -- work of lost agents -------------------------------------------------------------------------------------------
 
     def plan_for_lost_agents(self) -> Reassignment | None:
         """Move the oldest work of each lost agent to others, as far as the members of its queue have room.
@@ -206,24 +241,27 @@ class WorkQueue:
         for (agent_id, _, encoded), spans in list(self._workload.spans.items()):
             reachability = self._locator.reachability(agent_id)
             is_lost = self._absences.must_reassign(now, agent_id, reachability)
-            if reachability is not Reachability.PRESENT:
-                moves += self._moves_away_from(agent_id, encoded, spans, is_lost=is_lost)
+            if reachability is Reachability.PRESENT:
+                continue
+            # ``end_state`` is None unless the target is a queue group that was deleted or replaced.
+            end_state = self._locator.end_state_of(decode_target(encoded))
+            if end_state is None:
+                moves += self._moves_away_from(agent_id, spans, is_lost=is_lost)
+            else:
+                for span in self._oldest_not_moving(spans):
+                    self._shipper.end_unwanted(span, self._spans.stored[span], end_state)
+                    # As after a reassignment, the span must be deleted both here and on its agent's node.
+                    self.reassigned(span, [span])
         return self._plan(moves)
 
-    def _moves_away_from(self, agent_id: int, target: str, spans: Collection[SentSpan], *, is_lost: bool) -> list[Move]:
-        """Choose substitutes for the oldest spans of an unreachable agent. Drop the spans if their group has ended."""
-        moves: list[Move] = []
-        # ``end_state`` is None unless the target is a queue group that was deleted or replaced.
-        end_state = self._locator.end_state_of(decode_target(target))
-        not_moving = (span for span in spans if span not in self._moving)
-        for span in list(islice(not_moving, MOVED_AT_ONCE)):
-            stored = self._spans.stored[span]
-            if end_state is not None:
-                self._shipper.end_unwanted(span, stored, end_state)
-                # As after a reassignment, the span must be deleted both here and on its agent's node.
-                self.reassigned(span, [span])
-                continue
+    def _oldest_not_moving(self, spans: Iterable[SentSpan]) -> list[SentSpan]:
+        return list(islice((span for span in spans if span not in self._moving), MOVED_AT_ONCE))
 
+    def _moves_away_from(self, agent_id: int, spans: Collection[SentSpan], *, is_lost: bool) -> list[Move]:
+        """Choose substitutes for the oldest spans of an unreachable agent, and reserve room with them."""
+        moves: list[Move] = []
+        for span in self._oldest_not_moving(spans):
+            stored = self._spans.stored[span]
             may_move = is_lost or self.is_unsent(span)
             substitute = self._substitute_for(stored) if may_move else None
             if substitute is None or substitute == agent_id:
@@ -233,6 +271,27 @@ class WorkQueue:
             if self._may_have_crashed_node(span, len(spans)):
                 stored.is_poison_candidate = True
         return moves
+
+    def _substitute_for(self, stored: StoredSpan) -> int | None:
+        """Choose who gets a span in place of its lost agent. Returns None if the span must wait."""
+        target = decode_target(stored.target)
+        if isinstance(target, GroupQueue):
+            return self._claim_substitute_in(target, stored)
+        # Under an access policy, another node's work may go only to the agents that ``_workers_for`` allows.
+        if stored.origin and self._runtime.access.enforced is not None:
+            return min(self._workers_for(stored), key=self._workload.work_of, default=None)
+        return self._locator.choose_agent(target, stored.senders[0])
+
+    def _claim_substitute_in(self, queue: GroupQueue, stored: StoredSpan) -> int | None:
+        eligible_groups = self._locator.eligible_groups(queue)
+        group = group_for_event(eligible_groups, stored.group, stored.timestamp_ms)
+        allowed = self._locator.allowed_members(stored, group.members) if group else []
+        if allowed:
+            # Claim these members, so that newer events cannot take their room first.
+            self._workload.claimed_members.update(allowed)
+            return self._workload.least_busy(allowed)
+        # No present member may take the event. Address it to the queue itself, where it blocks no other event.
+        return address_of(stored.target) if eligible_groups else None
 
     def _may_have_crashed_node(self, span: SentSpan, unfinished_spans: int) -> bool:
         """Whether to suspect that a span has killed its agent's node before the attempt could be reported."""
@@ -244,6 +303,15 @@ class WorkQueue:
         # candidates are delivered more slowly, so a large number of such spans is not suspected.
         return unfinished_spans <= MAX_PREFETCH
 
+    # -- work behind a slow item ---------------------------------------------------------------------------------------
+
+    # For example, agent A has the items 1-8 and is stuck in 3, while agent B is idle:
+    #
+    # 1. ``reclaim`` asks A's node for the sequence.
+    # 2. There, ``ReceivedWork.answer_reclaim`` suspends the sequence, and releases everything after 3.
+    # 3. ``plan_for_released`` moves 4-8 to B. After the commit, ``reassigned`` ends them in A's sequence.
+    # 4. ``_send_assignments`` tells A's node that only 3 is left. That node drops 4-8, and resumes the sequence.
+
     def reclaim(self) -> None:
         """Ask nodes to give back the work of agents that are gone, or that make no progress while another is idle."""
         # For each node, this has the sequences to reclaim, each with its last number.
@@ -253,16 +321,10 @@ class WorkQueue:
                 node_id = self._locator.home_of(agent_id) or self._spans.stored[span].node
                 reclaims.setdefault(node_id, {})[span.sequence] = span.last
 
-        # Forget the agents that have finished all their work.
-        busy = self._workload.unfinished
-        self._slow_items = {
-            (agent, priority): number for (agent, priority), number in self._slow_items.items() if agent in busy
-        }
-        self._reclaimed = {(agent, priority) for agent, priority in sorted(self._reclaimed) if agent in busy}
-
+        self._reclaims.keep_only(self._workload.unfinished)
         for node_id, last_numbers in reclaims.items():
             if self._locator.is_up(node_id):
-                self._reclaimed.update(last_numbers)
+                self._reclaims.begin(last_numbers)
                 positions = [SequencePosition(*sequence, last) for sequence, last in last_numbers.items()]
                 self._acks.send(node_id, DurableBatchAck(self._journal_id, reclaimed=positions))
 
@@ -280,16 +342,15 @@ class WorkQueue:
         has_made_progress = self._workload.finished[agent_id] > 0
         if has_made_progress:
             return []
-        slow_item = self._slow_items.get(newest.sequence, 0)
+        slow_item = self._reclaims.slow_items.get(newest.sequence, 0)
         is_held_up = any(self.unfinished_parts(newest, after=slow_item))
         return [newest] if is_held_up and self._idle_workers_for(self._spans.stored[newest]) else []
 
     def plan_for_released(self, released: SequencePosition) -> Reassignment | None:
         """Move work that waits behind a slow item, and that its receiver has released, to idle agents."""
-        if (released.to_agent, released.priority) not in self._reclaimed:
+        if not self._reclaims.accept_release(released):
             return None
         slow_item = released.last
-        self._slow_items[released.to_agent, released.priority] = slow_item
         half_of_work = self._workload.unfinished[released.to_agent] // 2
         left_to_move = min(max(MIN_RECLAIMED, half_of_work), MAX_PREFETCH)
         # Idle agents are cached, because they stop being idle as soon as they get a span.
@@ -312,6 +373,8 @@ class WorkQueue:
                 self._workload.reserve(other, span.length)
         return self._plan(moves, after=slow_item)
 
+    # -- shared by both kinds of plan ----------------------------------------------------------------------------------
+
     def _plan(self, moves: list[Move], after: int = 0) -> Reassignment | None:
         if not moves:
             return None
@@ -331,24 +394,6 @@ class WorkQueue:
         if not may_overtake(stored.target):
             return []
         return [worker for worker in self._workers_for(stored) if not self._workload.work_of(worker)]
-
-    def _substitute_for(self, stored: StoredSpan) -> int | None:
-        """Choose who gets a span in place of its lost agent. Returns None if the span must wait."""
-        target = decode_target(stored.target)
-        if isinstance(target, GroupQueue):
-            eligible_groups = self._locator.eligible_groups(target)
-            group = group_for_event(eligible_groups, stored.group, stored.timestamp_ms)
-            allowed = self._locator.allowed_members(stored, group.members) if group else []
-            if allowed:
-                # Claim these members, so that newer events cannot take their room first.
-                self._workload.claimed_members.update(allowed)
-                return self._workload.least_busy(allowed)
-            # No present member may take the event. Address it to the queue itself, where it blocks no other event.
-            return address_of(stored.target) if eligible_groups else None
-        # Under an access policy, another node's work may go only to the agents that ``_workers_for`` allows.
-        if stored.origin and self._runtime.access.enforced is not None:
-            return min(self._workers_for(stored), key=self._workload.work_of, default=None)
-        return self._locator.choose_agent(target, stored.senders[0])
 
     def is_unsent(self, span: SentSpan) -> bool:
         """Whether no other node can have stored the span."""
@@ -385,12 +430,15 @@ class WorkQueue:
         self._shipper.receipts.forget(old_span._replace(first=parts[0].first))
         self.end_parts(old_span, [(part.first, part.last) for part in parts])
         if node_id:
-            last, _ = self._moved_away.get(old_span.sequence, (0, ""))
-            self._moved_away[old_span.sequence] = max(old_span.last, last), node_id
-            if len(self._moved_away) > MAX_MOVED_AWAY:
-                # Dropping the oldest entry is safe: its node asks for its assignments when the agent is registered
-                # again.
-                del self._moved_away[next(iter(self._moved_away))]
+            self._remember_stale_copies(old_span, node_id)
+
+    def _remember_stale_copies(self, span: SentSpan, node_id: str) -> None:
+        earlier = self._moved_away.get(span.sequence)
+        last = span.last if earlier is None else max(span.last, earlier.last)
+        self._moved_away[span.sequence] = _StaleCopies(node_id, last)
+        if len(self._moved_away) > MAX_MOVED_AWAY:
+            # Dropping the oldest entry is safe: its node asks for its assignments when the agent is registered again.
+            del self._moved_away[next(iter(self._moved_away))]
 
     def remove(self, span: SentSpan) -> None:
         """Delete a span that another node delivers now. Its receipts stay in use."""
@@ -425,7 +473,7 @@ class WorkQueue:
             return
         reports: dict[str, list[SequencePosition]] = {}
         moving = self._moving_sequences()
-        for sequence, (last, node_id) in list(self._moved_away.items()):
+        for sequence, (node_id, last) in list(self._moved_away.items()):
             if sequence not in moving and self._locator.is_up(node_id):
                 del self._moved_away[sequence]
                 reports.setdefault(node_id, []).append(SequencePosition(*sequence, last))
@@ -536,7 +584,7 @@ class WorkQueue:
             sequence = position.to_agent, position.priority
             if sequence in moving:
                 continue
-            self._reclaimed.discard(sequence)
+            self._reclaims.end(sequence)
             updates.append(self._assignment_up_to(position))
         if updates:
             self._acks.send(node_id, DurableBatchAck(self._journal_id, assignments=updates))
@@ -738,15 +786,17 @@ class ReceivedWork:
             return None
         dispatched = self._dispatcher.stalled(now, sequence)
         if dispatched is None:
-            # No handler is slow, but the sequence may still be blocked, as by an item that waits for its next attempt.
-            blocked_after = self._machine.blocked_after(now, sequence, STALLED_S / 2)
-            if blocked_after is None:
-                return None
-            is_suspended = self._machine.suspend(now, sequence, SUSPENSION_S)
-            return blocked_after if is_suspended else None
-
+            return self._release_if_blocked(now, sequence)
         self._machine.suspend(now, sequence, SUSPENSION_S)
         return self._take_back_unstarted(dispatched)
+
+    def _release_if_blocked(self, now: float, sequence: SequenceKey) -> int | None:
+        """Release a sequence that has no slow handler, but is blocked, as by an item that awaits its next attempt."""
+        blocked_after = self._machine.blocked_after(now, sequence, STALLED_S / 2)
+        if blocked_after is None:
+            return None
+        is_suspended = self._machine.suspend(now, sequence, SUSPENSION_S)
+        return blocked_after if is_suspended else None
 
     def _take_back_unstarted(self, dispatched: DispatchedSpan) -> int:
         """Keep a slow handler from getting further messages of its span. Returns the last number that has started."""

@@ -152,7 +152,7 @@ class BroadcastTrees:
         # When the certificate arrives, ``add_member`` requests the broadcast again, so that it can be verified.
         self._forwarders_of_unverified: dict[str, str] = {}
         # ``receive`` and ``publish`` put their frame's credit here while the state machine runs. The machine's effects
-        # carry no credit, so ``_apply`` and ``_send`` take it from here.
+        # carry no credit, so ``_apply`` and ``_send_gossip`` take it from here.
         self._current_credit: SharedCredit | None = None
         # The latest frame is encoded only once for all neighbours.
         self._last_gossip: Gossip | None = None
@@ -226,12 +226,6 @@ class BroadcastTrees:
         """
         self._is_client = True
 
-    def _activate(self, now: float) -> None:
-        """Connect to the neighbours, because broadcasting has begun. All current members must get every broadcast."""
-        self._is_dormant = False
-        self._nodes_at_first_broadcast = dict.fromkeys(self._nodes)
-        self._reconcile_neighbours(now)
-
     def turn_off(self) -> None:
         """Switch broadcasts from the trees back to PUB/SUB, because the mesh has become small."""
         self.is_on = False
@@ -261,11 +255,11 @@ class BroadcastTrees:
             machine.set_incarnation(self._runtime.incarnation)
         if self.is_on:
             if self._is_dormant:
-                self._activate(self._runtime.clock())
+                self._activate_at_first_broadcast(self._runtime.clock())
             first_number = machine.own.expected
             self._own_broadcasts.add(first_number)
         credit = self._current_credit = self._own_broadcasts.credit_for(len(data))
-        # The signature stays empty until ``_send`` first sends the frame. An own frame needs no decoded form.
+        # The signature stays empty until ``_send_gossip`` first sends the frame. An own frame needs no decoded form.
         unsigned = SignedFrame(data, signature=b"", topic_frame=None)
         self._apply(machine.publish(self._runtime.clock(), count, len(data), unsigned))
         self._current_credit = None
@@ -326,23 +320,6 @@ class BroadcastTrees:
             self._activate_if_in_use(now, message)
         self._apply(self.machine.receive(now, sender, message))
 
-    def _activate_if_in_use(self, now: float, message: TreeMessage) -> None:
-        """Activate the trees if ``message`` shows that some node has sent a broadcast."""
-        if self._is_dormant and now >= self._new_until:
-            # No neighbour has reported earlier broadcasts in time, so this node no longer counts as new.
-            self.machine.mark_established()
-        shows_broadcasts = not isinstance(message, Positions) or bool(message.entries)
-        if not shows_broadcasts:
-            return
-        is_from_established_node = isinstance(message, Positions) and message.kind in SKIPPING_KINDS
-        if is_from_established_node and self.machine.is_new:
-            # The trees were already in use when this node joined, so it owes nobody the earlier broadcasts.
-            self._is_dormant = False
-            self._nodes_at_first_broadcast.clear()
-        elif self._is_dormant:
-            # This node is witnessing the mesh's first broadcast.
-            self._activate(now)
-
     def _is_acceptable(self, frame: BroadcastFrame, sender: str) -> bool:
         """Verify a frame's signature. Returns True for any duplicate, because the state machine drops duplicates."""
         if frame.first < self.machine.position_of(frame.origin, frame.incarnation):
@@ -371,6 +348,38 @@ class BroadcastTrees:
         if must_wait:
             self._forwarders_of_unverified[frame.origin] = sender
         return not must_wait
+
+    # -- from dormant to active ----------------------------------------------------------------------------------------
+
+    # A node must get all broadcasts since it joined, and should skip the earlier ones. Dormant nodes do not greet each
+    # other, so the time of the handshake does not show which those are. For example:
+    #
+    # 1. A and B are members, and dormant. A broadcasts, lists B in ``_nodes_at_first_broadcast``, and greets it.
+    # 2. Because B is listed, the greeting is STRANGER, never HELLO. So B skips nothing, and greets its own neighbours.
+    # 3. C joins later, and is not listed. It is greeted with HELLO, and skips A's broadcast.
+
+    def _activate_if_in_use(self, now: float, message: TreeMessage) -> None:
+        """Activate the trees if ``message`` shows that some node has sent a broadcast."""
+        if self._is_dormant and now >= self._new_until:
+            # No neighbour has reported earlier broadcasts in time, so this node no longer counts as new.
+            self.machine.mark_established()
+        shows_broadcasts = not isinstance(message, Positions) or bool(message.entries)
+        if not shows_broadcasts:
+            return
+        is_from_established_node = isinstance(message, Positions) and message.kind in SKIPPING_KINDS
+        if is_from_established_node and self.machine.is_new:
+            # The trees were already in use when this node joined, so it owes nobody the earlier broadcasts.
+            self._is_dormant = False
+            self._nodes_at_first_broadcast.clear()
+        elif self._is_dormant:
+            # This node is witnessing the mesh's first broadcast.
+            self._activate_at_first_broadcast(now)
+
+    def _activate_at_first_broadcast(self, now: float) -> None:
+        """Connect to the neighbours, because broadcasting has begun. All current members must get every broadcast."""
+        self._is_dormant = False
+        self._nodes_at_first_broadcast = dict.fromkeys(self._nodes)
+        self._reconcile_neighbours(now)
 
     # -- neighbours ----------------------------------------------------------------------------------------------------
 
@@ -465,7 +474,10 @@ class BroadcastTrees:
         self._runtime.timers.wake()
         for effect in effects:
             if isinstance(effect, SendTo):
-                self._send(effect.neighbour, effect.message)
+                if isinstance(effect.message, Gossip):
+                    self._send_gossip(effect.neighbour, effect.message)
+                else:
+                    self._send_control(effect.neighbour, effect.message)
             elif isinstance(effect, DeliverBroadcast):
                 # ``receive`` or ``publish`` has stored this frame's credit.
                 if self._current_credit is not None:
@@ -473,13 +485,15 @@ class BroadcastTrees:
             else:
                 self._report_lost(effect)
 
-    def _send(self, node_id: str, message: TreeMessage) -> None:
+    def _send_control(self, node_id: str, message: TreeMessage) -> None:
         neighbour = self._neighbours[node_id]
+        outgoing = message
         if isinstance(message, Positions) and node_id in self._nodes_at_first_broadcast:
-            message = Positions(NON_SKIPPING_EQUIVALENT.get(message.kind, message.kind), message.entries)
-        if not isinstance(message, Gossip):
-            neighbour.push(encode_tree(message), credit=None, own=None)
-            return
+            outgoing = Positions(NON_SKIPPING_EQUIVALENT.get(message.kind, message.kind), message.entries)
+        neighbour.push(encode_tree(outgoing), credit=None, own=None)
+
+    def _send_gossip(self, node_id: str, message: Gossip) -> None:
+        neighbour = self._neighbours[node_id]
         if self._last_gossip is not message:
             data: SignedFrame = message.frame.data
             if not data.signature:
@@ -537,6 +551,9 @@ class SharedCredit:
 
     The sender gets the credit back when the count reaches zero, so slow forwarding slows the sender down. The code that
     creates this object holds the first reference.
+
+    For example, ``receive`` creates the credit (1). The frame is queued for a neighbour (2), and waits for a local
+    agent (3). ``receive`` returns (2), the frame is sent (1), and the agent finishes (0).
     """
 
     __slots__ = ("_references", "_release", "_size")
@@ -580,6 +597,7 @@ class LocalDeliveryCredit:
 
     def hold_for(self, held_bytes: int) -> None:
         """Record how many bytes the agents have yet to handle, and withhold the sender's credit while any remain."""
+        # If an agent has called ``release`` during the delivery, the count is negative until now.
         self._held_bytes += held_bytes
         if self._held_bytes > 0:
             self._is_held = True
@@ -626,15 +644,12 @@ class OwnFrame:
         """Count one more link that will send the frame."""
         self._queued_link_count += 1
 
-    def on_dequeued(self, sent: tuple[Outbox, int] | None) -> None:
-        """Record that the frame is no longer queued on one link.
-
-        ``sent`` is a (link, record number) pair if the frame was sent, or None if it was dropped.
-        """
+    def on_sent(self, link: Outbox, record_number: int) -> None:
         self._queued_link_count -= 1
-        if sent is not None:
-            link, number = sent
-            self._awaiting_ack[link] = number
+        self._awaiting_ack[link] = record_number
+
+    def on_dropped(self) -> None:
+        self._queued_link_count -= 1
 
     def stop_waiting_for(self, link: Outbox) -> None:
         """Stop waiting for an acknowledgement on ``link``."""
@@ -728,6 +743,18 @@ class _QueuedPayload(NamedTuple):
     credit: SharedCredit | None
     own: OwnFrame | None
 
+    def on_sent(self, link: Outbox, record_number: int) -> None:
+        if self.credit is not None:
+            self.credit.release()
+        if self.own is not None:
+            self.own.on_sent(link, record_number)
+
+    def on_dropped(self) -> None:
+        if self.credit is not None:
+            self.credit.release()
+        if self.own is not None:
+            self.own.on_dropped()
+
 
 class NeighbourLink:
     """Sends messages to one neighbour in order, and queues them while the link's send window is full."""
@@ -755,7 +782,7 @@ class NeighbourLink:
         if is_idle and len(payload) <= INLINE_BYTES and link.budget > 0:
             number = link.append(self._route, payload)
             if own is not None:
-                own.on_dequeued((link, number))
+                own.on_sent(link, number)
             return
         if not self._queue:
             self._progress_at = self._runtime.clock()
@@ -774,12 +801,12 @@ class NeighbourLink:
         try:
             while self._queue:
                 waiting = self._queue[0]
-                sent = self.link, await self._send(waiting.payload)
+                number = await self._send(waiting.payload)
                 self._progress_at = self._runtime.clock()
                 # The queue may have been cleared during the send.
                 if self._queue and self._queue[0] is waiting:
                     self._queue.popleft()
-                    _release_queued(waiting, sent)
+                    waiting.on_sent(self.link, number)
         except PeerLost:
             # The session has ended. ``BroadcastTrees`` notices that through ``is_closed``.
             self.clear()
@@ -797,7 +824,7 @@ class NeighbourLink:
         queue = self._queue
         self._queue = deque()
         for waiting in queue:
-            _release_queued(waiting, None)
+            waiting.on_dropped()
 
     @property
     def is_closed(self) -> bool:
@@ -823,14 +850,7 @@ class NeighbourLink:
         """Return how many seconds the link has spent reconnecting, or 0 if the link is not reconnecting."""
         if not self.link.connection.is_reconnecting:
             self._outage_began_at = None
-        elif self._outage_began_at is None:
+            return 0.0
+        if self._outage_began_at is None:
             self._outage_began_at = now
-        return 0.0 if self._outage_began_at is None else now - self._outage_began_at
-
-
-def _release_queued(waiting: _QueuedPayload, sent: tuple[Outbox, int] | None) -> None:
-    """Release what a message held while it was queued. ``sent`` is (link, record number), or None if it was dropped."""
-    if waiting.credit is not None:
-        waiting.credit.release()
-    if waiting.own is not None:
-        waiting.own.on_dequeued(sent)
+        return now - self._outage_began_at

@@ -14,8 +14,7 @@ Rounds and requests use the ``UnicastChannel``, which sends over the link to one
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -54,6 +53,9 @@ def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage]
 
     A message is superseded by a later message with the same publishing agent and key. Each entry of the second list is
     a range of messages: (agent id, first message number, count).
+
+    For example, agent 7 publishes messages 1 to 4 with the keys a, a, b, a. The latest are 3 and 4, and the superseded
+    range is (7, 1, 2).
     """
     messages: list[LatestMessage] = []
     replaced: list[tuple[int, int, int]] = []
@@ -134,6 +136,33 @@ class LatestMessages:
         self.size -= len(message.payload)
         return message
 
+    def take_round(self, subjects: Iterable[Subject]) -> tuple[list[LatestMessage], int]:
+        """Remove the messages of ``subjects`` that fit into a round: one large message, or a frame of small ones.
+
+        Also returns how many subjects the round covers. For example, if A has no message, B a small one and C a large
+        one, the round has B's message, and covers 2 subjects.
+        """
+        size = 0
+        covered = 0
+        chosen: dict[Subject, None] = {}
+        for subject in subjects:
+            message = self.by_subject.get(subject)
+            if message is not None:
+                is_large = len(message.payload) > INLINE_BYTES
+                is_round_full = size >= FRAME_BYTES or len(chosen) >= MAX_IN_ROUND
+                if chosen and (is_large or is_round_full):
+                    break
+                chosen[subject] = None
+                size += FRAME_BYTES if is_large else _size_of(message)
+            covered += 1
+        return [self.take(subject) for subject in chosen], covered
+
+
+def _size_of(message: LatestMessage) -> int:
+    texts = message.group, message.key, *(message.trace or {}).values()
+    # A character takes up to four bytes in UTF-8.
+    return len(message.payload) + MESSAGE_BYTES + 4 * sum(map(len, texts))
+
 
 def detail_of(cause: LossCause, whom: str) -> str:
     if cause is LossCause.SUPERSEDED:
@@ -144,7 +173,16 @@ def detail_of(cause: LossCause, whom: str) -> str:
 class ConflationBuffer:
     """Holds the latest unsent messages for one ``newest=True`` subscription. Each priority has its own buffer."""
 
-    __slots__ = ("asked", "is_sending", "is_wanted", "node_id", "not_from", "priority", "topic", "waiting")
+    __slots__ = (
+        "is_round_requested",
+        "is_sending_large",
+        "node_id",
+        "not_from",
+        "priority",
+        "to_refresh",
+        "topic",
+        "waiting",
+    )
 
     def __init__(self, node_id: str, topic: bytes, priority: int) -> None:
         self.node_id = node_id
@@ -154,51 +192,22 @@ class ConflationBuffer:
         # id, and the buffer skips that agent's messages.
         self.not_from: int | None = None
         self.waiting = LatestMessages()
-        # This is true while the subscriber is ready for the next round of messages.
-        self.is_wanted = True
-        # The subscriber is waiting to hear whether there are newer messages for these (group, agent, key) tuples.
-        self.asked: list[Subject] = []
-        # This is true while a background task is sending a large message.
-        self.is_sending = False
-
-    def take_round(self) -> tuple[list[LatestMessage], int]:
-        """Remove the next round from the buffer, and return ``(messages, covered)``.
-
-        A round is one large message, or up to a frame of small messages.
-
-        The subscriber can ask to refresh specific subjects, which ``self.asked`` lists. The round is then limited
-        to those subjects. They might not all fit, so ``covered`` says how many were checked, from the start of the
-        list. Without such a request, ``covered`` is 0.
-        """
-        asked = self.asked
-        self.asked = []
-        waiting = self.waiting
-        size = 0
-        covered = 0
-        chosen: dict[Subject, None] = {}
-        for subject in asked or waiting.by_subject:
-            message = waiting.by_subject.get(subject)
-            if message is not None:
-                is_large = len(message.payload) > INLINE_BYTES
-                is_round_full = size >= FRAME_BYTES or len(chosen) >= MAX_IN_ROUND
-                if chosen and (is_large or is_round_full):
-                    break
-                chosen[subject] = None
-                size += FRAME_BYTES if is_large else _size_of(message)
-            covered += 1
-
-        messages = [waiting.take(subject) for subject in chosen]
-        if asked:
-            return messages, covered
-        # Only a regular round uses up the subscriber's request for the next round.
-        self.is_wanted = False
-        return messages, 0
+        # The two kinds of request are independent. A refresh is answered first, and leaves a regular request open.
+        self.is_round_requested = True
+        self.to_refresh: list[Subject] = []
+        # No round is scheduled while a background task sends a large message.
+        self.is_sending_large = False
 
 
-def _size_of(message: LatestMessage) -> int:
-    texts = message.group, message.key, *(message.trace or {}).values()
-    # A character takes up to four bytes in UTF-8.
-    return len(message.payload) + MESSAGE_BYTES + 4 * sum(map(len, texts))
+# A subscription is its buffers, indexed by priority.
+BuffersByPriority = list[ConflationBuffer]
+
+
+class _AbandonedPeer(NamedTuple):
+    """A peer that has been unreachable for too long, although it may still be running."""
+
+    incarnation: int
+    unsent: list[tuple[ConflationBuffer, LatestMessage]]
 
 
 class ConflatingPublisher:
@@ -216,16 +225,14 @@ class ConflatingPublisher:
         self._runtime = runtime
         self._links = links
         self._unicast = unicast
-        # Each subscription, keyed by node and topic, has one buffer per priority.
-        self.buffers: dict[tuple[str, bytes], list[ConflationBuffer]] = {}
+        # The subscriptions are keyed by node and topic.
+        self.buffers: dict[tuple[str, bytes], BuffersByPriority] = {}
         self._index: WildcardIndex[tuple[str, bytes]] = WildcardIndex()
         # This caches the buffers of the subscriptions that match each group.
-        self._matching: dict[str, list[list[ConflationBuffer]]] = {}
+        self._matching: dict[str, list[BuffersByPriority]] = {}
         # These buffers send a round in the next iteration of the event loop.
         self._due: dict[ConflationBuffer, None] = {}
-        # This node gives up on a peer that is unreachable for too long, although the peer may still be running. This
-        # maps each such peer's id to (its incarnation, the messages that were never sent to it).
-        self.abandoned: dict[str, tuple[int, list[tuple[ConflationBuffer, LatestMessage]]]] = {}
+        self.abandoned: dict[str, _AbandonedPeer] = {}
         self._is_leaving = False
         unicast.register(RoundRequest, self._receive_request)
         links.on_renewed.append(self._resume_after_reset)
@@ -245,7 +252,7 @@ class ConflatingPublisher:
             self._index.add(group_of(topic) or "", (node_id, topic))
             self._matching.clear()
         for buffer in self.buffers[node_id, topic]:
-            buffer.is_wanted = True
+            buffer.is_round_requested = True
             buffer.not_from = not_from
             self._send_soon(buffer)
         return True
@@ -254,50 +261,32 @@ class ConflatingPublisher:
         """End a subscription. If ``cause`` is given, record the subscription's unsent messages as lost."""
         for buffer in self.buffers.pop((node_id, topic), ()):
             self._due.pop(buffer, None)
-            for message in map(buffer.waiting.take, list(buffer.waiting.by_subject)):
+            for subject in list(buffer.waiting.by_subject):
+                message = buffer.waiting.take(subject)
                 if cause is not None and not message.is_retained:
-                    self._lose(buffer, message, cause, detail)
+                    self._record_loss(buffer, message, cause, detail)
         self._index.discard(group_of(topic) or "", (node_id, topic))
         self._matching.clear()
-
-    def abandon(self, node_id: str, incarnation: int) -> None:
-        """Set aside the unsent messages of a peer that has been unreachable for too long.
-
-        They count as lost only if the same process returns (see ``peer_returned``), and not if that process has ended.
-        """
-        buffers = (buffer for topic in self.topics_of(node_id) for buffer in self.buffers[node_id, topic])
-        unsent = [(buffer, message) for buffer in buffers for message in buffer.waiting.by_subject.values()]
-        if unsent:
-            self.abandoned[node_id] = incarnation, unsent
-
-    def peer_returned(self, node_id: str, incarnation: int) -> None:
-        """Record the abandoned messages as lost, if the peer is the same process as before."""
-        before, unsent = self.abandoned.pop(node_id, (0, []))
-        if before != incarnation:
-            return
-        for buffer, message in unsent:
-            if not message.is_retained:
-                self._lose(buffer, message, LossCause.PEER_LOST, f"node {node_id} was unreachable for too long")
 
     def topics_of(self, node_id: str) -> list[bytes]:
         return [topic for its_node, topic in self.buffers if its_node == node_id]
 
     def is_watched(self, group: str | None) -> bool:
-        return group is not None and bool(self._buffers_of(group))
+        return group is not None and bool(self._subscriptions_of(group))
 
     def nodes_of(self, group: str) -> list[str]:
-        return [buffers[0].node_id for buffers in self._buffers_of(group)]
+        return [buffers[0].node_id for buffers in self._subscriptions_of(group)]
 
     def waits_for(self, group: str, number: int) -> str | None:
         """Return the id of a node to which message ``number`` of ``group`` has yet to be sent, or None."""
-        for buffers in self._buffers_of(group):
+        for buffers in self._subscriptions_of(group):
             for buffer in buffers:
                 waiting = buffer.waiting.by_subject.values()
                 if any(message.group == group and message.number == number for message in waiting):
                     return buffer.node_id
         return None
 
-    def _buffers_of(self, group: str) -> list[list[ConflationBuffer]]:
+    def _subscriptions_of(self, group: str) -> list[BuffersByPriority]:
         found = self._matching.get(group)
         if found is None:
             if len(self._matching) >= MAX_SUBJECTS:
@@ -309,7 +298,7 @@ class ConflatingPublisher:
 
     def offer(self, group: str, prefix: str, frame: PublishedMessages) -> None:
         """Put a frame's messages into all matching buffers. ``prefix`` is the prefix of their message ids."""
-        subscriptions = self._buffers_of(group)
+        subscriptions = self._subscriptions_of(group)
         if not subscriptions:
             return
         messages, replaced = latest_of(group, frame)
@@ -320,8 +309,15 @@ class ConflatingPublisher:
             for from_agent, first, count in replaced:
                 if from_agent != buffer.not_from:
                     detail = detail_of(LossCause.SUPERSEDED, f"node {buffer.node_id}")
-                    record_loss = partial(self._runtime.losses.record, detail=detail, to_node=buffer.node_id)
-                    record_loss(LossCause.SUPERSEDED, prefix, first, count, from_agent=from_agent)
+                    self._runtime.losses.record(
+                        LossCause.SUPERSEDED,
+                        prefix,
+                        first,
+                        count,
+                        detail=detail,
+                        to_node=buffer.node_id,
+                        from_agent=from_agent,
+                    )
 
     def offer_earlier(self, node_id: str, topic: bytes, group: str, first: int, frames: Sequence[HeldFrame]) -> None:
         """Queue a group's newest messages from number ``first`` on, for a subscription that arrived late.
@@ -379,7 +375,7 @@ class ConflatingPublisher:
                 continue
             if message.from_agent != buffer.not_from:
                 for lost, cause in buffer.waiting.put(message):
-                    self._lose(buffer, lost, cause, detail_of(cause, f"node {buffer.node_id}"))
+                    self._record_loss(buffer, lost, cause, detail_of(cause, f"node {buffer.node_id}"))
         self._send_soon(buffer)
 
     def _lose_if_too_large(self, buffer: ConflationBuffer, message: LatestMessage) -> bool:
@@ -393,7 +389,7 @@ class ConflatingPublisher:
     def _prefix_of(self, message: LatestMessage) -> str:
         return id_prefix_of(self._runtime.node_id, self._runtime.incarnation, topic_of(message.group))
 
-    def _lose(self, buffer: ConflationBuffer, message: LatestMessage, cause: LossCause, detail: str) -> None:
+    def _record_loss(self, buffer: ConflationBuffer, message: LatestMessage, cause: LossCause, detail: str) -> None:
         prefix = self._prefix_of(message)
         sender = message.from_agent
         self._runtime.losses.record(
@@ -407,9 +403,9 @@ class ConflatingPublisher:
         if buffers is not None:
             buffer = buffers[request.priority]
             if request.subjects:
-                buffer.asked = request.subjects
+                buffer.to_refresh = request.subjects
             else:
-                buffer.is_wanted = True
+                buffer.is_round_requested = True
             self._send_soon(buffer)
         elif request.subjects:
             # The node has left and joined again, and its new subscription has yet to be restored. Without an answer, it
@@ -428,8 +424,8 @@ class ConflatingPublisher:
 
     def _send_soon(self, buffer: ConflationBuffer) -> None:
         """Schedule the buffer to be sent in the next loop iteration. The delay lets more messages join the round."""
-        has_wanted_messages = buffer.is_wanted and buffer.waiting.by_subject
-        if not buffer.is_sending and (buffer.asked or has_wanted_messages):
+        has_regular_round = buffer.is_round_requested and buffer.waiting.by_subject
+        if not buffer.is_sending_large and (buffer.to_refresh or has_regular_round):
             if not self._due:
                 self._runtime.loop.call_soon(self._send_due)
             self._due[buffer] = None
@@ -442,16 +438,22 @@ class ConflatingPublisher:
         # The PUB socket reaches all subscribers, so equal rounds are published only once.
         copies: dict[bytes, None] = {}
         for buffer in sorted(due, key=lambda buffer: -buffer.priority):
-            messages, covered = buffer.take_round()
+            if buffer.to_refresh:
+                messages, covered = buffer.waiting.take_round(buffer.to_refresh)
+                buffer.to_refresh = []
+            else:
+                messages, _ = buffer.waiting.take_round(buffer.waiting.by_subject)
+                covered = 0  # This marks a regular round on the wire.
+                buffer.is_round_requested = False
             # At shutdown, keep sending rounds without waiting for further requests.
             if self._is_leaving:
-                buffer.is_wanted = True
+                buffer.is_round_requested = True
             round_ = ConflatedRound(
                 buffer.topic, buffer.priority, runtime.incarnation, runtime.wall_ms(), messages, covered
             )
             is_large = messages and len(messages[0].payload) > INLINE_BYTES
             if is_large and buffer.node_id != runtime.node_id:
-                buffer.is_sending = True
+                buffer.is_sending_large = True
                 runtime.tasks.spawn(self._send_large(buffer, round_))
             else:
                 link = self._links.get(buffer.node_id)
@@ -473,10 +475,31 @@ class ConflatingPublisher:
                 self._links.link_to_node(buffer.node_id), request, message.payload, buffer.priority
             )
         except PeerLost as error:
-            self._lose(buffer, message, LossCause.PEER_LOST, str(error))
+            self._record_loss(buffer, message, LossCause.PEER_LOST, str(error))
         finally:
-            buffer.is_sending = False
+            buffer.is_sending_large = False
         self._send_soon(buffer)
+
+    # -- lost peers, and shutdown --------------------------------------------------------------------------------------
+
+    def abandon(self, node_id: str, incarnation: int) -> None:
+        """Set aside the unsent messages of a peer that has been unreachable for too long.
+
+        They count as lost only if the same process returns (see ``peer_returned``), and not if that process has ended.
+        """
+        buffers = (buffer for topic in self.topics_of(node_id) for buffer in self.buffers[node_id, topic])
+        unsent = [(buffer, message) for buffer in buffers for message in buffer.waiting.by_subject.values()]
+        if unsent:
+            self.abandoned[node_id] = _AbandonedPeer(incarnation, unsent)
+
+    def peer_returned(self, node_id: str, incarnation: int) -> None:
+        """Record the abandoned messages as lost, if the peer is the same process as before."""
+        peer = self.abandoned.pop(node_id, None)
+        if peer is None or peer.incarnation != incarnation:
+            return
+        for buffer, message in peer.unsent:
+            if not message.is_retained:
+                self._record_loss(buffer, message, LossCause.PEER_LOST, f"node {node_id} was unreachable for too long")
 
     def send_all(self) -> None:
         """Send all buffered messages at shutdown, without waiting for the subscribers to ask for them."""
@@ -491,7 +514,7 @@ class ConflatingPublisher:
             buffer.node_id
             for buffers in self.buffers.values()
             for buffer in buffers
-            if buffer.is_sending or buffer in self._due
+            if buffer.is_sending_large or buffer in self._due
         ]
 
     def close(self) -> None:

@@ -85,10 +85,13 @@ LEGACY_TOPIC: Final = b""
 
 
 class ConflatedFeed:
-    """The state of a ``newest=True`` subscription. There is one instance for each publishing node and priority."""
+    """The state of a ``newest=True`` subscription. There is one instance for each publishing node and priority.
+
+    All local agents with that subscription share the feed. Whichever is ready first requests the next round for all.
+    """
 
     __slots__ = (
-        "delay_ms",
+        "can_refresh",
         "incarnation",
         "needs_request",
         "node_id",
@@ -97,6 +100,7 @@ class ConflatedFeed:
         "refreshing",
         "rtt_s",
         "topic",
+        "usual_delay_ms",
     )
 
     def __init__(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> None:
@@ -106,6 +110,8 @@ class ConflatedFeed:
         self.priority = priority
         # After each round, the publisher waits for this node to request the next.
         self.needs_request = False
+        # A publisher that is too old, or is gone, cannot be asked. Its stale messages are delivered as they are.
+        self.can_refresh = topic != LEGACY_TOPIC
         # While a refresh request is unanswered, this lists the subjects for which it asks for newer messages.
         self.refreshing: list[Subject] = []
         self.refresh_sent_at = -inf
@@ -114,7 +120,7 @@ class ConflatedFeed:
         self.rtt_s = 0.0
         # A round's arrival time (local clock) usually differs from its send time (publisher's clock) by this much. If a
         # round takes 20 ms longer than usual, its messages are considered 20 ms old on arrival.
-        self.delay_ms = 0
+        self.usual_delay_ms = 0
 
 
 class PendingLatest:
@@ -153,7 +159,14 @@ class ConflatingSubscriber:
     the agent is ready. The agent gets one message per priority at a time.
 
     A message can still become stale here, for example while the agent is busy. Before delivering a stale message, this
-    class asks the publisher for a newer one.
+    class asks the publisher for a newer one. For example, with two cameras and a handler that takes 100 ms:
+
+          0 ms    A round brings the pictures A1 and B1. A1 is delivered.
+        100 ms    The handler returns. B1 is stale by now, so a refresh request is sent, and delivery pauses.
+        101 ms    The reply brings B4, which replaces B1 and is delivered. An empty reply would have confirmed B1.
+        201 ms    The handler returns. Nothing is left, so the next round is requested.
+
+    Nothing here blocks. Each of these events calls ``wake``, and ``advance`` then does whatever has become possible.
     """
 
     def __init__(self, runtime: NodeRuntime, unicast: UnicastChannel, mailbox: Mailbox, due: DueSubscribers) -> None:
@@ -165,7 +178,8 @@ class ConflatingSubscriber:
         self._unicast = unicast
         self._mailbox = mailbox
         self._due = due
-        # Both lists are indexed by priority. Within one priority, the subscriptions are served round-robin.
+        # Both lists are indexed by priority. Within one priority, the feeds are served round-robin. A feed keeps its
+        # entry after its last message: the empty entry is the reminder to request the feed's next round.
         self._pending: list[dict[ConflatedFeed, PendingLatest]] = [{} for _ in range(PRIORITIES)]
         self._in_flight = [InFlightCredit(self) for _ in range(PRIORITIES)]
         # This holds the highest message number seen for each (group, sender, key), and is used to drop duplicates. For
@@ -175,10 +189,10 @@ class ConflatingSubscriber:
         self._passed_over = 0
         # This counts how many deliveries in a row have overtaken a message of lower priority. When the count reaches
         # ``FAIRNESS_INTERVAL``, the lowest priority goes first, to prevent starvation.
-        self._overtaken = 0
-        # Delivery pauses until the publisher answers a refresh request.
+        self._priority_streak = 0
+        # This lasts for one ``advance``: once a message waits for a refresh, only small, urgent ones may pass it.
         self._awaits_refresh = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._refresh_timer: asyncio.TimerHandle | None = None
 
     def wake(self) -> None:
         self._due.add(self)
@@ -186,6 +200,7 @@ class ConflatingSubscriber:
     def join(self, topic: bytes, last: int) -> None:
         self.topics[topic] = last
         if last:
+            # The retained messages must not be dropped as duplicates.
             self._seen.clear()
 
     def put(self, feed: ConflatedFeed, messages: Iterable[LatestMessage], fresh_at: float) -> None:
@@ -219,6 +234,10 @@ class ConflatingSubscriber:
             pending.fresh_at[subject] = fresh_at
         self.wake()
 
+    def request_round_when_ready(self, feed: ConflatedFeed) -> None:
+        self._pending[feed.priority].setdefault(feed, PendingLatest())
+        self.wake()
+
     def _may_publish(self, feed: ConflatedFeed, message: LatestMessage) -> bool | None:
         """Whether the policy allows the message's sender to publish it. None if the sender is not in the registry."""
         is_own = feed.node_id == self._runtime.node_id
@@ -234,17 +253,25 @@ class ConflatingSubscriber:
         """End a subscription, and discard its queued messages. If ``cause`` is given, report the messages as lost."""
         del self.topics[topic]
         for by_feed in self._pending:
+            # A feed with ``LEGACY_TOPIC`` serves all subscriptions, so it ends with the last one.
             for feed in [feed for feed in by_feed if feed.topic == topic or not self.topics]:
                 for message in by_feed.pop(feed).waiting.by_subject.values():
                     if cause is not None:
                         self._record_loss(feed, message, cause, "the agent was closed while the message was queued")
-        if self._timer is not None and not self.topics:
-            self._timer.cancel()
+        if self._refresh_timer is not None and not self.topics:
+            self._refresh_timer.cancel()
 
     def _record_loss(self, feed: ConflatedFeed, message: LatestMessage, cause: LossCause, detail: str) -> None:
         prefix = id_prefix_of(feed.node_id, feed.incarnation, topic_of(message.group))
-        record_loss = partial(self._runtime.losses.record, from_agent=message.from_agent, to_agent=self.agent_id)
-        record_loss(cause, prefix, message.number, detail=detail, from_node=feed.node_id)
+        self._runtime.losses.record(
+            cause,
+            prefix,
+            message.number,
+            detail=detail,
+            from_node=feed.node_id,
+            from_agent=message.from_agent,
+            to_agent=self.agent_id,
+        )
 
     # -- to the agent --------------------------------------------------------------------------------------------------
 
@@ -254,7 +281,7 @@ class ConflatingSubscriber:
         The mailbox requires that this runs in an event loop callback, outside any asyncio task.
         """
         self._awaits_refresh = False
-        highest_first = self._overtaken < FAIRNESS_INTERVAL
+        highest_first = self._priority_streak < FAIRNESS_INTERVAL
         for priority in sorted(range(PRIORITIES), reverse=highest_first):
             by_feed = self._pending[priority]
             in_flight = self._in_flight[priority]
@@ -268,7 +295,7 @@ class ConflatingSubscriber:
 
         If no message from a publisher is left in the queue, this method also requests that publisher's next round.
         """
-        is_ready = not self._awaits_refresh and self._is_ready()
+        is_ready = not self._awaits_refresh and self._poll_mailbox()
         # First, ask for more where nothing is left. High priorities do not wait for the agent to be ready.
         empty_feeds = [feed for feed, pending in by_feed.items() if not pending.fresh_at]
         for feed in empty_feeds:
@@ -283,7 +310,7 @@ class ConflatingSubscriber:
             subject, message = next(iter(pending.waiting.by_subject.items()))
             is_urgent = feed.priority >= HIGH and len(message.payload) <= INLINE_BYTES
             if not is_urgent:
-                may_deliver = is_ready and self._ensure_fresh(feed, pending, subject)
+                may_deliver = is_ready and self._poll_freshness(feed, pending, subject)
                 if not may_deliver:
                     return False
             del pending.fresh_at[subject]
@@ -293,7 +320,7 @@ class ConflatingSubscriber:
             return True
         return False
 
-    def _is_ready(self) -> bool:
+    def _poll_mailbox(self) -> bool:
         """Return whether a ``newest=True`` message can be put into the agent's mailbox now.
 
         The message must wait until the agent is free, or until ``MAX_PASSED_OVER`` other messages have gone first.
@@ -302,9 +329,10 @@ class ConflatingSubscriber:
         if not self._mailbox.is_occupied:
             self._passed_over = 0
             return True
-        if self._passed_over < MAX_PASSED_OVER:
-            self._mailbox.backlog.call_when_ready(self._on_mailbox_ready)
-        return self._passed_over >= MAX_PASSED_OVER
+        if self._passed_over >= MAX_PASSED_OVER:
+            return True
+        self._mailbox.backlog.call_when_ready(self._on_mailbox_ready)
+        return False
 
     def _on_mailbox_ready(self) -> None:
         self._passed_over += 1
@@ -317,7 +345,7 @@ class ConflatingSubscriber:
             feed.needs_request = False
             self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority))
 
-    def _ensure_fresh(self, feed: ConflatedFeed, pending: PendingLatest, subject: Subject) -> bool:
+    def _poll_freshness(self, feed: ConflatedFeed, pending: PendingLatest, subject: Subject) -> bool:
         """Return whether the message for ``subject``, a (group, sender, key) tuple, can be delivered now.
 
         If the message is stale, this method asks the publisher for a newer one. It then returns False until the
@@ -325,7 +353,7 @@ class ConflatingSubscriber:
         """
         now = self._runtime.clock()
         is_fresh = now - pending.fresh_at[subject] <= max(STALE_S, feed.rtt_s)
-        if is_fresh or feed.topic == LEGACY_TOPIC:
+        if is_fresh or not feed.can_refresh:
             return True
         if not feed.refreshing:
             feed.refreshing = list(islice(pending.waiting.by_subject, MAX_ASKED))
@@ -335,9 +363,9 @@ class ConflatingSubscriber:
         # A timer may fire a millisecond early.
         if wait_s <= 0.001:
             return True
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = self._runtime.loop.call_later(wait_s, self.wake)
+        if self._refresh_timer is not None:
+            self._refresh_timer.cancel()
+        self._refresh_timer = self._runtime.loop.call_later(wait_s, self.wake)
         self._awaits_refresh = True
         return False
 
@@ -382,9 +410,9 @@ class ConflatingSubscriber:
         self.served_at = runtime.clock()
         is_lower_priority_waiting = any(self._pending[: feed.priority])
         if is_lower_priority_waiting:
-            self._overtaken += 1
+            self._priority_streak += 1
         else:
-            self._overtaken = 0
+            self._priority_streak = 0
         batch = Batch(
             messages, 1, in_flight, None, credit_bytes, None, priority=feed.priority, trace=message.trace or NO_TRACE
         )
@@ -436,7 +464,7 @@ class ConflatingSubscribers:
         self._mailboxes = mailboxes
         self._members = members
         self._unicast = unicast
-        self._own = own
+        self._local_publisher = own
         self._due = DueSubscribers(runtime.loop)
         self._by_agent: dict[int, ConflatingSubscriber] = {}
         self.by_topic: dict[bytes, dict[ConflatingSubscriber, None]] = {}
@@ -476,7 +504,7 @@ class ConflatingSubscribers:
             return False
         del self.by_topic[topic]
         self._index.discard(group_of(topic) or "", topic)
-        self._own.unsubscribe(self._runtime.node_id, topic)
+        self._local_publisher.unsubscribe(self._runtime.node_id, topic)
         for feeds in self._feeds.values():
             for priority in range(PRIORITIES):
                 feeds.pop((topic, priority), None)
@@ -490,12 +518,12 @@ class ConflatingSubscribers:
         """
         subscribers = self.by_topic[topic]
         only_agent_id = next(iter(subscribers)).agent_id if len(subscribers) == 1 else None
-        self._own.subscribe(self._runtime.node_id, topic, only_agent_id)
+        self._local_publisher.subscribe(self._runtime.node_id, topic, only_agent_id)
         for feeds in self._feeds.values():
             for feed in feeds.values():
                 if feed.topic == topic and feed.needs_request:
                     for subscriber in subscribers:
-                        subscriber.put(feed, messages=(), fresh_at=0.0)
+                        subscriber.request_round_when_ready(feed)
 
     def close(self) -> None:
         for agent_id in list(self._by_agent):
@@ -541,12 +569,9 @@ class ConflatingSubscribers:
         """Stop sending requests to a publisher that is gone. Its waiting messages are still delivered."""
         for feed in self._feeds.pop(node_id, {}).values():
             feed.needs_request = False
-            # Pretend that a request for newer messages has been sent and has timed out. ``_ensure_fresh`` then delivers
-            # stale messages immediately, instead of asking the departed publisher.
-            feed.refreshing = [("", 0, "")]
-            feed.refresh_sent_at = -inf
+            feed.can_refresh = False
 
-    def _feed(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> ConflatedFeed:
+    def _get_or_add_feed(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> ConflatedFeed:
         feed = self._feeds.get(node_id, {}).get((topic, priority))
         if feed is not None and feed.incarnation != incarnation:
             self.forget_peer(node_id)
@@ -555,6 +580,8 @@ class ConflatingSubscribers:
             feed = ConflatedFeed(node_id, incarnation, topic, priority)
             self._feeds.setdefault(node_id, {})[topic, priority] = feed
         return feed
+
+    # -- receiving rounds ----------------------------------------------------------------------------------------------
 
     def _receive(self, node_id: str, round_: ConflatedRound, body: bytes | None) -> None:
         """Validate and accept a round of messages that has arrived over a link. Raises ``ProtocolViolation``."""
@@ -567,29 +594,6 @@ class ConflatingSubscribers:
             # The payload of the round's only message was sent separately, as the body.
             round_ = replace(round_, messages=[replace(messages[0], payload=body)])
         self._accept_round(node_id, round_, self._runtime.clock() + self._runtime.with_min_wait(UNKNOWN_S))
-
-    def receive_copy(self, node_id: str, incarnation: int, data: bytes) -> None:
-        """Accept urgent messages from a publisher's PUB socket. Raises ``ProtocolViolation`` if they are invalid.
-
-        The publisher sends copies of urgent messages on that socket, because the link may be congested.
-        """
-        round_ = decode_unicast(data)
-        may_publish = self._runtime.access.may_publish
-        if not isinstance(round_, ConflatedRound) or not _fits_topic(round_):
-            raise ProtocolViolation(
-                "malformed_frame", "a frame for a newest=True subscription does not match that subscription"
-            )
-        if round_.incarnation == incarnation and round_.topic in self.by_topic:
-            feed = self._feed(node_id, incarnation, round_.topic, round_.priority)
-            # Skip the senders that are not in the registry yet. Their messages also arrive over the link.
-            known = [
-                message
-                for message in round_.messages
-                if may_publish(node_id, message.group, message.from_agent) is not None
-            ]
-            for subscriber in self.by_topic[round_.topic]:
-                wanted = [message for message in known if self._is_wanted(subscriber, round_.topic, message)]
-                subscriber.put(feed, self._filter_for(subscriber, node_id, wanted), self._runtime.clock())
 
     def _accept_round(self, node_id: str, round_: ConflatedRound, retry_until: float) -> None:
         """Pass a publisher's round to the subscribed agents, and update the latency estimates for that publisher."""
@@ -605,7 +609,7 @@ class ConflatingSubscribers:
             runtime.loop.call_later(REFRESH_TIMEOUT_S, self._accept_round, node_id, round_, retry_until)
             return
 
-        feed = self._feed(node_id, round_.incarnation, topic, round_.priority)
+        feed = self._get_or_add_feed(node_id, round_.incarnation, topic, round_.priority)
         delay_ms = runtime.wall_ms() - round_.sent_ms
         # In the reply to a refresh request, ``covered`` says how many of the requested subjects the publisher has
         # checked. In an ordinary round, it is 0.
@@ -613,21 +617,23 @@ class ConflatingSubscribers:
         # The publisher answers a refresh request immediately, so the time since that request is the round-trip time.
         if round_.covered:
             feed.refreshing = []
-            feed.delay_ms = delay_ms
+            feed.usual_delay_ms = delay_ms
             feed.rtt_s = min(now - feed.refresh_sent_at, 2 * REFRESH_TIMEOUT_S)
         else:
             feed.needs_request = True
-            feed.delay_ms = min(feed.delay_ms, delay_ms)
+            feed.usual_delay_ms = min(feed.usual_delay_ms, delay_ms)
             feed.rtt_s *= RTT_DECAY
 
         # A round that has taken longer than usual is that much older.
-        fresh_at = now - (delay_ms - feed.delay_ms) / 1000
+        fresh_at = now - (delay_ms - feed.usual_delay_ms) / 1000
         for subscriber in self.by_topic[topic]:
-            wanted = [message for message in round_.messages if self._is_wanted(subscriber, topic, message)]
-            subscriber.put(feed, self._filter_for(subscriber, node_id, wanted), fresh_at)
+            wanted = [
+                message for message in round_.messages if self._belongs_to_subscription(subscriber, topic, message)
+            ]
+            subscriber.put(feed, self._without_own_or_duplicate(subscriber, node_id, wanted), fresh_at)
             subscriber.confirm(feed, confirmed, now)
 
-    def _is_wanted(self, subscriber: ConflatingSubscriber, topic: bytes, message: LatestMessage) -> bool:
+    def _belongs_to_subscription(self, subscriber: ConflatingSubscriber, topic: bytes, message: LatestMessage) -> bool:
         """Whether the agent should get the message through its subscription to ``topic``.
 
         Several of the agent's subscriptions can match the same message. Only the oldest subscription is used. Each
@@ -642,30 +648,7 @@ class ConflatingSubscribers:
             return True
         return topic == next(joined for joined in subscriber.topics if joined in matching)
 
-    def take_frame(self, origin: Origin, incarnation: int, frame: PublishedMessages) -> None:
-        """Pass only the latest messages of a frame to the ``newest=True`` agents.
-
-        Publishers normally do this filtering, but an older version of zmesh sends every message.
-        """
-        group = origin.group or ""
-        node_id = origin.node_id
-        subscribers = self.of(group)
-        if not subscribers or frame.is_durable:
-            return
-        messages, replaced = latest_of(group, frame)
-        feed = self._feed(node_id, incarnation, LEGACY_TOPIC, frame.priority)
-        for subscriber in subscribers:
-            wanted = self._filter_for(subscriber, node_id, messages)
-            if wanted:
-                detail = detail_of(LossCause.SUPERSEDED, f"agent {subscriber.agent_id}")
-                record_loss = partial(
-                    self._runtime.losses.record, detail=detail, from_node=node_id, to_agent=subscriber.agent_id
-                )
-                for from_agent, first, count in replaced:
-                    record_loss(LossCause.SUPERSEDED, origin.id_prefix, first, count, from_agent=from_agent)
-                subscriber.put(feed, wanted, self._runtime.clock())
-
-    def _filter_for(
+    def _without_own_or_duplicate(
         self, subscriber: ConflatingSubscriber, node_id: str, messages: Iterable[LatestMessage]
     ) -> list[LatestMessage]:
         """Return the messages that the agent should receive.
@@ -681,6 +664,56 @@ class ConflatingSubscribers:
             for message in messages
             if message.from_agent != own and not is_received_by(agent_id, topic_of(message.group))
         ]
+
+    # -- messages that arrive on the SUB socket instead ----------------------------------------------------------------
+
+    def receive_copy(self, node_id: str, incarnation: int, data: bytes) -> None:
+        """Accept urgent messages from a publisher's PUB socket. Raises ``ProtocolViolation`` if they are invalid.
+
+        The publisher sends copies of urgent messages on that socket, because the link may be congested.
+        """
+        round_ = decode_unicast(data)
+        may_publish = self._runtime.access.may_publish
+        if not isinstance(round_, ConflatedRound) or not _fits_topic(round_):
+            raise ProtocolViolation(
+                "malformed_frame", "a frame for a newest=True subscription does not match that subscription"
+            )
+        if round_.incarnation == incarnation and round_.topic in self.by_topic:
+            feed = self._get_or_add_feed(node_id, incarnation, round_.topic, round_.priority)
+            # Skip the senders that are not in the registry yet. Their messages also arrive over the link.
+            known = [
+                message
+                for message in round_.messages
+                if may_publish(node_id, message.group, message.from_agent) is not None
+            ]
+            for subscriber in self.by_topic[round_.topic]:
+                wanted = [
+                    message for message in known if self._belongs_to_subscription(subscriber, round_.topic, message)
+                ]
+                subscriber.put(feed, self._without_own_or_duplicate(subscriber, node_id, wanted), self._runtime.clock())
+
+    def take_frame(self, origin: Origin, incarnation: int, frame: PublishedMessages) -> None:
+        """Pass only the latest messages of a frame to the ``newest=True`` agents.
+
+        Publishers normally do this filtering, but an older version of zmesh sends every message.
+        """
+        group = origin.group or ""
+        node_id = origin.node_id
+        subscribers = self.of(group)
+        if not subscribers or frame.is_durable:
+            return
+        messages, replaced = latest_of(group, frame)
+        feed = self._get_or_add_feed(node_id, incarnation, LEGACY_TOPIC, frame.priority)
+        for subscriber in subscribers:
+            wanted = self._without_own_or_duplicate(subscriber, node_id, messages)
+            if wanted:
+                detail = detail_of(LossCause.SUPERSEDED, f"agent {subscriber.agent_id}")
+                record_loss = partial(
+                    self._runtime.losses.record, detail=detail, from_node=node_id, to_agent=subscriber.agent_id
+                )
+                for from_agent, first, count in replaced:
+                    record_loss(LossCause.SUPERSEDED, origin.id_prefix, first, count, from_agent=from_agent)
+                subscriber.put(feed, wanted, self._runtime.clock())
 
 
 def _fits_topic(round_: ConflatedRound) -> bool:

@@ -97,12 +97,13 @@ class ConsumerCredit(Struct, eq=False):
         if source is not None:
             if not self.size:
                 consumer.credits_held.pop(source, None)
+            credit_bytes = size
             if self.waived_bytes and self.waived_bytes > self.size:
                 remaining_bytes = max(self.size, 0)
                 already_returned_bytes = self.waived_bytes - remaining_bytes
-                size -= already_returned_bytes
+                credit_bytes -= already_returned_bytes
                 self.waived_bytes = remaining_bytes
-            source.release(size)
+            source.release(credit_bytes)
 
     def waive(self) -> None:
         """Return all credit to the source, although the agent has yet to handle the messages."""
@@ -110,6 +111,27 @@ class ConsumerCredit(Struct, eq=False):
         self.waived_bytes = self.size
         if self.source is not None:
             self.source.release(size)
+
+
+class _BacklogTimer:
+    """Estimates how long messages wait: takes the backlog as a sample, times it, and then takes the next sample."""
+
+    def __init__(self) -> None:
+        self._delay_s = 0.0
+        self._sample_began_at = 0.0
+        # The sample is handled once the agent's ``released_bytes`` reach this value.
+        self._sample_end_bytes = 0
+
+    def measure_delay_s(self, now: float, released_bytes: int, held_bytes: int) -> float:
+        sample_age_s = now - self._sample_began_at
+        if released_bytes < self._sample_end_bytes:
+            # The age of an unfinished sample is a lower bound, and that of a finished one is an upper bound.
+            self._delay_s = max(self._delay_s, sample_age_s)
+        else:
+            self._delay_s = min(self._delay_s, sample_age_s) if held_bytes else 0.0
+            self._sample_began_at = now
+            self._sample_end_bytes = released_bytes + held_bytes
+        return self._delay_s
 
 
 class Consumer:
@@ -146,9 +168,7 @@ class Consumer:
         self.slow_measurements = 0
         # A message waits about this long in the backlog.
         self.delay_s = 0.0
-        # The backlog that existed at this time is handled once ``released_bytes`` reaches ``_sample_end_bytes``.
-        self._sample_began_at = 0.0
-        self._sample_end_bytes = 0
+        self._backlog_timer = _BacklogTimer()
         # The first entry of ``credits_held`` has been the same since this time.
         self.oldest_credit_since = 0.0
         self._oldest_credit: ConsumerCredit | None = None
@@ -174,43 +194,37 @@ class Consumer:
 
     def measure(self, now: float) -> None:
         """Update all measurements. Doing that periodically saves reading the clock for each message."""
-        self._measure_pace(now)
-        self._measure_delay(now)
+        handled_bytes = self.released_bytes - self.checked_bytes
+        if handled_bytes:
+            self._record_progress(now, handled_bytes)
+        else:
+            self._allow_for_slow_message(now)
+        self.delay_s = self._backlog_timer.measure_delay_s(now, self.released_bytes, self.held_bytes)
         oldest_credit = next(iter(self.credits_held.values()), None)
         if oldest_credit is not self._oldest_credit:
             self._oldest_credit = oldest_credit
             self.oldest_credit_since = now
 
-    def _measure_pace(self, now: float) -> None:
-        """Find out whether the agent is working, and whether it is fast enough for its publishers."""
-        handled_bytes = self.released_bytes - self.checked_bytes
-        usual_message_s = min(PACE_TOLERANCE * self._slowest_s, MAX_MESSAGE_S)
-        if handled_bytes:
-            # Estimate how long the backlog will take at the pace since the last progress.
-            backlog_s = (now - self.progress_at) * self.held_bytes / handled_bytes
-            if backlog_s > LAG_LIMIT_S:
-                self.slow_measurements += 1
-            else:
-                self.slow_measurements = 0
-            self.record_work(now)
-            self.checked_bytes = self.released_bytes
-            self.progress_at = now
-        elif now + LAG_LIMIT_S < self.message_began_at + usual_message_s:
-            # The current message is still within its usual time, so the agent counts as working. Publishers keep
-            # waiting for ``LAG_LIMIT_S`` after ``worked_at``. Its updates stop that much earlier, so that their wait
-            # ends together with the usual time.
-            self.worked_at = now
+    def _record_progress(self, now: float, handled_bytes: int) -> None:
+        # Estimate how long the backlog will take at the pace since the last progress.
+        backlog_s = (now - self.progress_at) * self.held_bytes / handled_bytes
+        if backlog_s > LAG_LIMIT_S:
+            self.slow_measurements += 1
+        else:
+            self.slow_measurements = 0
+        self.record_work(now)
+        self.checked_bytes = self.released_bytes
+        self.progress_at = now
 
-    def _measure_delay(self, now: float) -> None:
-        """Estimate ``delay_s``: take the current backlog as a sample, and time how long the agent needs for it."""
-        sample_age_s = now - self._sample_began_at
-        is_sample_handled = self.released_bytes >= self._sample_end_bytes
-        if not is_sample_handled:
-            self.delay_s = max(self.delay_s, sample_age_s)
-            return
-        self.delay_s = min(self.delay_s, sample_age_s) if self.held_bytes else 0.0
-        self._sample_began_at = now
-        self._sample_end_bytes = self.released_bytes + self.held_bytes
+    def _allow_for_slow_message(self, now: float) -> None:
+        """Count an agent without progress as working, if its recent messages have taken long too.
+
+        For example, after a message of 10 s, the next may take 20 s. Publishers wait for ``LAG_LIMIT_S`` (5 s) after
+        ``worked_at``, so that time advances during the first 15 s.
+        """
+        allowed_s = min(PACE_TOLERANCE * self._slowest_s, MAX_MESSAGE_S)
+        if now + LAG_LIMIT_S < self.message_began_at + allowed_s:
+            self.worked_at = now
 
 
 class SlowConsumers:
@@ -310,8 +324,8 @@ class SlowConsumers:
         )
         gaps = self._consumers[agent_id].gaps
         if origin in gaps or len(gaps) < MAX_GAPS:
-            begin, before = gaps.get(origin, (first, 0))
-            gaps[origin] = begin, before + count
+            gap_first, gap_count = gaps.get(origin, (first, 0))
+            gaps[origin] = gap_first, gap_count + count
         else:
             self._missed(agent_id, origin, first, count)
 
@@ -418,16 +432,6 @@ class SlowConsumers:
         delays_others = source.serves_other_nodes or self._receivers(topic) > 1
         return delays_others or not consumer.may_stall_publishers
 
-    def _explain(self, consumer: Consumer, group: str | None, now: float) -> str:
-        name = "the broadcast" if group is None else f"group {group!r}"
-        problem = f"{self.describe(consumer.agent_id)} is a slow consumer of {name}, and may miss messages"
-        mailbox = self._mailboxes.get(consumer.agent_id)
-        is_typed = mailbox is not None and bool(mailbox.subscriber)
-        # ``REMEDIES`` suits a typed subscriber, or an agent that is working. Any other agent may never be read at all.
-        if group is not None and (is_typed or now - consumer.worked_at < self._wait_s):
-            return f"{problem}: {REMEDIES}"
-        return f"{problem}: read from the agent, give it a handler, register it with Overflow.DROP_OLDEST, or close it"
-
     def _mark_as_slow(self, consumer: Consumer) -> None:
         """Mark an agent as a slow consumer, and return all the credit that it holds."""
         credits_held = consumer.credits_held
@@ -461,3 +465,13 @@ class SlowConsumers:
         consumer.urgent_bytes = 0
         for origin, (first, count) in gaps.items():
             self._missed(consumer.agent_id, origin, first, count)
+
+    def _explain(self, consumer: Consumer, group: str | None, now: float) -> str:
+        name = "the broadcast" if group is None else f"group {group!r}"
+        problem = f"{self.describe(consumer.agent_id)} is a slow consumer of {name}, and may miss messages"
+        mailbox = self._mailboxes.get(consumer.agent_id)
+        is_typed = mailbox is not None and bool(mailbox.subscriber)
+        # ``REMEDIES`` suits a typed subscriber, or an agent that is working. Any other agent may never be read at all.
+        if group is not None and (is_typed or now - consumer.worked_at < self._wait_s):
+            return f"{problem}: {REMEDIES}"
+        return f"{problem}: read from the agent, give it a handler, register it with Overflow.DROP_OLDEST, or close it"

@@ -7,7 +7,7 @@ A *window* is the number of bytes that flow control lets a publisher send withou
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Container, Iterator
 from math import inf
 from typing import Final, Protocol
 
@@ -59,20 +59,49 @@ class _Throttle(Struct):
     is_granted: bool = False
 
 
-class _SlowGroup(Struct):
-    """A group or pattern that has a slow subscriber, and what the publisher knows about its other subscribers."""
+class _BacklogSurvey:
+    """What the publisher knows about the fastest subscriber on each node that receives a group."""
 
+    def __init__(self) -> None:
+        # A backlog is None if the node has not answered yet, or if all its subscribers have stopped or are configured
+        # to drop messages.
+        self.backlogs: dict[str, int | None] = {}
+        # These nodes have yet to answer the first round. Nothing is granted before they do, or the next round begins.
+        self.awaited: dict[str, None] = {}
+        self._rounds = 0
+
+    def begin_round(self, nodes: list[str], can_answer: Container[str], busy: Container[str]) -> list[str]:
+        """Return which of the receiving ``nodes`` to ask. Their earlier answers stay valid until new ones arrive."""
+        self.backlogs = {node_id: self.backlogs.get(node_id) for node_id in nodes}
+        for node_id in nodes:
+            if node_id not in can_answer:
+                # A node before version 0.9 cannot answer, so it counts as faster.
+                self.backlogs[node_id] = KEEPS_UP
+        sample = self._sample(nodes, busy)
+        self._rounds += 1
+        return [node_id for node_id in sample if node_id in can_answer]
+
+    def _sample(self, nodes: list[str], busy: Container[str]) -> list[str]:
+        if len(nodes) <= MAX_SURVEYED_NODES:
+            return nodes
+        # One node that keeps up prevents all grants, so it is enough to watch such nodes.
+        faster = [node_id for node_id in nodes if self.backlogs[node_id] == KEEPS_UP and node_id not in busy]
+        if faster:
+            return faster[:MAX_SURVEYED_NODES]
+        start = self._rounds * MAX_SURVEYED_NODES % len(nodes)
+        rotated = nodes[start:] + nodes[:start]
+        return rotated[:MAX_SURVEYED_NODES]
+
+
+class _SlowGroup(Struct):
+    """A group or pattern that has a slow subscriber. It is forgotten once it has neither throttles nor busy nodes."""
+
+    survey: _BacklogSurvey
+    survey_at: float = 0.0
     # Each key is a node id and an agent id.
     throttles: dict[tuple[str, int], _Throttle] = {}
-    # For each node, this has the backlog of its fastest subscriber. It is None if the node has not answered yet, or if
-    # all its subscribers have stopped or are configured to drop messages.
-    backlogs: dict[str, int | None] = {}
-    # These nodes have yet to answer the first survey. Nothing is granted before they do, or the next survey begins.
-    awaited: dict[str, None] = {}
-    # The handlers of these nodes block their event loops. Each value is the time at which that notice expires.
+    # A node is *busy* while its handlers block its event loop. Each value is the time at which that notice expires.
     busy_until: dict[str, float] = {}
-    survey_at: float = 0.0
-    surveys: int = 0
 
 
 class Throttles:
@@ -84,6 +113,15 @@ class Throttles:
 
     A throttle is granted only while it holds back no faster subscriber. To find those, the publisher *surveys* the
     backlogs on the receiving nodes.
+
+    For example, agent A requests a throttle with a backlog of 5 windows, and B is the only other subscriber:
+
+        B's backlog    A's throttle
+        0 windows      is not granted, because B keeps up
+        1 window       is not granted, because B leads by more than ``MAX_LEAD_WINDOWS``
+        4 windows      is granted
+
+    A throttle that is not granted limits nothing, but is kept, because a later survey may grant it.
     """
 
     def __init__(
@@ -99,6 +137,8 @@ class Throttles:
         self._index: WildcardIndex[str] = WildcardIndex()
         unicast.register(ThrottleRequest, self._receive_request)
         unicast.register(BacklogReport, self._receive_report)
+
+    # -- publishing ----------------------------------------------------------------------------------------------------
 
     def room_bytes(self, group: str | None) -> int:
         """Return how many bytes the granted throttles let this node publish to a group."""
@@ -123,48 +163,6 @@ class Throttles:
                 return throttle.request.subscriber
         return None
 
-    def may_wait_for_busy_node(self, node_id: str, group: str | None) -> bool:
-        """Record that a node's handlers block its event loop. Returns whether waiting holds back nobody else."""
-        slow = self._get_or_add_group(group)
-        if slow is None:
-            return False
-        slow.busy_until[node_id] = self._runtime.clock() + self._lifetime_s
-        slow.awaited.pop(node_id, None)
-        others = [backlog for other, backlog in slow.backlogs.items() if other not in slow.busy_until]
-        return not slow.awaited and KEEPS_UP not in others
-
-    def forget_peer(self, node_id: str) -> None:
-        """End the throttles of a node that cannot return."""
-        for group, slow in self.groups.items():
-            for requester, agent_id in list(slow.throttles):
-                if requester == node_id:
-                    self._end(group, node_id, agent_id)
-
-    def tick(self, now: float) -> float:
-        """End expired throttles, and repeat the surveys. Returns when to call this again."""
-        for group, slow in list(self.groups.items()):
-            if now < slow.survey_at:
-                continue
-            self._expire(group, slow, now)
-            if slow.throttles or slow.busy_until:
-                slow.awaited.clear()
-                self._survey(group, slow)
-                self._update_grants(group, slow)
-            else:
-                del self.groups[group]
-                if group is not None:
-                    self._index.discard(group, group)
-        return min((slow.survey_at for slow in self.groups.values()), default=inf)
-
-    def _expire(self, group: str | None, slow: _SlowGroup, now: float) -> None:
-        """Drop a group's throttles and busy notices that were not renewed in time."""
-        for (node_id, agent_id), throttle in list(slow.throttles.items()):
-            if node_id in self._away and throttle.is_granted:
-                throttle.expires_at = throttle.requested_at + MAX_OUTAGE_S
-            if now >= throttle.expires_at or node_id not in self._unicast.supporting_throttles:
-                self._end(group, node_id, agent_id)
-        slow.busy_until = {node_id: until for node_id, until in slow.busy_until.items() if now < until}
-
     def _throttles_of(self, group: str | None) -> Iterator[tuple[str, _Throttle]]:
         """Yield the throttles that concern a group, each with the node that has requested it."""
         names = [None] if group is None else self._index.match(group)
@@ -173,20 +171,7 @@ class Throttles:
                 for (node_id, _), throttle in self.groups[name].throttles.items():
                     yield node_id, throttle
 
-    def _get_or_add_group(self, group: str | None) -> _SlowGroup | None:
-        """Return a group's state, and survey the group if it is new. Returns None if there are too many groups."""
-        if group not in self.groups and len(self.groups) < MAX_SLOW_GROUPS:
-            slow = self.groups[group] = _SlowGroup()
-            if group is not None:
-                self._index.add(group, group)
-            slow.awaited = dict.fromkeys(self._survey(group, slow))
-            self._runtime.timers.wake(TimerGroup.TOPICS)
-        return self.groups.get(group)
-
-    def _end(self, group: str | None, node_id: str, agent_id: int) -> None:
-        if group in self.groups:
-            self.groups[group].throttles.pop((node_id, agent_id), None)
-            self._topics.update_room(group)
+    # -- from a request to a grant -------------------------------------------------------------------------------------
 
     def _receive_request(self, node_id: str, request: ThrottleRequest, _body: bytes | None) -> None:
         """Begin or renew a throttle. A request without an allowance ends it."""
@@ -212,38 +197,47 @@ class Throttles:
         else:
             self._update_grants(group, slow)
 
-    def _survey(self, group: str | None, slow: _SlowGroup) -> list[str]:
+    def may_wait_for_busy_node(self, node_id: str, group: str | None) -> bool:
+        """Record that a node's handlers block its event loop. Returns whether waiting holds back nobody else."""
+        slow = self._get_or_add_group(group)
+        if slow is None:
+            return False
+        slow.busy_until[node_id] = self._runtime.clock() + self._lifetime_s
+        slow.survey.awaited.pop(node_id, None)
+        others = [backlog for other, backlog in slow.survey.backlogs.items() if other not in slow.busy_until]
+        return not slow.survey.awaited and KEEPS_UP not in others
+
+    def _get_or_add_group(self, group: str | None) -> _SlowGroup | None:
+        """Return a group's state, and survey the group if it is new. Returns None if there are too many groups."""
+        if group not in self.groups and len(self.groups) < MAX_SLOW_GROUPS:
+            slow = self.groups[group] = _SlowGroup(_BacklogSurvey())
+            if group is not None:
+                self._index.add(group, group)
+            slow.survey.awaited = dict.fromkeys(self._ask_for_backlogs(group, slow))
+            self._runtime.timers.wake(TimerGroup.TOPICS)
+        return self.groups.get(group)
+
+    def _ask_for_backlogs(self, group: str | None, slow: _SlowGroup) -> list[str]:
         """Ask the receiving nodes for their backlogs. Returns the nodes that were asked."""
         nodes = self._topics.receiving_nodes(group)
-        slow.backlogs = {node_id: slow.backlogs.get(node_id) for node_id in nodes}
-        for node_id in nodes:
-            if node_id not in self._unicast.supporting_throttles:
-                # A node before version 0.9 cannot answer, so it counts as faster.
-                slow.backlogs[node_id] = KEEPS_UP
-        faster = [node_id for node_id in nodes if slow.backlogs[node_id] == KEEPS_UP and node_id not in slow.busy_until]
-        # If there are too many nodes, ask only those known to keep up. If none does, rotate through all nodes.
-        if len(nodes) > MAX_SURVEYED_NODES:
-            start = slow.surveys * MAX_SURVEYED_NODES % len(nodes)
-            nodes = faster or nodes[start:] + nodes[:start]
-        asked = [node_id for node_id in nodes[:MAX_SURVEYED_NODES] if node_id in self._unicast.supporting_throttles]
+        asked = slow.survey.begin_round(nodes, can_answer=self._unicast.supporting_throttles, busy=slow.busy_until)
         for node_id in asked:
             self._unicast.send_control(node_id, BacklogQuery(group))
-        slow.surveys += 1
         slow.survey_at = self._runtime.clock() + SURVEY_INTERVAL_S
         return asked
 
     def _receive_report(self, node_id: str, report: BacklogReport, _body: bytes | None) -> None:
         slow = self.groups.get(report.group)
-        if slow is not None and node_id in slow.backlogs:
-            slow.backlogs[node_id] = report.backlog_bytes
-            slow.awaited.pop(node_id, None)
+        if slow is not None and node_id in slow.survey.backlogs:
+            slow.survey.backlogs[node_id] = report.backlog_bytes
+            slow.survey.awaited.pop(node_id, None)
             self._update_grants(report.group, slow)
 
     def _update_grants(self, group: str | None, slow: _SlowGroup) -> None:
         """Grant the throttles that hold back no faster subscriber, and suspend the others."""
-        if slow.awaited:
+        if slow.survey.awaited:
             return
-        smallest_backlog = min((size for size in slow.backlogs.values() if size is not None), default=inf)
+        smallest_backlog = min((size for size in slow.survey.backlogs.values() if size is not None), default=inf)
         are_all_behind = smallest_backlog > KEEPS_UP
         max_backlog = smallest_backlog + MAX_LEAD_WINDOWS * self._runtime.window_bytes
         for (node_id, agent_id), throttle in slow.throttles.items():
@@ -254,3 +248,42 @@ class Throttles:
             self._topics.update_room(group)
             if is_granted:
                 self._unicast.send_control(node_id, ThrottleGrant(group, agent_id))
+
+    # -- expiry --------------------------------------------------------------------------------------------------------
+
+    def forget_peer(self, node_id: str) -> None:
+        """End the throttles of a node that cannot return."""
+        for group, slow in self.groups.items():
+            for requester, agent_id in list(slow.throttles):
+                if requester == node_id:
+                    self._end(group, node_id, agent_id)
+
+    def tick(self, now: float) -> float:
+        """End expired throttles, and repeat the surveys. Returns when to call this again."""
+        for group, slow in list(self.groups.items()):
+            if now < slow.survey_at:
+                continue
+            self._expire(group, slow, now)
+            if slow.throttles or slow.busy_until:
+                slow.survey.awaited.clear()
+                self._ask_for_backlogs(group, slow)
+                self._update_grants(group, slow)
+            else:
+                del self.groups[group]
+                if group is not None:
+                    self._index.discard(group, group)
+        return min((slow.survey_at for slow in self.groups.values()), default=inf)
+
+    def _expire(self, group: str | None, slow: _SlowGroup, now: float) -> None:
+        """Drop a group's throttles and busy notices that were not renewed in time."""
+        for (node_id, agent_id), throttle in list(slow.throttles.items()):
+            if node_id in self._away and throttle.is_granted:
+                throttle.expires_at = throttle.requested_at + MAX_OUTAGE_S
+            if now >= throttle.expires_at or node_id not in self._unicast.supporting_throttles:
+                self._end(group, node_id, agent_id)
+        slow.busy_until = {node_id: until for node_id, until in slow.busy_until.items() if now < until}
+
+    def _end(self, group: str | None, node_id: str, agent_id: int) -> None:
+        if group in self.groups:
+            self.groups[group].throttles.pop((node_id, agent_id), None)
+            self._topics.update_room(group)
