@@ -162,7 +162,7 @@ def test_what_no_record_explains_in_time_is_refused_and_its_sender_told() -> Non
 def test_a_message_that_waits_is_not_called_handled() -> None:
     async def steps(bench: Bench) -> None:
         told: list[tuple[int, str]] = []
-        status = bench.dispatcher.delivery_status
+        status = bench.dispatcher.outcome_reporter
 
         def ask(number: int) -> None:
             status.watch(bench.outbox.origin, number, lambda outcome, _: told.append((number, outcome)))
@@ -275,7 +275,7 @@ def test_only_the_messages_of_a_waiting_run_are_said_to_wait():
     async def steps(bench):
         bench.access.install(POLICY)
         await bench.receive(2, b"2", b"3")
-        location_of = bench.dispatcher.delivery_status.location_of
+        location_of = bench.dispatcher.outcome_reporter.location_of
         assert [number for number in range(1, 5) if location_of(bench.outbox.origin, number)] == [2, 3]
         assert location_of(Origin("phone", "phone:1:here:"), 2) == ""
 

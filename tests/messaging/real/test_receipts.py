@@ -228,7 +228,7 @@ async def test_a_loss_that_was_driven_out_of_the_loss_log_is_not_taken_for_handl
 async def test_without_looking_for_where_a_message_is_it_would_be_taken_for_handled(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zmesh.messaging.links.receipts.DeliveryStatus.location_of", lambda *arguments: "")
+    monkeypatch.setattr("zmesh.messaging.links.receipts.OutcomeReporter.location_of", lambda *arguments: "")
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         gate = Gate()

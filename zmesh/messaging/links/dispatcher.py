@@ -21,7 +21,7 @@ from typing import Any
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import NetworkError, PeerLost, Refused
 from zmesh.messaging.links.access_check import ABOUT_REQUESTS, MessageAccessCheck
-from zmesh.messaging.links.receipts import DeliveryStatus
+from zmesh.messaging.links.receipts import DeliveryStatus, OutcomeReporter
 from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.full_mailboxes import FullMailboxes
@@ -93,14 +93,15 @@ class RecordDispatcher:
         self._admitted = runtime.access.admitted
         self._access_check = MessageAccessCheck(runtime, self._undeliverable, self._deliver_to_agent)
         self._interleaved = InterleavedDelivery(runtime, mailboxes, self.deliver)
-        self.delivery_status = DeliveryStatus(runtime, mailboxes, self._access_check)
+        self.outcome_reporter = OutcomeReporter(runtime, mailboxes, self._access_check)
+        self.delivery_status = DeliveryStatus(runtime, self.outcome_reporter)
         self._receivers_by_kind: list[RecordReceiver] = [self._drop] * (max(Kind) + 1)
         self._control_receivers: dict[type[ControlMessage], Callable[[Outbox, Any], None]] = {}
         self._topic_controls: TopicControlReceiver | None = None
         self.register(requests.receive_items, Kind.ITEM, Kind.PROGRESS)
         self.register(mailboxes.request_control.deliver, Kind.CANCEL, Kind.CREDIT, Kind.WATCH)
         self.register(self._receive_controls, Kind.CONTROL)
-        self.register_control(AskOutcome, self.delivery_status.asked)
+        self.register_control(AskOutcome, self.outcome_reporter.asked)
         self.register_control(OutcomeReport, self.delivery_status.receive_outcome)
         self.register_control(RefusalReport, self.delivery_status.refused)
         self.register_control(AllowanceUpdate, self.full_mailboxes.receive_control)

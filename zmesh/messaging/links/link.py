@@ -18,9 +18,6 @@ A link is an ``Outbox``. Senders check only its ``budget``, the bytes that they 
 
     budget_base = min(credit left, congestion window left, frame_bytes)
     budget = budget_base - bytes appended since the last flush
-
-To *settle* a link is to send its pending records and any acknowledgement that is due. A link is *released* when its
-user expects no more traffic, so that its connection can close without waiting for the idle timeout.
 """
 
 from __future__ import annotations
@@ -91,14 +88,14 @@ MAX_EARLY_REPAIRS: Final = 16
 # A wildcard subscription causes a control message for each matching topic. Thousands in one frame would block the
 # peer's event loop, and could exceed the size limit of a frame.
 MAX_FRAME_CONTROLS: Final = 64
-# These enum members are looked up once, because the hot path uses them.
+# This enum member is looked up once, because the hot path uses it.
 REPLY = Kind.REPLY
-FAILURE = Kind.FAILURE
-REQUEST = Kind.REQUEST
+# Frames of these kinds stay small, so that the peer can handle one frame while this node fills the next.
+RPC_KINDS: Final = (Kind.REQUEST, Kind.REPLY, Kind.FAILURE)
 
 
 class LinkOwner(Protocol):
-    """The part of ``LinkTable`` that a link uses. That class documents these attributes and methods."""
+    """The part of ``LinkTable`` that a link uses. Its module documents these attributes and methods."""
 
     runtime: NodeRuntime
     dispatcher: RecordDispatcher
@@ -206,8 +203,7 @@ class Link(FrameOutbox):
         self.sending = SendSession(INITIAL_CREDIT_BYTES)
         self._congestion = self.sending.congestion
 
-        # When blocked senders are woken, these two flags make new senders wait until the woken senders have run. That
-        # keeps messages in order: see ``wake_senders``.
+        # ``wake_senders`` explains these two flags.
         self.is_waking = False
         self._is_budget_open = True
         # While this is true, the table runs the link's timers only at their last known deadline, or after ``wake``.
@@ -244,9 +240,9 @@ class Link(FrameOutbox):
         self.send_answer = self.answers.send
         self._ack_waiters = AckWaiters(runtime.loop)
         self._sent_waiters = AckWaiters(runtime.loop)
-        self._ack_wanted = False
+        self._ack_wanted = False  # The next flush asks the peer to acknowledge at once.
         self._begin_peer_session()
-        self._update_room()
+        self._refresh_room_and_wake()
 
     # -- sending records -----------------------------------------------------------------------------------------------
 
@@ -277,12 +273,10 @@ class Link(FrameOutbox):
             return
 
         data = self.encode_frame(first, record_groups)
-        # If this frame is full of large records, allow a larger frame next time. Requests and replies are an
-        # exception: with small frames, the peer can handle one frame while this node fills the next.
-        # The range of kinds below covers REQUEST, REPLY and FAILURE. Only labelled messages have ``ids``.
+        # Choose the size of the next frame. Only labelled messages have ``ids``.
         is_full = self.budget <= 0
         is_full_of_large_records = is_full and len(data) > count * BURST_RECORD_BYTES
-        if is_full_of_large_records and not REQUEST <= record_groups[0].kind <= FAILURE:
+        if is_full_of_large_records and record_groups[0].kind not in RPC_KINDS:
             self.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
         elif is_full and record_groups[0].ids is not None:
             self.frame_bytes = min(LABELLED_FRAME_BYTES, self._congestion.chunk_bytes)
@@ -363,7 +357,7 @@ class Link(FrameOutbox):
             self.budget_base = room if self._is_budget_open else 0
             self.budget = self.budget_base - pending
 
-    def _update_room(self) -> None:
+    def _refresh_room_and_wake(self) -> None:
         """Recalculate the frame size and how many bytes may be sent now. Then wake the blocked senders."""
         has_path_room = self.sending.path_room_bytes > 0
         self._normal_frame_bytes = min(FRAME_BYTES, self._congestion.chunk_bytes)
@@ -379,7 +373,12 @@ class Link(FrameOutbox):
         """Wake the waiting senders whose messages now fit into the credit and the congestion window.
 
         A woken sender runs only in the next iteration of the event loop, so a new sender could overtake it. Where
-        message order matters, this method blocks new senders until that iteration, by setting ``budget`` to 0.
+        message order matters, this method blocks new senders until that iteration, by setting ``budget`` to 0:
+
+        1. Now, ``_is_budget_open`` becomes false, so new senders wait. ``is_waking`` becomes true, so that the same
+           room is not promised to further waiters.
+        2. In the next iteration, ``_open_budget`` runs, directly followed by the woken senders.
+        3. ``_end_waking`` then clears ``is_waking``, and offers the remaining room to those that still wait.
         """
         waiters = self.waiters
         if not waiters.length or self.is_waking:
@@ -393,15 +392,15 @@ class Link(FrameOutbox):
         is_ordered = self._large_sender.chunk_lock.is_taken or any(
             waiter.mailbox is not None for waiter in first_waiters
         )
-        # The event loop then runs three things in this order: ``_open_budget``, the woken senders, and ``_end_waking``.
-        if is_ordered:
-            self._call_soon(self._open_budget)
+        if not is_ordered:
+            self.wake_waiters(room)
+            return
+        self._call_soon(self._open_budget)
         self.wake_waiters(room)
-        if is_ordered:
-            self.is_waking = True
-            self._is_budget_open = False
-            self.update_budget()
-            self._call_soon(self._end_waking)
+        self.is_waking = True
+        self._is_budget_open = False
+        self.update_budget()
+        self._call_soon(self._end_waking)
 
     def _open_budget(self) -> None:
         self._is_budget_open = self.closed is None
@@ -509,6 +508,43 @@ class Link(FrameOutbox):
             if controls:
                 self._table.wake(self.node_id)
 
+    def _send_probe(self) -> None:
+        self._runtime.statistics.probes_sent += 1
+        self._send_bare(FLAG_PROBE, self.sending.next_record)
+
+    def refuse_session(self, session: int) -> None:
+        """Tell the peer to abandon the session with this number.
+
+        This is needed if the session began before this node restarted, or if the peer has sent an oversized message.
+        """
+        header = Frame(
+            WIRE_VERSION,
+            self.session,
+            receiver_session=session,
+            first=0,
+            ack=1,
+            limit=0,
+            timestamp=self._runtime.wall_ms(),
+            flags=FLAG_RESET,
+            record_groups=[],
+        )
+        self.connection.send((encode(header),))
+
+    def add_topic_control(self, control: TopicControl) -> None:
+        """Send the peer a control message about a topic, with the next frame."""
+        self.controls.append(control)
+        self.schedule_flush()
+
+    send_control = Outbox.append_control
+
+    # -- sending repairs -----------------------------------------------------------------------------------------------
+
+    def add_repairs(self, topic_frames: list[bytes]) -> None:
+        """Queue published frames to be sent to this peer only."""
+        self.repairs += topic_frames
+        self._queued_repair_bytes += sum(map(len, topic_frames))
+        self.schedule_flush()
+
     def _send_repairs(self) -> None:
         """Resend the published frames that the peer has missed. If they are lost again, the peer asks again."""
         repairs = self.repairs
@@ -545,54 +581,22 @@ class Link(FrameOutbox):
             self.flush()
             self.sending.add_unnumbered(self._clock(), self._uncounted_repair_bytes)
             self._uncounted_repair_bytes = 0
-            self._update_room()
+            self._refresh_room_and_wake()
 
     def room_for_repairs(self) -> int:
         """How many bytes of retransmitted topic frames still fit into the congestion window."""
         return self.sending.path_room_bytes - self._uncounted_repair_bytes - self._queued_repair_bytes
-
-    def _send_probe(self) -> None:
-        self._runtime.statistics.probes_sent += 1
-        self._send_bare(FLAG_PROBE, self.sending.next_record)
-
-    def refuse_session(self, session: int) -> None:
-        """Tell the peer to abandon the session with this number.
-
-        This is needed if the session began before this node restarted, or if the peer has sent an oversized message.
-        """
-        header = Frame(
-            WIRE_VERSION,
-            self.session,
-            receiver_session=session,
-            first=0,
-            ack=1,
-            limit=0,
-            timestamp=self._runtime.wall_ms(),
-            flags=FLAG_RESET,
-            record_groups=[],
-        )
-        self.connection.send((encode(header),))
-
-    def add_topic_control(self, control: TopicControl) -> None:
-        """Send the peer a control message about a topic, with the next frame."""
-        self.controls.append(control)
-        self.schedule_flush()
-
-    def add_repairs(self, topic_frames: list[bytes]) -> None:
-        """Queue published frames to be sent to this peer only."""
-        self.repairs += topic_frames
-        self._queued_repair_bytes += sum(map(len, topic_frames))
-        self.schedule_flush()
-
-    send_control = Outbox.append_control
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
     def receive(self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None) -> bool:
         """Process a frame, which must belong to the peer's current session. Send the handlers' immediate replies.
 
-        A frame brings the peer's records, and also acknowledges this node's records. The records are normally delivered
-        first, because a caller may be waiting for them, and the acknowledgement is processed last.
+        A frame brings the peer's records, and also acknowledges this node's records. The order of the work varies:
+
+        - Normally: deliver the records, send the handlers' replies (``settle``), then process the acknowledgement.
+        - If the peer asks for a rewind: resend first, then continue normally.
+        - If the frame only has replies, and acknowledges all that was sent: deliver them, and defer the rest.
 
         Returns False if an acknowledgement must still be sent. Raises ``ProtocolViolation``.
         """
@@ -629,32 +633,33 @@ class Link(FrameOutbox):
             if has_only_records:
                 self.inbound.receive_records(now, frame, size, attachment, self)
             else:
-                self._receive_contents(now, frame, size, attachment)
+                self._receive_mixed_or_bare(now, frame, size, attachment)
         finally:
             is_settled = self.settle(now, coalesced_below)
 
         # ``settle`` has now sent the handlers' replies. The bookkeeping comes last, to avoid delaying those replies.
-        if not is_settled and frame.first + 1 == self.inbound.state.expected:
-            # The frame had a single record, which has no answer yet. That answer will be flushed at once.
+        had_one_record = frame.first + 1 == self.inbound.state.expected
+        if had_one_record and not is_settled:
+            # The record has no answer yet. When the answer is appended, the outbox flushes it at once.
             self._lone_request = frame.first
-        has_changed = frame.ack != self.sending.acked or frame.limit != self.sending.limit
-        if acks_this_session and has_changed and self.closed is None:
+        has_new_ack_or_credit = frame.ack != self.sending.acked or frame.limit != self.sending.limit
+        if acks_this_session and has_new_ack_or_credit and self.closed is None:
             self._receive_ack(now, frame.ack, frame.limit, frame.timestamp)
         return is_settled
 
     def _process_ack_of_replies(self, ack: int, limit: int, peer_ms: int) -> None:
         """Process the acknowledgement and the credit limit that arrived in a frame of replies."""
-        if self.closed is None:
-            now = self._clock()
-            self._receive_ack(now, ack, limit, peer_ms)
-            # Acknowledge the replies, unless a new request has already carried that acknowledgement to the peer.
-            is_due = self.inbound.state.ack_at is not None
-            if is_due:
-                is_settled = self.settle(now)
-                if not is_settled:
-                    self._table.settle_later(self)
+        if self.closed is not None:
+            return
+        now = self._clock()
+        self._receive_ack(now, ack, limit, peer_ms)
+        if self.inbound.state.ack_at is None:
+            return  # A new request has already carried the acknowledgement of the replies.
+        is_settled = self.settle(now)
+        if not is_settled:
+            self._table.settle_later(self)
 
-    def _receive_contents(
+    def _receive_mixed_or_bare(
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None
     ) -> None:
         """Process a frame that has flags, a bundle, control messages or repairs, or that has no records."""
@@ -689,7 +694,7 @@ class Link(FrameOutbox):
         sending = self.sending
         # Congestion control measures the delay of some frames, and only their acknowledgements can resize the window.
         # Check for such frames now, before ``sending.receive`` removes them.
-        timed_frames = len(self._congestion.measured)
+        may_resize_window = len(self._congestion.measured) > 0
         for effect in sending.receive(now, ack, limit, rewind, peer_ms):
             if isinstance(effect, Resend):
                 self._resend(effect.frames)
@@ -698,8 +703,8 @@ class Link(FrameOutbox):
                 return
         if self._ack_waiters.waiting:
             self._ack_waiters.acknowledge(ack)
-        if timed_frames or self.waiters.length:
-            self._update_room()
+        if may_resize_window or self.waiters.length:
+            self._refresh_room_and_wake()
         elif self._is_budget_open:
             # This hot path inlines ``update_budget``.
             room = sending.limit - sending.sent_bytes
@@ -769,7 +774,7 @@ class Link(FrameOutbox):
         if self.sending.handle_timeout(now):
             self._send_probe()
         if self._congestion.handle_timeout(now):
-            self._update_room()
+            self._refresh_room_and_wake()
         idle_s = self._table.idle_link_s
         if self.is_released and self.transport.is_connected:
             idle_s = RELEASED_IDLE_S
@@ -787,6 +792,11 @@ class Link(FrameOutbox):
             self._table.wake(self.node_id)
         self._timers.wake()
 
+    @property
+    def is_released(self) -> bool:
+        """Whether ``release`` was called, and no record has been sent or received since."""
+        return self._numbers_at_release == (self.next_record, self.received_below)
+
     def renew_release(self) -> None:
         """Keep the link released although a record has arrived. Does nothing if this node has sent records since."""
         next_record_at_release, _ = self._numbers_at_release
@@ -799,10 +809,6 @@ class Link(FrameOutbox):
         sent = self.next_record - 1
         received = self.received_below - 1
         return sent + received == self.query_records
-
-    @property
-    def is_released(self) -> bool:
-        return self._numbers_at_release == (self.next_record, self.received_below)
 
     def is_idle(self) -> bool:
         """Whether the link has nothing to send, and expects no acknowledgement."""
@@ -901,7 +907,7 @@ class Link(FrameOutbox):
         """Handle a new connection: resend the unacknowledged frames, and acknowledge what the peer has sent."""
         self._timers.wake()
         self._congestion.connected(self._clock(), is_local=self.transport.is_local)
-        self._update_room()
+        self._refresh_room_and_wake()
         for effect in self.sending.connected(self._clock()):
             if isinstance(effect, Resend):
                 self._resend(effect.frames)

@@ -11,7 +11,7 @@ the peer's incarnation belongs to an earlier process. Such a session is *over*, 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable, Mapping
 from heapq import heappop, heappush
 from math import inf
 from typing import Final
@@ -49,8 +49,8 @@ class LinkTable:
     """The links of a node, one to each peer.
 
     A link is created on first use, and closed when the peer has restarted or was unreachable for too long. The next use
-    then creates a link with a new session. The table matches each incoming frame to its session, and drives the timers
-    of active links only, so idle peers cost nothing.
+    then creates a link with a new session. The table matches each incoming frame to its session. ``LinkTicker`` runs
+    the links' timers.
     """
 
     def __init__(
@@ -78,14 +78,11 @@ class LinkTable:
         self._addresses: dict[str, PeerAddress] = {}
         self._incarnations: dict[str, int] = {}
 
-        # A link is *awake* while it is connected or has pending work.
-        self._awake: dict[Link, None] = {}
-        # These are the awake links that ``tick`` visits. The other awake links are connected and idle. They *rest*,
-        # which means that ``tick`` skips them until their next deadline.
-        self._ticking: dict[Link, None] = {}
-        # This heap has (deadline, node id). ``_rests_until`` has the earliest entry of each node.
-        self._rest_deadlines: list[tuple[float, str]] = []
-        self._rests_until: dict[str, float] = {}
+        self._ticker = LinkTicker(runtime, self.by_node, self._addresses, self._finder)
+        # These methods are assigned directly, to avoid the cost of a wrapper.
+        self.wake = self._ticker.wake
+        self.awake = self._ticker.awake
+        self.tick = self._ticker.tick
 
         # Acknowledgements are delayed, so that other frames can carry them. One timer sends the remaining ones.
         self._links_owing_ack: dict[Link, None] = {}
@@ -118,12 +115,13 @@ class LinkTable:
     def link_to_incarnation(self, node_id: str, incarnation: int) -> Link:
         """Get or create the link to the given incarnation of a peer. Closes any link to an older incarnation."""
         link = self.by_node.get(node_id)
-        if link is not None and link.remote_incarnation == 0:
+        if link is None:
+            return self._new_link(node_id, incarnation)
+        if link.remote_incarnation == 0:
             link.remote_incarnation = incarnation  # The link was created before the incarnation was known.
-        if link is not None and link.remote_incarnation >= incarnation:
+        if link.remote_incarnation >= incarnation:
             return link
-        if link is not None:
-            self.close(node_id, f"node {node_id} has restarted")
+        self.close(node_id, f"node {node_id} has restarted")
         return self._new_link(node_id, incarnation)
 
     def link_to_node(self, node_id: str) -> Link:
@@ -138,7 +136,7 @@ class LinkTable:
 
     def is_connecting(self, opened_since: float, used_since: float) -> bool:
         """Whether messages are waiting for a new connection. ``Link.awaits_connection`` explains the arguments."""
-        for link in self._ticking:
+        for link in self._ticker.ticking:
             if link.connection.connecting_since is not None and link.awaits_connection(opened_since, used_since):
                 return True
         return False
@@ -280,7 +278,8 @@ class LinkTable:
         if frame.flags & FLAG_RESET:
             # The peer rejects a session of this node. That matters only if the session is the current one.
             if frame.receiver_session == link.session:
-                inbound.is_over = inbound.is_over or inbound.number < sender_session
+                if inbound.number < sender_session:
+                    inbound.is_over = True
                 self.replace(link)
             return None
         session_match = match_session(
@@ -288,17 +287,23 @@ class LinkTable:
         )
         if session_match is SessionMatch.CURRENT:
             return link
+        if session_match is SessionMatch.STALE:
+            self.statistics.dropped_stale += 1
+            return None
+        if session_match is SessionMatch.FORGOTTEN:
+            # The session began with an earlier process of this node, so its first records are missing here.
+            self.statistics.dropped_stale += 1
+            link.refuse_session(sender_session)
+            return None
+
+        # The peer has begun a new session. If it has also restarted, it needs a new session from this node too.
         if session_match is SessionMatch.NEW_PROCESS:
             link = self.replace(link)
-            session_match = SessionMatch.FIRST
-        if session_match is SessionMatch.FIRST:
-            link.adopt(sender_session)
-            self._clocks.compare(node_id, frame)
-            return link
-        self.statistics.dropped_stale += 1
-        if session_match is SessionMatch.FORGOTTEN:
-            link.refuse_session(sender_session)
-        return None
+        link.adopt(sender_session)
+        self._clocks.compare(node_id, frame)
+        return link
+
+    # -- delayed acknowledgements --------------------------------------------------------------------------------------
 
     def settle_later(self, link: Link) -> None:
         """Schedule the link's acknowledgement, if one is due. All links share one timer."""
@@ -329,62 +334,6 @@ class LinkTable:
             if not is_settled:
                 self.settle_later(link)
 
-    # -- time ----------------------------------------------------------------------------------------------------------
-
-    def wake(self, node_id: str) -> None:
-        """Activate the timers of a peer's link. Call this when the link needs a connection or credit."""
-        link = self.by_node.get(node_id)
-        if link is not None:
-            link.is_resting = False
-            self._awake[link] = self._ticking[link] = None
-        self._timers.wake(TimerGroup.MESSAGES)
-        if node_id not in self._addresses:
-            self._finder.want(node_id)
-
-    def awake(self) -> list[Link]:
-        """Return the links that are connected or have pending work."""
-        return list(self._awake)
-
-    def tick(self, now: float) -> float:
-        """Run the timers of the links that have pending work, or whose deadline has come. Returns the next deadline."""
-        self._resume_due_links(now)
-        next_deadline = inf
-        for link in list(self._ticking):
-            due = link.handle_timeout(now) if link.closed is None else inf
-            if due == inf:
-                self._awake.pop(link, None)
-                self._ticking.pop(link, None)
-            elif link.node_id not in self._addresses:
-                due = min(due, self._finder.want(link.node_id))
-            elif link.is_reachable and link.is_idle() and link.sending.next_deadline() is None:
-                self._let_rest(link, due)
-            next_deadline = min(next_deadline, due)
-        if self._rest_deadlines:
-            first_rest_end, _ = self._rest_deadlines[0]
-            next_deadline = min(next_deadline, first_rest_end)
-        return next_deadline
-
-    def _let_rest(self, link: Link, until: float) -> None:
-        """Make ``tick`` skip an idle link until the given time."""
-        link.is_resting = True
-        del self._ticking[link]
-        if until < self._rests_until.get(link.node_id, inf):
-            self._rests_until[link.node_id] = until
-            heappush(self._rest_deadlines, (until, link.node_id))
-
-    def _resume_due_links(self, now: float) -> None:
-        """Make ``tick`` visit the resting links whose deadline has come."""
-        while self._rest_deadlines:
-            until, node_id = self._rest_deadlines[0]
-            if until > now:
-                break
-            heappop(self._rest_deadlines)
-            self._rests_until.pop(node_id, None)
-            link = self.by_node.get(node_id)
-            if link is not None and link.is_resting:
-                link.is_resting = False
-                self._ticking[link] = None
-
     # -- closing -------------------------------------------------------------------------------------------------------
 
     def close(self, node_id: str, reason: str) -> None:
@@ -392,20 +341,17 @@ class LinkTable:
         link = self.by_node.pop(node_id, None)
         if link is not None:
             self._timers.wake()
-            self._awake.pop(link, None)
-            self._ticking.pop(link, None)
-            self._rests_until.pop(node_id, None)
-            # Rebuild the heap once most of its entries belong to closed links.
-            if len(self._rest_deadlines) > 2 * len(self._rests_until):
-                self._rest_deadlines = sorted((until, peer) for peer, until in self._rests_until.items())
-            self._closed_sessions.pop(node_id, None)
-            # Keep the inbound session, so that nothing is delivered twice if the peer returns.
-            self._closed_sessions[node_id] = link.inbound
-            # The entry was inserted anew at the end, so the first one is the oldest.
-            if len(self._closed_sessions) > MAX_CLOSED_SESSIONS:
-                del self._closed_sessions[next(iter(self._closed_sessions))]
+            self._ticker.remove(link)
+            self._remember_closed_session(node_id, link.inbound)
             link.close(PeerLost(reason))
             self._links_owing_ack.pop(link, None)
+
+    def _remember_closed_session(self, node_id: str, inbound: InboundSession) -> None:
+        # Insert the entry at the end, so that the first one is always the oldest.
+        self._closed_sessions.pop(node_id, None)
+        self._closed_sessions[node_id] = inbound
+        if len(self._closed_sessions) > MAX_CLOSED_SESSIONS:
+            del self._closed_sessions[next(iter(self._closed_sessions))]
 
     def forget_peer(self, node_id: str, reason: str) -> None:
         """Close the link to a peer, and forget the peer's address, so that nothing more can be sent to the peer."""
@@ -473,10 +419,100 @@ class LinkTable:
         for link in self.all():
             link.leave(PeerLost("this node has left the mesh"))
         self.by_node.clear()
-        self._awake.clear()
-        self._ticking.clear()
+        self._ticker.clear()
         # Forget the addresses, so that a link that is created later cannot connect.
         self._addresses.clear()
+
+
+class LinkTicker:
+    """Runs the timers of only those links that need them, so that idle peers cost nothing.
+
+    Each link is in one of three states. In the first two, it is *awake*.
+
+    - *Ticking:* the link has pending work, and each ``tick`` visits it. ``wake`` puts any link into this state.
+    - *Resting:* the link is connected but idle. ``tick`` skips it until its deadline, such as the idle timeout.
+    - *Asleep:* the link has no deadline, and ``tick`` never visits it.
+    """
+
+    def __init__(
+        self, runtime: NodeRuntime, links: Mapping[str, Link], nodes_with_address: Container[str], finder: AddressFinder
+    ) -> None:
+        self._timers = runtime.timers
+        self._links = links
+        self._nodes_with_address = nodes_with_address
+        self._finder = finder
+        self._awake: dict[Link, None] = {}
+        self.ticking: dict[Link, None] = {}
+        # This heap has (deadline, node id). An entry stays when its link is woken early, which at worst ends a later
+        # rest too soon. ``_rests_until`` avoids adding an entry for a node that already has an earlier one.
+        self._rest_deadlines: list[tuple[float, str]] = []
+        self._rests_until: dict[str, float] = {}
+
+    def wake(self, node_id: str) -> None:
+        """Activate the timers of a peer's link. Call this when the link needs a connection or credit."""
+        link = self._links.get(node_id)
+        if link is not None:
+            link.is_resting = False
+            self._awake[link] = self.ticking[link] = None
+        self._timers.wake(TimerGroup.MESSAGES)
+        if node_id not in self._nodes_with_address:
+            self._finder.want(node_id)
+
+    def awake(self) -> list[Link]:
+        """Return the links that are connected or have pending work."""
+        return list(self._awake)
+
+    def tick(self, now: float) -> float:
+        """Run the timers of the links that have pending work, or whose deadline has come. Returns the next deadline."""
+        self._resume_due_links(now)
+        next_deadline = inf
+        for link in list(self.ticking):
+            due = link.handle_timeout(now) if link.closed is None else inf
+            if due == inf:
+                self._awake.pop(link, None)
+                self.ticking.pop(link, None)
+            elif link.node_id not in self._nodes_with_address:
+                due = min(due, self._finder.want(link.node_id))
+            elif link.is_reachable and link.is_idle() and link.sending.next_deadline() is None:
+                self._let_rest(link, due)
+            next_deadline = min(next_deadline, due)
+        if self._rest_deadlines:
+            first_rest_end, _ = self._rest_deadlines[0]
+            next_deadline = min(next_deadline, first_rest_end)
+        return next_deadline
+
+    def _let_rest(self, link: Link, until: float) -> None:
+        """Make ``tick`` skip an idle link until the given time."""
+        link.is_resting = True
+        del self.ticking[link]
+        if until < self._rests_until.get(link.node_id, inf):
+            self._rests_until[link.node_id] = until
+            heappush(self._rest_deadlines, (until, link.node_id))
+
+    def _resume_due_links(self, now: float) -> None:
+        """Make ``tick`` visit the resting links whose deadline has come."""
+        while self._rest_deadlines:
+            until, node_id = self._rest_deadlines[0]
+            if until > now:
+                break
+            heappop(self._rest_deadlines)
+            self._rests_until.pop(node_id, None)
+            link = self._links.get(node_id)
+            if link is not None and link.is_resting:
+                link.is_resting = False
+                self.ticking[link] = None
+
+    def remove(self, link: Link) -> None:
+        self._awake.pop(link, None)
+        self.ticking.pop(link, None)
+        self._rests_until.pop(link.node_id, None)
+        # Rebuild the heap once most of its entries belong to closed links.
+        if len(self._rest_deadlines) > 2 * len(self._rests_until):
+            self._rest_deadlines = sorted((until, peer) for peer, until in self._rests_until.items())
+
+    def clear(self) -> None:
+        self._awake.clear()
+        self.ticking.clear()
 
 
 class AddressFinder:

@@ -215,7 +215,7 @@ class LocalOutbox(Outbox):
             delivery_status.receive_outcome(self, OutcomeReport(number, outcome, detail))
 
         def ask() -> None:
-            delivery_status.watch(self.origin, number, on_outcome)
+            self._dispatcher.outcome_reporter.watch(self.origin, number, on_outcome)
 
         if number < self._dispatched:
             ask()

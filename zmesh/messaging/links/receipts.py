@@ -1,7 +1,7 @@
 """Receipts: whether a message has left, has arrived, and has been handled.
 
 ``Receipt`` is what a sender holds. ``DeliveryStatus`` asks the receiver's node whether a message has been handled, and
-answers when other nodes ask. ``EndedSessions`` remembers the last numbers of sessions that are over.
+the ``OutcomeReporter`` there answers. ``EndedSessions`` remembers the last numbers of sessions that are over.
 
 The receiving node stores nothing about a message unless the sender asks for its *outcome*: handled, or the cause of its
 loss. The outcome is found by elimination. A message that has arrived has been handled, unless it is in a mailbox, in a
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from enum import Enum, auto
 from functools import partial
 from math import inf
 from typing import Final, Protocol, TypeVar
@@ -174,29 +175,29 @@ class OutcomeListener(Protocol):
         """The numbers of the messages whose outcome is still wanted."""
 
 
+class _RangeSupport(Enum):
+    """Whether a peer accepts one ``AskOutcome`` for a whole range of messages."""
+
+    PROBED = auto()  # The peer has been asked about a range. Older zmesh versions stay in this state.
+    CONFIRMED = auto()  # The peer has answered with a range.
+
+
 class DeliveryStatus:
-    """Finds out whether messages have been handled: for receipts of this node, and for other nodes that ask.
+    """The sender's side: asks whether messages have been handled, and passes the answers to receipts and listeners.
 
     A link's acknowledgement only says that a message has arrived. A sender that wants to know more sends
     ``AskOutcome``. The receiver answers with an ``OutcomeReport``, at once or when the handler has returned. So only
     messages whose outcome is awaited cost anything.
     """
 
-    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, access_check: MessageAccessCheck) -> None:
+    def __init__(self, runtime: NodeRuntime, local_reporter: OutcomeReporter) -> None:
         self._runtime = runtime
-        self._access_check = access_check
-        self._mailboxes = mailboxes
+        self._local_reporter = local_reporter
         self._thread = LoopThread(runtime.loop)
         # For each outbox, this maps a record number to the futures of the receipts that await the record's outcome.
         self.waiting: dict[Outbox, dict[int, list[asyncio.Future[None]]]] = {}
         self.listeners: list[OutcomeListener] = []
-        # This says whether a peer accepts one ``AskOutcome`` for a whole range of messages. It becomes true once the
-        # peer has answered such a request, which older zmesh versions never do.
-        self._supports_ranges: dict[Outbox, bool] = {}
-        # These messages were handled in this tick of the loop, and are reported together as ranges.
-        self._unreported: dict[Outbox, list[int]] = {}
-
-    # -- the sender ----------------------------------------------------------------------------------------------------
+        self._range_support: dict[Outbox, _RangeSupport] = {}
 
     async def handled(self, outbox: Outbox, number: int) -> None:
         """Wait until a message sent over ``outbox`` has been handled. Raises ``MessageFailed``, ``PeerLost``."""
@@ -219,16 +220,16 @@ class DeliveryStatus:
 
     def ask(self, outbox: Outbox, numbers: Iterable[int]) -> None:
         """Request the outcomes of these messages, with one request per range. The ``listeners`` get the answers."""
-        if outbox not in self._supports_ranges:
-            self._supports_ranges[outbox] = False
+        if outbox not in self._range_support:
+            self._range_support[outbox] = _RangeSupport.PROBED
             outbox.send_control(AskOutcome(_RANGE_SUPPORT_PROBE, count=1))
-        if not self._supports_ranges[outbox]:
+        if self._range_support[outbox] is _RangeSupport.PROBED:
             for number in numbers:
                 outbox.request_outcome(number)
         elif outbox.origin.node_id == self._runtime.node_id:
             # Answer after the local delivery, which is already scheduled.
             for number_range in _ranges(numbers):
-                self._runtime.loop.call_soon(self._answer_range, outbox, number_range)
+                self._runtime.loop.call_soon(self._local_reporter.answer_range, outbox, number_range)
         else:
             for number_range in _ranges(numbers):
                 outbox.send_control(AskOutcome(number_range.start, len(number_range)))
@@ -236,8 +237,8 @@ class DeliveryStatus:
     def receive_outcome(self, outbox: Outbox, control: OutcomeReport) -> None:
         """Resolve the receipts that wait for the messages whose outcome the receiver has reported."""
         # Only a peer that supports ranges sets ``count``. A count of 0 means a single message.
-        if control.count and outbox in self._supports_ranges:
-            self._supports_ranges[outbox] = True
+        if control.count and outbox in self._range_support:
+            self._range_support[outbox] = _RangeSupport.CONFIRMED
         numbers = range(control.number, control.number + (control.count or 1))
         for listener in self.listeners:
             listener.on_outcomes(outbox, numbers, control.outcome, control.detail)
@@ -267,16 +268,15 @@ class DeliveryStatus:
         for number in self.waiting.get(outbox, ()):
             outbox.request_outcome(number)
         # The probe for the support of ranges may be among them, so let ``ask`` repeat it.
-        is_probe_unanswered = not self._supports_ranges.get(outbox, True)
-        if is_probe_unanswered:
-            del self._supports_ranges[outbox]
+        if self._range_support.get(outbox) is _RangeSupport.PROBED:
+            del self._range_support[outbox]
         for listener in self.listeners:
             if numbers := list(listener.unanswered(outbox)):
                 self.ask(outbox, numbers)
 
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail the receipts that wait, because the session is over."""
-        self._supports_ranges.pop(outbox, None)
+        self._range_support.pop(outbox, None)
         for listener in self.listeners:
             listener.failed(outbox, error)
         for futures in self.waiting.pop(outbox, {}).values():
@@ -284,13 +284,26 @@ class DeliveryStatus:
                 if not future.done():
                     future.set_exception(type(error)(*error.args))
 
-    # -- the receiver --------------------------------------------------------------------------------------------------
+
+class OutcomeReporter:
+    """The receiver's side: finds the outcomes of messages that have arrived, and reports them to senders that ask.
+
+    For example, a peer asks about messages 1 to 5, of which 4 is in a running handler and 5 in a mailbox. One report
+    for 1 to 3 is sent at once. The other two are added to ``losses.watched``, which calls back when each has ended.
+    """
+
+    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, access_check: MessageAccessCheck) -> None:
+        self._runtime = runtime
+        self._access_check = access_check
+        self._mailboxes = mailboxes
+        # These messages were handled in this tick of the loop, and are reported together as ranges.
+        self._unreported: dict[Outbox, list[int]] = {}
 
     def asked(self, outbox: Outbox, control: AskOutcome) -> None:
         """Answer a peer that requests the outcome of a message that it has sent here."""
         number = control.number
         if control.count:
-            self._answer_range(outbox, range(number, number + control.count))
+            self.answer_range(outbox, range(number, number + control.count))
             return
 
         def on_outcome(outcome: str, detail: str) -> None:
@@ -299,7 +312,7 @@ class DeliveryStatus:
 
         self.watch(outbox.origin, number, on_outcome)
 
-    def _answer_range(self, outbox: Outbox, numbers: range) -> None:
+    def answer_range(self, outbox: Outbox, numbers: range) -> None:
         """Report at once which of these messages were handled, and the outcomes of the others when they are known."""
         origin = outbox.origin
         losses = self._runtime.losses

@@ -37,7 +37,7 @@ class MessageReports:
     def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher, links: LinkTable, local: Outbox) -> None:
         """Begin to answer questions. ``local`` is the outbox for messages within this node."""
         self._runtime = runtime
-        self._delivery_status = dispatcher.delivery_status
+        self._outcome_reporter = dispatcher.outcome_reporter
         self._links = links
         self._local = local
         dispatcher.register_control(AskMessageReport, self.asked)
@@ -125,7 +125,7 @@ class MessageReports:
         if outbox is not None and outbox.origin.id_prefix == prefix:
             received = outbox.received_below
             origin = outbox.origin
-        location = "" if origin is None else self._delivery_status.location_of(origin, identity.number)
+        location = "" if origin is None else self._outcome_reporter.location_of(origin, identity.number)
         if location:
             return report_with(MessageState.DELIVERED, location)
         if identity.number >= received:

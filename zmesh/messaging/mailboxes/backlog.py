@@ -10,8 +10,13 @@ so the messages of one slow agent could block all others. Two mechanisms prevent
 
 Messages wait in *batches*, as they arrived. A batch has ``left`` messages, each of which uses ``credit_bytes``.
 
-A message leaves in three steps: it is taken from the queue, its credit is returned, and it stops counting against the
-mailbox's limit. These can happen at different times, so ``Backlog`` has a method for each.
+A message leaves in three steps, which can happen at different times:
+
+1. ``take``, ``discard`` or ``remove`` takes its batch out of the queue: the next batch, any batch, or an emptied one.
+2. ``return_credit`` gives back what it holds: buffer space if ``batch.is_buffered``, and otherwise credit.
+3. ``stop_counting`` makes room under the mailbox's limit, which may let paused senders continue.
+
+``release`` does the last two steps. ``take_message`` and ``take_last`` do all three.
 """
 
 from __future__ import annotations
@@ -31,6 +36,11 @@ from zmesh.messaging.protocol.control_codec import AllowanceUpdate
 
 # Each link may buffer this many credit windows, because several agents can be slow while more data is in flight.
 BUFFERED_WINDOWS: Final = 4
+# After this many handlers of a batch have suspended, the mailbox yields to the event loop to let short handlers finish.
+# Otherwise they would pile up and slow down garbage collection: a thousand double the CPU time per handler.
+STARTS_PER_TICK: Final = 48
+HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
+AVERAGED_TICKS: Final = 8  # Averaging the ticks' duration keeps a brief stall from creating hundreds of tasks.
 # These aliases save a lookup in the enum for each batch.
 BLOCK = Overflow.BLOCK
 DROP_OLDEST = Overflow.DROP_OLDEST
@@ -103,10 +113,10 @@ class Backlog:
         is_crowded = self._buffered_bytes.is_crowded(batch.credit_window)
         updates = self._pressure.arrived(source, batch.left, size, batch.priority, is_crowded=is_crowded)
         # Pausing a sender buffers its queued batches. The new batch is buffered below, so it is queued only afterwards.
-        self._notify_senders(updates)
+        self._apply_allowances(updates)
         self._queue.put(batch.priority, batch)
         if self._overflow is not BLOCK:
-            self._drop_excess(batch)
+            self._drop_excess(arriving=batch)
 
         # Buffer the batch if other agents need its credit. They do if it came over a link, whose window they all share,
         # or if its sender is paused for this agent.
@@ -120,31 +130,31 @@ class Backlog:
 
         They become a separate batch, so that buffering or dropping them does not affect the messages being handled.
         """
-        if not batch.count_left():
+        batch.count_left()  # Handlers consume ``batch.messages`` without updating ``batch.left``.
+        if not batch.left:
             return
-        # The remainder is a copy, so ``batch.left`` still equals ``remainder.left`` below.
         remainder = batch.copy()
         remainder.agent_id = self._agent_id
         self._node_index.add(remainder)
         self._queue.put_back(batch.priority, remainder)
         if not batch.is_durable:
             # Only count the messages. No sender is named, so none is paused until ``apply_limit``.
-            self._pressure.arrived(None, batch.left, batch.left * batch.credit_bytes, batch.priority)
+            self._pressure.arrived(None, remainder.left, remainder.left * remainder.credit_bytes, remainder.priority)
         if batch.uses_link_credit and not batch.is_buffered:
             self._buffered_bytes.buffer_batch(remainder)
 
     def apply_limit(self, batch: Batch) -> None:
         """Drop messages, or make their sender wait, if ``put_back`` has just filled the mailbox."""
         if self._overflow is not BLOCK:
-            self._drop_excess(newest=None)
+            self._drop_excess(arriving=None)
         elif batch.origin is not None and not batch.is_durable:
             # ``put_back`` has counted the messages already, so this only checks whether the mailbox is full.
-            self._notify_senders(self._pressure.arrived(batch.origin.outbox, count=0, size=0))
+            self._apply_allowances(self._pressure.arrived(batch.origin.outbox, count=0, size=0))
 
     def passed(self, batch: Batch, count: int) -> None:
         """Count messages that bypassed the backlog. They use up a paused sender's allowance, so it may get more."""
         if batch.origin is not None and batch.origin.outbox is not None:
-            self._notify_senders(self._pressure.passed(batch.origin.outbox, count))
+            self._apply_allowances(self._pressure.passed(batch.origin.outbox, count))
 
     # -- removing messages ---------------------------------------------------------------------------------------------
 
@@ -183,19 +193,20 @@ class Backlog:
         batch.left -= 1
         if not batch.left:
             self.remove(batch)
-        if batch.is_buffered and not keeps_credit:
-            self._buffered_bytes.free(batch.credit_window, batch.credit_bytes)
-        elif not keeps_credit:
-            batch.credit_window.release(batch.credit_bytes)
+        if not keeps_credit:
+            if batch.is_buffered:
+                self._buffered_bytes.free(batch.credit_window, batch.credit_bytes)
+            else:
+                batch.credit_window.release(batch.credit_bytes)
         if updates := self._pressure.departed(1, batch.credit_bytes, batch.priority):
-            self._notify_senders(updates)
+            self._apply_allowances(updates)
 
     # -- accounting for removed messages -------------------------------------------------------------------------------
 
     def stop_counting(self, batch: Batch, count: int) -> None:
         """Stop counting messages that no longer wait, and tell senders that they may send more."""
         if count and not batch.is_durable:
-            self._notify_senders(self._pressure.departed(count, count * batch.credit_bytes, batch.priority))
+            self._apply_allowances(self._pressure.departed(count, count * batch.credit_bytes, batch.priority))
 
     def return_credit(self, batch: Batch, count: int) -> None:
         """Return the credit of these messages to their sender, or stop counting them as buffered."""
@@ -265,14 +276,15 @@ class Backlog:
 
     def close(self) -> list[Batch]:
         """Take all batches, and release all held senders."""
-        self._notify_senders(self._pressure.free())
+        self._apply_allowances(self._pressure.free())
         for batch in self._queue:
             self._node_index.remove(batch)
         return self._queue.clear()
 
     # -- a full mailbox ------------------------------------------------------------------------------------------------
 
-    def _notify_senders(self, updates: list[SenderAllowance[Outbox]]) -> None:
+    def _apply_allowances(self, updates: list[SenderAllowance[Outbox]]) -> None:
+        """Send each sender its new allowance. An allowance of 0 pauses it, and buffers its waiting messages."""
         for update in updates:
             outbox = update.source
             if outbox.closed is not None:
@@ -289,8 +301,8 @@ class Backlog:
             if is_from_sender and not batch.is_durable and not batch.is_buffered:
                 self._buffered_bytes.buffer_batch(batch)
 
-    def _drop_excess(self, newest: Batch | None) -> None:
-        """Drop messages above the limit, lowest priority first. The batch ``newest`` holds no credit yet."""
+    def _drop_excess(self, arriving: Batch | None) -> None:
+        """Drop messages above the limit, lowest priority first."""
         pressure = self._pressure
         # A single message may exceed the limit on size, or it could never be delivered.
         while pressure.queued > self._limit or (pressure.queued_bytes > self._limit_bytes and pressure.queued > 1):
@@ -302,7 +314,8 @@ class Backlog:
             count = min(max(1, excess), victim.left, pressure.queued)
             dropped = victim.drop(count, from_end=self._overflow is not DROP_OLDEST)
             pressure.departed(count, count * victim.credit_bytes, victim.priority)
-            if victim is not newest:
+            # The caller of ``put`` returns the credit of messages that are dropped on arrival.
+            if victim is not arriving:
                 self.return_credit(victim, count)
             if not victim.left:
                 self.discard(victim)
@@ -310,8 +323,30 @@ class Backlog:
 
     def _batch_to_drop(self) -> Batch:
         """The batch to drop from: the oldest or the newest of the lowest priority."""
-        oldest = self._overflow is DROP_OLDEST
-        return next(batch for batch in self._queue.lowest_first(newest=not oldest) if not batch.is_durable)
+        newest = self._overflow is not DROP_OLDEST
+        return next(batch for batch in self._queue.lowest_first(newest=newest) if not batch.is_durable)
+
+
+class StartQuota:
+    """How many waiting messages of a mailbox may get a handler in one tick of the event loop.
+
+    The longer the ticks take, the larger the quota. With a fixed number, a busy event loop would starve the mailbox.
+    """
+
+    __slots__ = ("_mean_tick_s", "per_tick", "task_reuses")
+
+    def __init__(self) -> None:
+        self.per_tick = STARTS_PER_TICK
+        self.task_reuses = 0  # Existing tasks have taken this many messages since ``begin_tick``.
+        self._mean_tick_s = 0.0
+
+    def begin_tick(self, tick_s: float) -> int:
+        """Adapt to the last tick's duration. Returns what existing tasks have left of the quota, possibly below 0."""
+        self._mean_tick_s += (tick_s - self._mean_tick_s) / AVERAGED_TICKS
+        self.per_tick = max(STARTS_PER_TICK, int(self._mean_tick_s / HANDLER_START_S))
+        left = self.per_tick - self.task_reuses
+        self.task_reuses = 0
+        return left
 
 
 class MailboxLimits:

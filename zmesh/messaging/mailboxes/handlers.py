@@ -3,7 +3,7 @@
 A *handler* is the user's function that an agent calls for each message. ``Mailbox`` makes those calls, with the help of
 the four parts of this module:
 
-1. Functions that inspect a handler and describe its exceptions.
+1. Functions that inspect a handler, its result and its exceptions.
 2. ``EagerStarter`` runs a handler at once, and gives it a task only if it *suspends* by really waiting in an ``await``.
    ``RunningHandler`` is the state of one such call.
 3. ``ResponseSender`` sends the handler's result, as one answer or as a stream of items.
@@ -167,6 +167,37 @@ def describe_expected(error: BaseException) -> tuple[str, str, bytes] | None:
     return None
 
 
+def check_no_answer(message: AgentMessage, result: object) -> None:
+    """Check the result of a handler whose message is no request. Raises ``TypeError`` if some of its code has not run.
+
+    An async generator begins only when its first item is requested, so none of its code has run. This is no mistake
+    for a broadcast to the whole mesh, which also reaches agents that only stream.
+    """
+    is_for_all = message.message_type is MessageType.BROADCAST and message.group is None
+    if is_streamed(result) and not is_for_all:
+        kind = type(result).__name__
+        raise TypeError(
+            f"a message handler must be a function or a coroutine function, not {kind}: generators are only for "
+            "agent.stream"
+        )
+    if not_run := _explain_unexecuted(result):
+        raise TypeError(not_run)
+
+
+def _explain_unexecuted(result: object) -> str:
+    """Return an error text if ``result`` is a coroutine or plain generator, whose code has not run. Else return ""."""
+    if inspect.iscoroutine(result):
+        # Otherwise Python would also warn that the coroutine was never awaited.
+        result.close()
+        return f"the handler returned the coroutine {result.__qualname__} without awaiting it: write 'return await'"
+    if inspect.isgenerator(result):
+        return (
+            f"{result.__qualname__} was not run: a handler that yields must be an 'async def', and be called with "
+            "agent.stream"
+        )
+    return ""
+
+
 # -- starting handlers -------------------------------------------------------------------------------------------------
 
 
@@ -208,7 +239,9 @@ class EagerStarter:
         # During ``step``, these are the current task and its context. Comparing that context needs no copy of it.
         self.current: tuple[asyncio.Task[None], contextvars.Context] = _NOT_RUNNING
         # A running task has this many references if no handler has kept one. That depends on Python and on the loop.
-        self._baseline_references: int | None = None
+        # Until it has been measured, no task has so few references, so none is reused.
+        self._baseline_references = 0
+        self._has_begun_measuring = False
         self.call_soon = loop.call_soon
         # While the node leaves, a cancelled handler does not count as failed.
         self.is_closing = False
@@ -274,9 +307,9 @@ class EagerStarter:
         A handler may have kept its task, for example to cancel it later, which must not affect another message. This
         is detected by comparing the task's reference count with that of a task that nobody has kept.
         """
-        if self._baseline_references is None:
-            # Measure the normal count once, in a task that runs no handler. Until then, 0 prevents any reuse.
-            self._baseline_references = 0
+        if not self._has_begun_measuring:
+            # Measure the normal count once, in a task that runs no handler.
+            self._has_begun_measuring = True
             probe = RunningHandler(None)
             probe.task = self._loop.create_task(self._measure_baseline(probe), context=self._context.copy())
         return (
@@ -318,6 +351,10 @@ class _TaskBody(msgspec.Struct, eq=False):
        completes ``handoff``. The task's next step receives that future, as if the task had run the handler itself.
     3. From then on, ``send`` is the coroutine's own method, so the task drives the handler directly.
 
+    For example, a handler awaits a future F during ``step``. Its coroutine yields F to ``step``, although only a task
+    can wait for F. So the task's next ``send`` returns F without running the handler. When F is done, the task calls
+    ``send`` again, which resumes the handler.
+
     This is a class and not an ``async def``, because a task that is cancelled before its first step throws into a
     coroutine that has not begun. Nothing could catch that, and the handler would be dropped silently.
     """
@@ -342,7 +379,7 @@ class _TaskBody(msgspec.Struct, eq=False):
         yielded = self.yielded
         self.yielded = None
         if yielded is None and self.handoff is not None:
-            # The coroutine only wanted the loop to run one tick, which has happened during the handoff.
+            # ``asyncio.sleep(0)`` yields None to let the loop run one tick, which has happened during the handoff.
             return coroutine.send(None)
         return yielded
 
@@ -355,10 +392,12 @@ class _TaskBody(msgspec.Struct, eq=False):
         self.send = coroutine.send
         yielded = self.yielded
         self.yielded = None
-        if yielded is not None and yielded.cancel():
-            # The task was cancelled before it took over. As in any task, what the coroutine waits for is cancelled
-            # first.
-            return yielded
+        if yielded is not None:
+            # The task was cancelled before it took over. As in any task, cancel the future that the coroutine awaits.
+            # The task then waits for that future, through which the cancellation reaches the coroutine.
+            was_pending = yielded.cancel()
+            if was_pending:
+                return yielded
         return coroutine.throw(error)
 
     def close(self) -> None:
@@ -491,37 +530,6 @@ def _payload_and_encoding(result: object) -> tuple[bytes, Encoding]:
             _explain_unexecuted(result) or f"a handler must return bytes or None, not {type(result).__name__}"
         )
     return bytes(result), encoding
-
-
-def check_no_answer(message: AgentMessage, result: object) -> None:
-    """Check the result of a handler whose message is no request. Raises ``TypeError`` if some of its code has not run.
-
-    An async generator begins only when its first item is requested, so none of its code has run. This is no mistake
-    for a broadcast to the whole mesh, which also reaches agents that only stream.
-    """
-    is_for_all = message.message_type is MessageType.BROADCAST and message.group is None
-    if is_streamed(result) and not is_for_all:
-        kind = type(result).__name__
-        raise TypeError(
-            f"a message handler must be a function or a coroutine function, not {kind}: generators are only for "
-            "agent.stream"
-        )
-    if not_run := _explain_unexecuted(result):
-        raise TypeError(not_run)
-
-
-def _explain_unexecuted(result: object) -> str:
-    """Return an error text if ``result`` is a coroutine or plain generator, whose code has not run. Else return ""."""
-    if inspect.iscoroutine(result):
-        # Otherwise Python would also warn that the coroutine was never awaited.
-        result.close()
-        return f"the handler returned the coroutine {result.__qualname__} without awaiting it: write 'return await'"
-    if inspect.isgenerator(result):
-        return (
-            f"{result.__qualname__} was not run: a handler that yields must be an 'async def', and be called with "
-            "agent.stream"
-        )
-    return ""
 
 
 async def send_items(outbox: Outbox, message: ReceivedMessage, result: Any, max_bytes: int) -> None:
@@ -674,11 +682,11 @@ class FailureReporter:
         """
         if self._tracing.is_on:
             self._tracing.failed(error)
-        # Only an ordinary request can be rejected. The second test of ``reply_to`` is for the type checker.
-        expected = None if batch.reply_to is None or batch.is_durable else describe_expected(error)
-        if batch.reply_to is not None and expected is not None:
-            self._answers.failure(batch.reply_to, message, *expected)
-            return
+        if batch.reply_to is not None and not batch.is_durable:
+            rejection = describe_expected(error)
+            if rejection is not None:
+                self._answers.failure(batch.reply_to, message, *rejection)
+                return
         self._statistics.handlers_failed += 1
         if isinstance(error, PeerLost) and batch.reply_to is not None and batch.reply_to.closed is not None:
             logger.info("agent %d: the caller of a stream is gone: %s", self._agent_id, error)

@@ -17,7 +17,7 @@ from typing import Final
 
 from zmesh.messaging.mailboxes.batches import Batch, CreditWindow
 from zmesh.messaging.mailboxes.handlers import HandlerOwner
-from zmesh.messaging.mailboxes.mailbox import InterleavedHandlers, Mailbox
+from zmesh.messaging.mailboxes.mailbox import InterleavedCall, Mailbox
 from zmesh.messaging.mailboxes.table import Mailboxes
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage
 from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved, with_encoding
@@ -26,13 +26,24 @@ from zmesh.messaging.runtime import NodeRuntime
 
 # If the started coroutines handle fewer messages than this on average, the general path is faster.
 MIN_MESSAGES_PER_START: Final = 3
+# ``Mailbox.run_interleaved`` replaces this by the receiver's id before it calls each handler.
+NO_AGENT_YET: Final = 0
+# Interleaved messages never expire.
+NO_TTL: Final = 0
 
 # The general path has the same parameters and result as ``InterleavedDelivery.deliver``.
 GeneralPath = Callable[[Outbox, RecordGroup, int, int, int, CreditWindow], int]
 
 
 class InterleavedDelivery:
-    """Calls handlers directly, and passes the messages that need a check, or must wait, to the general path."""
+    """Calls handlers directly, and passes the messages that need a check, or must wait, to the general path.
+
+    For example, six messages go to the agents A, B, C, A, B, A. C is busy, and B's handler suspends the second time.
+
+    1. A coroutine calls the handlers of A and B, and returns at C's message, which takes the general path.
+    2. A second coroutine calls A's handler, and suspends in B's. It becomes that handler's task.
+    3. A third coroutine handles the last message. All three read from the same iterator.
+    """
 
     def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, general_path: GeneralPath) -> None:
         self._runtime = runtime
@@ -80,9 +91,8 @@ class InterleavedDelivery:
             if not is_worthwhile:
                 break
             coroutine_count += 1
-            # The coroutine reads from ``messages``, and records in ``work`` the current message, its mailbox and its
-            # agent's id. So the batch has no messages: it only says where they come from, and where their credit goes.
-            batch = Batch(
+            # A mailbox looks up a message's origin and credit in a batch, so this one supplies only those.
+            accounting = Batch(
                 messages=iter(()),
                 left=0,
                 credit_window=credit_window,
@@ -92,20 +102,20 @@ class InterleavedDelivery:
                 origin=outbox.origin,
                 uses_link_credit=True,
             )
-            work = InterleavedHandlers(reply_to=None, batch=batch, owner=HandlerOwner(starter.node, agent_id=0))
-            handling = Mailbox.run_interleaved(messages, work, mailboxes, mailboxes.handlers, runtime.access.admitted)
-            work.task = starter.step(handling, starter.new_context(work.owner))
+            owner = HandlerOwner(starter.node, agent_id=NO_AGENT_YET)
+            call = InterleavedCall(reply_to=None, batch=accounting, owner=owner)
+            handling = Mailbox.run_interleaved(messages, call, mailboxes, mailboxes.handlers, runtime.access.admitted)
+            call.task = starter.step(handling, starter.new_context(owner))
 
-            # The coroutine has ended or suspended. ``work`` says at which message, and why.
-            number = work.message._number
+            # The coroutine has ended or suspended. ``call`` says at which message, and why.
+            number = call.message._number
             delivered_count = number - first + 1
-            if work.mailbox is None:
-                # The coroutine stopped at a message that it could not handle at once.
-                single = _record_group_of(work.message)
+            if call.needs_general_path:
+                single = _record_group_of(call.message)
                 unfinished_count += self._general_path(outbox, single, number, timestamp, credit_bytes, credit_window)
-            elif work.task is not None:
+            elif call.task is not None and call.mailbox is not None:
                 # The message's handler has suspended, so its mailbox tracks it from now on.
-                unfinished_count += work.mailbox.track_interleaved(work)
+                unfinished_count += call.mailbox.track_interleaved(call)
 
         # The remaining messages take the general path, as one record group per run with the same address.
         if delivered_count == len(record_group.payloads):
@@ -123,24 +133,35 @@ def _messages(
     receivers = addresses[0::ADDRESS_FIELDS]
     senders = addresses[1::ADDRESS_FIELDS]
     message_types = [MESSAGE_TYPES[number] for number in addresses[2::ADDRESS_FIELDS]]
+    timestamps = repeat(timestamp)
+    ttls = repeat(NO_TTL)
+    priorities = repeat(PRIORITIES[record_group.priority])
+    ids = message_ids(origin.id_prefix, first, amount)
+    encodings = repeat(record_group.encoding)
+    origins = repeat(origin)
+    numbers = count(first)
+    # Each column fills one field of ``ReceivedMessage``, and ``ids`` ends the iteration after ``amount`` messages.
+    # Unlike a generator, ``map`` runs no Python code to create a message.
     return map(
         ReceivedMessage,
         senders,
         receivers,
         record_group.payloads,
         message_types,
-        repeat(timestamp),
-        repeat(0),  # Interleaved messages have no TTL.
-        repeat(PRIORITIES[record_group.priority]),
-        message_ids(origin.id_prefix, first, amount),
-        repeat(record_group.encoding),
-        repeat(origin),
-        count(first),
+        timestamps,
+        ttls,
+        priorities,
+        ids,
+        encodings,
+        origins,
+        numbers,
     )
 
 
 def _record_group_of(message: ReceivedMessage) -> RecordGroup:
     """Wrap one message in a record group, for the general path."""
-    fields = message.to_agent or 0, message.from_agent, message.message_type, message.priority
-    ttl_ms = 0
-    return with_encoding(RecordGroup(Kind.MESSAGE, *fields, ttl_ms, [message.payload]), message.encoding)
+    receiver = message.to_agent or 0
+    single = RecordGroup(
+        Kind.MESSAGE, receiver, message.from_agent, message.message_type, message.priority, NO_TTL, [message.payload]
+    )
+    return with_encoding(single, message.encoding)

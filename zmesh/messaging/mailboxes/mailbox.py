@@ -22,7 +22,6 @@ from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator,
 from contextvars import copy_context
 from functools import partial
 from itertools import takewhile
-from math import inf
 from typing import Any, Final
 
 from zmesh.base.limits import ATTACHMENT_BYTES
@@ -32,7 +31,7 @@ from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
 from zmesh.messaging.job_work import JOB_WORK, JobWork
 from zmesh.messaging.losses import Losses
-from zmesh.messaging.mailboxes.backlog import Backlog, MailboxLimits
+from zmesh.messaging.mailboxes.backlog import STARTS_PER_TICK, Backlog, MailboxLimits, StartQuota
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch
 from zmesh.messaging.mailboxes.handlers import (
     AgentFailures,
@@ -62,11 +61,6 @@ from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
 QUERY: Final = MessageType.QUERY
 # By default, a mailbox holds at most this many messages. A separate limit applies to their total size.
 DEFAULT_LIMIT: Final = 10_000
-# After this many handlers of a batch have suspended, the mailbox yields to the event loop to let short handlers finish.
-# Otherwise they would pile up and slow down garbage collection: a thousand double the CPU time per handler.
-STARTS_PER_TICK: Final = 48
-HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
-AVERAGED_TICKS: Final = 8  # Averaging the ticks' duration keeps a brief stall from creating hundreds of tasks.
 # An agent with queued messages is reported as stuck after this many seconds in which no handler has returned.
 STUCK_S: Final = 30.0
 
@@ -126,10 +120,7 @@ class Mailbox:
         self._prefetch: Prefetch | None = None
         self._last_prefetched = 0
 
-        # The backlog starts about ``_max_starts`` handlers per tick of the event loop: see ``_start_backlog``.
-        self._max_starts = STARTS_PER_TICK
-        self._mean_tick_s = 0.0
-        self._task_reuses = 0  # Existing tasks have taken this many messages since ``_start_backlog`` ran.
+        self._start_quota = StartQuota()
         self._postponed_at: float | None = None
         self._is_start_scheduled = False
         self._starting_batch: Batch | None = None  # The handlers of this batch are being called right now.
@@ -261,9 +252,14 @@ class Mailbox:
         """Call the handler for each message of a batch. Returns how many messages have not released their credit yet.
 
         Once ``max_starts`` handlers have suspended, the rest of the batch normally waits in the backlog.
+
+        All coroutines share the iterator ``batch.messages``. Suppose that it yields A, B and C, and only B's handler
+        suspends. The first coroutine handles A, and suspends in B. This method sets its ``call.task``, and starts a
+        second coroutine, which handles C. When B's handler returns, the first sees ``call.task``, and leaves its loop.
         """
+        starts = 0
         holding_credit = 0
-        messages = batch.messages
+        unfiltered_messages = batch.messages
         count = batch.left
         self._starting_batch = batch
         self.position = batch.position
@@ -291,14 +287,13 @@ class Mailbox:
                 break
             call.task = task
             holding_credit += self._track_suspended(batch, call)
-            max_starts -= 1
+            starts += 1
             must_stop = self._is_saturated
-            if not must_stop and max_starts == 0:
+            if not must_stop and starts == max_starts:
                 must_stop = self._try_postpone()
             if must_stop and not self.closed:
                 self._starting_batch = None
-                # Restore the unfiltered iterator. The backlog does its own check for expired messages.
-                batch.messages = messages
+                batch.messages = unfiltered_messages  # The backlog does its own check for expired messages.
                 self.backlog.put_back(batch)
                 if self._watched.callbacks:
                     self._report_handled(batch, count)
@@ -328,31 +323,26 @@ class Mailbox:
     def _start_backlog(self) -> None:
         """Start the handlers of waiting messages, as many as fit into one tick of the event loop."""
         tick_s = 0.0 if self._postponed_at is None else self.clock() - self._postponed_at
-        # The longer the event loop's ticks take, the more handlers are started now. With a fixed number per tick, a
-        # busy event loop would starve this mailbox.
-        self._mean_tick_s += (tick_s - self._mean_tick_s) / AVERAGED_TICKS
-        self._max_starts = max(STARTS_PER_TICK, int(self._mean_tick_s / HANDLER_START_S))
-        max_starts = self._max_starts - self._task_reuses
-        self._task_reuses = 0
+        max_starts = self._start_quota.begin_tick(tick_s)
         self._is_start_scheduled = False
         self._postponed_at = None
         if max_starts <= 0 and self.backlog and not self._is_saturated:
             self._try_postpone()
 
-        while self.backlog and self._handler is not None:
+        while self._batches.length and self._handler is not None:
             if self._is_saturated or self._is_start_scheduled or self.closed:
                 break
             batch = self.backlog.take()
-            before = batch.left
+            count = batch.left
             holding_credit = 0
             if batch.deadline is not None and self.clock() > batch.deadline:
                 self._reporter.drop_expired(batch)
             else:
                 holding_credit = self._start(batch, max_starts)
-            self.backlog.return_credit(batch, before - holding_credit)
+            self.backlog.return_credit(batch, count - holding_credit)
             # Subtract the batch from the backlog's size only after ``_start`` has requeued its unstarted messages.
             # Otherwise, a full mailbox would briefly seem to have room, and would tell its senders to continue.
-            self.backlog.stop_counting(batch, before)
+            self.backlog.stop_counting(batch, count)
 
     # -- suspended handlers and their credit ---------------------------------------------------------------------------
 
@@ -441,39 +431,10 @@ class Mailbox:
         numbers = range(batch.end - before, batch.end - batch.left)
         self._watched.report_handled(origin, numbers, lambda number: find(origin, number) is not None)
 
-    # -- the loops that call the handler -------------------------------------------------------------------------------
-
-    async def _handle_traced(
-        self,
-        handle_batch: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]],
-        batch: Batch,
-        call: RunningHandler,
-    ) -> None:
-        """Run ``handle_batch`` so that each message is handled in its tracing context."""
-        scope = self._tracing.shared_scope(batch.trace) if batch.trace else None
-        if scope is not None:  # No message needs a span, so all can share one scope.
-            if batch.trace is OWN_TRACES:  # Each message still has a trace of its own to switch to.
-                batch.prepare_in_next_loop(partial(self._enter_trace, call))
-            with scope:
-                await handle_batch(batch, call)
-            return
-        for message in batch.messages:
-            batch.limit_next_loop_to(message)  # Each message gets its own span.
-            with self._tracing.handling(message, is_request=batch.reply_to is not None and not batch.is_durable):
-                await handle_batch(batch, call)
-            if call.task is not None or call.has_changed_task:
-                return
-
-    def _enter_trace(self, call: RunningHandler, message: ReceivedMessage) -> None:
-        self._tracing.switch_to_trace_of(message)
-        call.initial_context = copy_context()
+    # -- the two main loops: one-way messages and requests -------------------------------------------------------------
 
     async def _handle_one_way(self, batch: Batch, call: RunningHandler) -> None:  # noqa: C901  # A call would slow every message.
-        """Handle the messages of a batch, one after the other.
-
-        If a handler suspends, ``_start`` sets ``call.task``, and creates a new coroutine for the rest of the batch. It
-        also does so after a handler that has set a context variable or cancelled the task.
-        """
+        """Handle messages in turn, up to the first whose handler suspends or changes the task (see ``_start``)."""
         handler = self._handler
         always_awaitable = self._always_awaitable
         if handler is None:
@@ -507,166 +468,6 @@ class Mailbox:
             call.has_changed_task = True
             return
 
-    @staticmethod
-    async def run_interleaved(  # noqa: C901  # A call would slow every message.
-        messages: Iterator[ReceivedMessage],
-        call: InterleavedHandlers,
-        mailboxes: Mapping[int, Mailbox],
-        handlers: RunningHandlers,
-        admitted: Container[object],  # The policy is known to allow these (node, sender, receiver) triples.
-    ) -> None:
-        """Handle messages for different agents. For speed, this inlines ``deliver`` and ``_handle_one_way``.
-
-        If a handler suspends, the caller must call ``track_interleaved``. The coroutine also stops early in two cases:
-
-        - A message cannot be handled at once. The caller must pass that message to ``deliver``.
-        - A handler has cancelled the current task or set a context variable. The remaining handlers would run in the
-          same task, so the change would affect them too.
-        """
-        batch = call.batch
-        node_id = batch.origin and batch.origin.node_id
-        task, context = handlers.starter.current
-        find_mailbox: Callable[[Any], Mailbox | None] = mailboxes.get
-        initial_context = context.copy()
-        for message in messages:
-            call.message = message
-            mailbox = find_mailbox(message.to_agent)
-            if mailbox is None or mailbox._handler is None:
-                call.mailbox = None
-                return
-            handler = mailbox._handler
-            is_busy = mailbox._batches.length or mailbox._is_saturated or mailbox.backlog.held_senders
-            if is_busy or (node_id, message.from_agent, message.to_agent) not in admitted:
-                call.mailbox = None
-                return
-            mailbox.delivered += 1
-            mailbox._statistics.messages_delivered += 1
-            mailbox._starting_batch = batch
-            call.mailbox = mailbox
-            handlers.last_started_agent = call.owner.agent_id = mailbox.agent_id
-            batch.first = message._number
-            batch.end = message._number + 1
-            try:
-                result = handler(message)
-                if mailbox._always_awaitable or (result is not None and inspect.isawaitable(result)):
-                    result = await result  # type: ignore[misc]  # awaitable, as just seen
-                if result is not None and (type(result) is not bytes or message.message_type is QUERY):
-                    mailbox._outcomes.discard_result(message, result)
-            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                mailbox._report_interruption(batch, message, error, call)
-            except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                mailbox._outcomes.report_exception(batch, message, error, call)
-            if call.task is not None:
-                if mailbox.backlog:
-                    del task  # A further reference would prevent the reuse of the task.
-                    batch = await mailbox._handle_backlog(handler, batch, call)
-                mailbox._finish_suspended(batch, call)
-                return
-            mailbox._starting_batch = None
-            if task.cancelling() or not is_unchanged(context, initial_context):
-                return
-
-    def track_interleaved(self, call: InterleavedHandlers) -> int:
-        """Track a handler that has suspended in ``run_interleaved``. Returns 1 if it keeps its credit, or else 0."""
-        self._starting_batch = None
-        return self._track_suspended(call.batch, call)
-
-    async def _handle_backlog(self, handler: Handler, batch: Batch, call: RunningHandler) -> Batch:  # noqa: C901  # This is a hot path.
-        """Reuse the task of a handler that has returned for waiting messages. Returns the batch of the last one.
-
-        This saves creating a task per message. ``_start_backlog`` later handles whatever this loop leaves.
-        """
-        call.batch = batch
-        backlog = self.backlog
-        previous = None
-        while True:
-            waiting = self._batches.peek_if_uniform()
-            if waiting is None:  # The backlog is empty, or may have several priorities.
-                break
-            is_same_batch = waiting is previous
-            if not is_same_batch and not self._is_simple_one_way(waiting):
-                break
-            is_over_limit = self._suspended > self._concurrency
-            # Many suspended tasks slow down garbage collection, so a surplus one ends once this tick's starts are used.
-            is_surplus_task = self._suspended > STARTS_PER_TICK and self._task_reuses >= self._max_starts
-            needs_memory_check = self._held_credit_bytes or self._unmetered_bytes
-            if is_over_limit or is_surplus_task or needs_memory_check:
-                break
-            if call.is_cancelled_by_zmesh or not self._starter.is_reusable(call, self._context):
-                break
-
-            needs_bookkeeping = call.key or self._watched.callbacks or backlog.on_ready
-            if is_same_batch and not needs_bookkeeping:
-                # This hot path inlines ``_take_next_message`` for two messages of the same batch.
-                call.message = next(waiting.messages)
-                self._stalled_since = None
-                self.position = waiting.position
-                self._task_reuses += 1
-                backlog.take_message(waiting)
-            else:
-                self._take_next_message(call, waiting)
-                previous = waiting
-            try:
-                result: Any = handler(call.message) if self.batch_handler is None else self._run_prefetching(call)
-                if self._always_awaitable or (result is not None and inspect.isawaitable(result)):
-                    result = await result
-                if result is not None and (type(result) is not bytes or call.message.message_type is QUERY):
-                    self._outcomes.discard_result(call.message, result)
-            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
-                self._report_interruption(call.batch, call.message, error, call)
-            except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
-                self._outcomes.report_exception(call.batch, call.message, error, call)
-        return call.batch
-
-    def _is_simple_one_way(self, batch: Batch) -> bool:
-        """Whether the messages need no answer, no check of a deadline and no trace."""
-        is_traced = self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans)
-        return batch.reply_to is None and batch.deadline is None and not (batch.is_durable or is_traced)
-
-    def _take_next_message(self, call: RunningHandler, waiting: Batch) -> None:
-        """Finish the current message of ``call``, and give it the next one from the first batch, ``waiting``."""
-        batch = call.batch
-        keeps_credit = False
-        has_same_credit = batch.credit_window is waiting.credit_window and batch.credit_bytes == waiting.credit_bytes
-        # ``_finish_suspended`` must run if the handler is indexed under the old message, or its end is awaited.
-        needs_bookkeeping = call.key or self._watched.callbacks or self.backlog.on_ready
-        if has_same_credit and batch.priority == waiting.priority and not needs_bookkeeping:
-            # The new message inherits the slot and the credit of the old one, so its own credit is returned.
-            call.message = next(waiting.messages)
-            self._stalled_since = None
-        else:
-            self._finish_suspended(batch, call)
-            call.message = next(waiting.messages)
-            call.batch = waiting.copy()
-            call.key = None
-            call.is_buffered = False
-            keeps_credit = self._track_suspended(call.batch, call) > 0
-        self.position = waiting.position
-        self._task_reuses += 1
-        self.backlog.take_message(waiting, keeps_credit=keeps_credit)
-
-    async def _run_prefetching(self, call: RunningHandler) -> None:
-        """Call ``batch_handler`` with the current message, and offer it the simple messages that wait behind it."""
-        batches = () if self._batches.peek_if_uniform() is None else takewhile(self._is_simple_one_way, self._batches)
-        prefetch = self._prefetch = Prefetch(call, batches, self._last_prefetched)
-        timer = asyncio.get_running_loop().call_later(PREFETCH_S, self.end_prefetch)
-        try:
-            await self.batch_handler(call.message, prefetch.messages)  # type: ignore[misc]  # The caller checked it.
-        finally:
-            timer.cancel()
-            self.end_prefetch()
-
-    def end_prefetch(self) -> None:
-        """Stop the thread of ``batch_handler`` after its current message. Call this before changing the backlog."""
-        if (prefetch := self._prefetch) is not None:
-            self._prefetch = None
-            self._last_prefetched = prefetch.withdraw()
-            for _ in range(self._last_prefetched):
-                self._take_next_message(prefetch.work, self.backlog.first())
-
-    def report_dropped_answer(self) -> None:
-        self._outcomes.report_dropped_answer()
-
     async def _answer_for_job(self, batch: Batch, call: RunningHandler) -> None:
         with JobWork():  # A job awaits these answers, so even a full Raft store accepts the handler's writes.
             await self._handle_requests(batch, call)
@@ -682,10 +483,6 @@ class Mailbox:
         always_awaitable = self._always_awaitable
         answer = self._answers.answer
         clock = self.clock
-        in_time_until = inf if deadline is None else deadline
-        if batch.is_stream:
-            # Force the call to ``accept_or_reject``, which checks that the handler can resume a stream at an offset.
-            in_time_until = -inf
         token = DEADLINE.set(deadline) if always_awaitable else None
         task, context = self._starter.current
         call.initial_context = context.copy()
@@ -695,7 +492,8 @@ class Mailbox:
                 now = clock()
                 # Usually, no request of the batch was cancelled, lost or sent stream credit while it waited.
                 is_usual = batch.cancelled is None and batch.lost is None and batch.stream_state is None
-                needs_check = not is_usual or now > in_time_until
+                # A stream is always checked, because it may ask for an offset at which the handler cannot resume.
+                needs_check = not is_usual or batch.is_stream or (deadline is not None and now > deadline)
                 if needs_check and not self._reporter.accept_or_reject(batch, request, now):
                     continue
                 message = call.message = request
@@ -749,6 +547,195 @@ class Mailbox:
             if call.task is None:
                 DEADLINE.reset(token)
 
+    async def _handle_traced(
+        self,
+        handle_batch: Callable[[Batch, RunningHandler], Coroutine[Any, Any, None]],
+        batch: Batch,
+        call: RunningHandler,
+    ) -> None:
+        """Run ``handle_batch`` so that each message is handled in its tracing context."""
+        scope = self._tracing.shared_scope(batch.trace) if batch.trace else None
+        if scope is not None:  # No message needs a span, so all can share one scope.
+            if batch.trace is OWN_TRACES:  # Each message still has a trace of its own to switch to.
+                batch.prepare_in_next_loop(partial(self._enter_trace, call))
+            with scope:
+                await handle_batch(batch, call)
+            return
+        for message in batch.messages:
+            batch.limit_next_loop_to(message)  # Each message gets its own span.
+            with self._tracing.handling(message, is_request=batch.reply_to is not None and not batch.is_durable):
+                await handle_batch(batch, call)
+            if call.task is not None or call.has_changed_task:
+                return
+
+    def _enter_trace(self, call: RunningHandler, message: ReceivedMessage) -> None:
+        self._tracing.switch_to_trace_of(message)
+        call.initial_context = copy_context()
+
+    # -- reusing a task for waiting messages ---------------------------------------------------------------------------
+
+    async def _handle_backlog(self, handler: Handler, batch: Batch, call: RunningHandler) -> Batch:  # noqa: C901  # This is a hot path.
+        """Reuse the task of a handler that has returned for waiting messages. Returns the batch of the last one.
+
+        This saves creating a task per message. ``_start_backlog`` later handles whatever this loop leaves. Throughout,
+        ``call`` counts as one suspended handler with one message of ``call.batch``, which the caller must finish.
+        """
+        call.batch = batch
+        backlog = self.backlog
+        quota = self._start_quota
+        previous = None
+        while True:
+            waiting = self._batches.peek_if_uniform()
+            if waiting is None:  # The backlog is empty, or may have several priorities.
+                break
+            is_same_batch = waiting is previous
+            if not is_same_batch and not self._is_simple_one_way(waiting):
+                break
+            is_over_limit = self._suspended > self._concurrency
+            # Many suspended tasks slow down garbage collection, so a surplus one ends once this tick's starts are used.
+            is_surplus_task = self._suspended > STARTS_PER_TICK and quota.task_reuses >= quota.per_tick
+            needs_memory_check = self._held_credit_bytes or self._unmetered_bytes
+            if is_over_limit or is_surplus_task or needs_memory_check:
+                break
+            if call.is_cancelled_by_zmesh or not self._starter.is_reusable(call, self._context):
+                break
+
+            needs_bookkeeping = call.key or self._watched.callbacks or backlog.on_ready
+            if is_same_batch and not needs_bookkeeping:
+                # This hot path inlines ``_take_next_message`` for two messages of the same batch.
+                call.message = next(waiting.messages)
+                self._stalled_since = None
+                self.position = waiting.position
+                quota.task_reuses += 1
+                backlog.take_message(waiting)
+            else:
+                self._take_next_message(call, waiting)
+                previous = waiting
+            try:
+                result: Any = handler(call.message) if self.batch_handler is None else self._run_prefetching(call)
+                if self._always_awaitable or (result is not None and inspect.isawaitable(result)):
+                    result = await result
+                if result is not None and (type(result) is not bytes or call.message.message_type is QUERY):
+                    self._outcomes.discard_result(call.message, result)
+            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
+                self._report_interruption(call.batch, call.message, error, call)
+            except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+                self._outcomes.report_exception(call.batch, call.message, error, call)
+        return call.batch
+
+    def _is_simple_one_way(self, batch: Batch) -> bool:
+        """Whether the messages need no answer, no check of a deadline and no trace."""
+        is_traced = self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans)
+        return batch.reply_to is None and batch.deadline is None and not (batch.is_durable or is_traced)
+
+    def _take_next_message(self, call: RunningHandler, waiting: Batch) -> None:
+        """Finish the current message of ``call``, and give it the next one from the first batch, ``waiting``."""
+        batch = call.batch
+        keeps_credit = False
+        has_same_credit = batch.credit_window is waiting.credit_window and batch.credit_bytes == waiting.credit_bytes
+        # ``_finish_suspended`` must run if the handler is indexed under the old message, or its end is awaited.
+        needs_bookkeeping = call.key or self._watched.callbacks or self.backlog.on_ready
+        if has_same_credit and batch.priority == waiting.priority and not needs_bookkeeping:
+            # The new message inherits the slot and the credit of the old one, so its own credit is returned.
+            call.message = next(waiting.messages)
+            self._stalled_since = None
+        else:
+            self._finish_suspended(batch, call)
+            call.message = next(waiting.messages)
+            call.batch = waiting.copy()
+            call.key = None
+            call.is_buffered = False
+            keeps_credit = self._track_suspended(call.batch, call) > 0
+        self.position = waiting.position
+        self._start_quota.task_reuses += 1
+        self.backlog.take_message(waiting, keeps_credit=keeps_credit)
+
+    async def _run_prefetching(self, call: RunningHandler) -> None:
+        """Call ``batch_handler`` with the current message, and offer it the simple messages that wait behind it."""
+        batches = () if self._batches.peek_if_uniform() is None else takewhile(self._is_simple_one_way, self._batches)
+        prefetch = self._prefetch = Prefetch(call, batches, self._last_prefetched)
+        timer = asyncio.get_running_loop().call_later(PREFETCH_S, self.end_prefetch)
+        try:
+            await self.batch_handler(call.message, prefetch.messages)  # type: ignore[misc]  # The caller checked it.
+        finally:
+            timer.cancel()
+            self.end_prefetch()
+
+    def end_prefetch(self) -> None:
+        """Stop the thread of ``batch_handler`` after its current message. Call this before changing the backlog."""
+        if (prefetch := self._prefetch) is not None:
+            self._prefetch = None
+            self._last_prefetched = prefetch.withdraw()
+            # The messages that the thread has taken are still in the backlog, so advance the call past them.
+            for _ in range(self._last_prefetched):
+                self._take_next_message(prefetch.work, self.backlog.first())
+
+    # -- messages that alternate between agents ------------------------------------------------------------------------
+
+    @staticmethod
+    async def run_interleaved(  # noqa: C901  # A call would slow every message.
+        messages: Iterator[ReceivedMessage],
+        call: InterleavedCall,
+        mailboxes: Mapping[int, Mailbox],
+        handlers: RunningHandlers,
+        admitted: Container[object],  # The policy is known to allow these (node, sender, receiver) triples.
+    ) -> None:
+        """Handle messages for different agents. For speed, this inlines ``deliver`` and ``_handle_one_way``.
+
+        If a handler suspends, the caller must call ``track_interleaved``. The coroutine also stops early in two cases:
+
+        - A message cannot be handled at once. This sets ``call.needs_general_path``.
+        - A handler has cancelled the current task or set a context variable. The remaining handlers would run in the
+          same task, so the change would affect them too.
+        """
+        batch = call.batch
+        node_id = batch.origin and batch.origin.node_id
+        task, context = handlers.starter.current
+        find_mailbox: Callable[[Any], Mailbox | None] = mailboxes.get
+        initial_context = context.copy()
+        for message in messages:
+            call.message = message
+            mailbox = find_mailbox(message.to_agent)
+            if mailbox is None or mailbox._handler is None:
+                call.needs_general_path = True
+                return
+            handler = mailbox._handler
+            is_busy = mailbox._batches.length or mailbox._is_saturated or mailbox.backlog.held_senders
+            if is_busy or (node_id, message.from_agent, message.to_agent) not in admitted:
+                call.needs_general_path = True
+                return
+            mailbox.delivered += 1
+            mailbox._statistics.messages_delivered += 1
+            mailbox._starting_batch = batch
+            call.mailbox = mailbox
+            handlers.last_started_agent = call.owner.agent_id = mailbox.agent_id
+            batch.first = message._number
+            batch.end = message._number + 1
+            try:
+                result = handler(message)
+                if mailbox._always_awaitable or (result is not None and inspect.isawaitable(result)):
+                    result = await result  # type: ignore[misc]  # awaitable, as just seen
+                if result is not None and (type(result) is not bytes or message.message_type is QUERY):
+                    mailbox._outcomes.discard_result(message, result)
+            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
+                mailbox._report_interruption(batch, message, error, call)
+            except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+                mailbox._outcomes.report_exception(batch, message, error, call)
+            if call.task is not None:
+                if mailbox.backlog:
+                    del task  # A further reference would prevent the reuse of the task.
+                    batch = await mailbox._handle_backlog(handler, batch, call)
+                mailbox._finish_suspended(batch, call)
+                return
+            mailbox._starting_batch = None
+            if task.cancelling() or not is_unchanged(context, initial_context):
+                return
+
+    def track_interleaved(self, call: InterleavedCall) -> int:
+        """Track a handler that has suspended in ``run_interleaved``. Returns 1 if it keeps its credit, or else 0."""
+        self._starting_batch = None
+        return self._track_suspended(call.batch, call)
+
     # -- stalled and interrupted handlers ------------------------------------------------------------------------------
 
     def sweep(self, now: float) -> float:
@@ -773,10 +760,16 @@ class Mailbox:
     def record_progress(self) -> None:
         self._stalled_since = None
 
+    def report_dropped_answer(self) -> None:
+        self._outcomes.report_dropped_answer()
+
     def _report_interruption(
         self, batch: Batch, message: ReceivedMessage, error: BaseException, call: RunningHandler
     ) -> None:
-        """Handle a ``CancelledError``, ``KeyboardInterrupt``, ``SystemExit`` or ``GeneratorExit`` from a handler."""
+        """Handle a ``CancelledError``, ``KeyboardInterrupt``, ``SystemExit`` or ``GeneratorExit`` from a handler.
+
+        Re-raises the error, except for the ``CancelledError`` of a handler that never suspended: its batch continues.
+        """
         if isinstance(error, GeneratorExit):  # The event loop has ended, so nothing can be sent.
             raise error
         if self._outcomes.was_cancelled(call) and isinstance(error, asyncio.CancelledError):
@@ -938,12 +931,12 @@ class Mailbox:
         self.reader.close()
 
 
-class InterleavedHandlers(RunningHandler, kw_only=True):
+class InterleavedCall(RunningHandler, kw_only=True):
     """The state that ``Mailbox.run_interleaved`` shares with its caller. ``message`` is the current message.
 
     ``batch`` contains no messages. It only supplies the ``origin`` and ``credit_window`` of the incoming link.
     """
 
     owner: HandlerOwner  # The handlers share one context, so its owner changes with each message.
-    # If no mailbox has accepted ``message``, the caller must deliver the message itself.
-    mailbox: Mailbox | None = None
+    mailbox: Mailbox | None = None  # This mailbox's handler was called last.
+    needs_general_path: bool = False  # No handler was called for ``message``, so the caller must deliver it.

@@ -56,7 +56,7 @@ async def test_each_message_of_a_range_has_its_own_outcome(mesh: SimulatedMesh, 
     b = a if member == "here" else await mesh.node("b")
     if member == "of an earlier version":  # which does not see the count
         dispatcher = node_of(b).plane.dispatcher
-        asked = dispatcher.delivery_status.asked
+        asked = dispatcher.outcome_reporter.asked
         dispatcher.register_control(AskOutcome, lambda outbox, control: asked(outbox, AskOutcome(control.number)))
     seven = await publisher_for(a, b, worker, concurrency=2)
     clean = [await seven.publish(GROUP, payload) for payload in (b"slow", b"good")]

@@ -112,7 +112,7 @@ async def test_a_node_that_forgot_the_question_about_a_run_is_asked_again(mesh: 
     dispatcher.register_control(AskOutcome, lambda *_: None)
     receipts = await burst(publisher, jobs(3))
     await asyncio.sleep(0.05)
-    dispatcher.register_control(AskOutcome, dispatcher.delivery_status.asked)
+    dispatcher.register_control(AskOutcome, dispatcher.outcome_reporter.asked)
     plane = node_of(a).plane
     plane.dispatcher.peer_forgot(plane.links.link_to_node("b"), 0)
     assert await outcomes(receipts) == 3 * ["handled"]
