@@ -166,29 +166,60 @@ def function(
     check_function_options(options)
 
     def mark(target: Any) -> Any:
-        inner = target.__func__ if isinstance(target, staticmethod | classmethod) else target
-        if not callable(inner) or inspect.isclass(inner):
-            advice = f": write @zmesh.function(name={inner!r:.100})" if isinstance(inner, str) else ""
-            raise UsageError(f"@zmesh.function decorates a function, not {inner!r:.100}{advice}")
-        # ``zmesh-node`` finds unserved schedules by the ``id`` of their options. So each function needs its own copy,
-        # even if one decorator object is applied to several functions.
-        own_options = options._replace()
-        if schedule is not None:
-            unwrapped = inner.func if isinstance(inner, partial) else inner
-            own_name = getattr(unwrapped, "__qualname__", type(unwrapped).__qualname__)
-            declared_schedules[unwrapped.__module__, own_name, str(schedule)] = own_options
-        # Record the function's source lines, so that job tracebacks can hide them from those who may not call it.
-        register_source(inner, name)
-        try:
-            setattr(inner, OPTIONS_ATTRIBUTE, own_options)
-        except AttributeError:
-            # A bound method or a built-in function takes no attributes, so it gets a wrapper that does.
-            inner = partial(inner)
-            setattr(inner, OPTIONS_ATTRIBUTE, own_options)
-            return inner
-        return target
+        return _mark_function(target, options)
 
     return mark if marked is None else mark(marked)
+
+
+def _mark_function(target: Any, options: FunctionOptions) -> Any:
+    """Attach the options to a function, and return what the decorator puts in its place."""
+    inner = target.__func__ if isinstance(target, staticmethod | classmethod) else target
+    if not callable(inner) or inspect.isclass(inner):
+        advice = f": write @zmesh.function(name={inner!r:.100})" if isinstance(inner, str) else ""
+        raise UsageError(f"@zmesh.function decorates a function, not {inner!r:.100}{advice}")
+
+    # ``zmesh-node`` finds unserved schedules by the ``id`` of their options. So each function needs its own copy,
+    # even if one decorator object is applied to several functions.
+    own_options = FunctionOptions(*options)
+    if options.schedule is not None:
+        unwrapped = inner.func if isinstance(inner, partial) else inner
+        own_name = getattr(unwrapped, "__qualname__", type(unwrapped).__qualname__)
+        declared_schedules[unwrapped.__module__, own_name, str(options.schedule)] = own_options
+    # Record the function's source lines, so that job tracebacks can hide them from those who may not call it.
+    register_source(inner, options.name)
+
+    try:
+        setattr(inner, OPTIONS_ATTRIBUTE, own_options)
+    except AttributeError:
+        # A bound method or a built-in function takes no attributes, so it gets a wrapper that does.
+        wrapper = partial(inner)
+        setattr(wrapper, OPTIONS_ATTRIBUTE, own_options)
+        return wrapper
+    return target
+
+
+def check_function_options(options: FunctionOptions) -> None:
+    """Raise ``UsageError`` if an option is invalid, or needs another one that is missing."""
+    name = options.name
+    durable = options.durable
+    if name is not None and (type(name) is not str or not name):
+        raise UsageError(f"name={name!r:.100} must be a non-empty string")
+    check_served_concurrency(options.concurrency)
+    if options.read_only not in (True, False):
+        raise UsageError(f"read_only={options.read_only!r:.60} must be True or False")
+    if durable not in (True, False):
+        raise UsageError(f"durable={durable!r:.60} must be True or False")
+    checked_retry_policy(options.retries, options.backoff_s)  # Only its validation is needed here.
+    for option in JOB_OPTIONS:
+        if not durable and getattr(options, option) != FunctionOptions._field_defaults[option]:
+            raise UsageError(f"{option} only applies to jobs: add durable=True, and start the function with spawn")
+
+
+def _checked_raises(raises: Raises) -> tuple[type[Exception], ...]:
+    classes: tuple[Any, ...] = tuple(raises) if isinstance(raises, Iterable) else (raises,)
+    if not all(isinstance(cls, type) and issubclass(cls, Exception) for cls in classes):
+        raise UsageError(f"raises={raises!r:.100} must be a tuple of exception classes, such as (KeyError, ValueError)")
+    return classes
 
 
 @overload
@@ -232,25 +263,33 @@ def actor(cls: Any = None, /, *, name: str | None = None, idle_s: float = 300.0)
         raise UsageError(f"idle_s={idle_s!r:.100} must be a positive number of seconds")
 
     def mark(target: Any) -> Any:
-        if not isinstance(target, type):
-            raise UsageError(f"@zmesh.actor decorates a class, not {target!r:.100}")
-        own_name = name or target.__name__
-        names = [
-            attribute for attribute in dir(target) if is_decorated(inspect.getattr_static(target, attribute, None))
-        ]
-        if not names:
-            raise UsageError(f"the actor {target.__name__} has no method with @zmesh.function, so nobody could call it")
-        methods = [_mark_method(target, attribute, own_name) for attribute in names]
-        if len({options.name for _, options in methods}) < len(methods):
-            raise UsageError(f"two methods of the actor {target.__name__} have the same name=: rename one of them")
-        setattr(target, ACTOR_ATTRIBUTE, ActorOptions(own_name, idle_s, methods))
-        return target
+        return _mark_actor(target, name, idle_s)
 
     return mark if cls is None else mark(cls)
 
 
-def _mark_method(cls: type, attribute: str, actor_name: str) -> tuple[FunctionType, FunctionOptions]:
-    """Name a method after its actor. The class gets a copy, because other classes may inherit the same function."""
+def _mark_actor(target: object, name: str | None, idle_s: float) -> type:
+    if not isinstance(target, type):
+        raise UsageError(f"@zmesh.actor decorates a class, not {target!r:.100}")
+    actor_name = name or target.__name__
+    attributes = [
+        attribute for attribute in dir(target) if is_decorated(inspect.getattr_static(target, attribute, None))
+    ]
+    if not attributes:
+        raise UsageError(f"the actor {target.__name__} has no method with @zmesh.function, so nobody could call it")
+    methods = [_install_actor_method(target, attribute, actor_name) for attribute in attributes]
+    if len({options.name for _, options in methods}) < len(methods):
+        raise UsageError(f"two methods of the actor {target.__name__} have the same name=: rename one of them")
+    setattr(target, ACTOR_ATTRIBUTE, ActorOptions(actor_name, idle_s, methods))
+    return target
+
+
+def _install_actor_method(cls: type, attribute: str, actor_name: str) -> tuple[FunctionType, FunctionOptions]:
+    """Replace a method of ``cls`` with a copy that callers know as "ACTOR.METHOD". Returns it and its options.
+
+    The original stays unchanged, because other classes may share it. If the actor ``Savings`` inherits ``deposit``
+    from the actor ``Account``, the copy is "Savings.deposit", and the original remains "Account.deposit".
+    """
     method = inspect.getattr_static(cls, attribute)
     if not is_unbound(method):
         raise UsageError(f"{cls.__name__}.{attribute} belongs to an actor, so its first parameter must be self")
@@ -263,12 +302,17 @@ def _mark_method(cls: type, attribute: str, actor_name: str) -> tuple[FunctionTy
     # A method that is inherited from another actor already has that actor's name as a prefix.
     short_name = (options.name or attribute).removeprefix(f"{options.actor}.")
     options = options._replace(name=f"{actor_name}.{short_name}", actor=actor_name)
-    copy = FunctionType(method.__code__, method.__globals__, None, method.__defaults__, method.__closure__)
-    copy.__kwdefaults__ = method.__kwdefaults__
-    update_wrapper(copy, method)
+    copy = _copy_function(method)
     setattr(copy, OPTIONS_ATTRIBUTE, options)
     setattr(cls, attribute, copy)
     return copy, options
+
+
+def _copy_function(original: FunctionType) -> FunctionType:
+    copy = FunctionType(original.__code__, original.__globals__, None, original.__defaults__, original.__closure__)
+    copy.__kwdefaults__ = original.__kwdefaults__
+    update_wrapper(copy, original)
+    return copy
 
 
 def actor_options_of(value: object) -> ActorOptions | None:
@@ -303,6 +347,7 @@ def lifespan(
         inspect.signature(declared).bind(None)
     except TypeError:
         raise UsageError(f"the lifespan {declared.__qualname__} must take one argument, the network") from None
+    # The user may have applied ``@asynccontextmanager`` already.
     manager: Any = asynccontextmanager(declared) if inspect.isasyncgenfunction(declared) else declared
     setattr(manager, LIFESPAN_ATTRIBUTE, True)
     return manager  # type: ignore[no-any-return]  # either branch makes context managers
@@ -311,30 +356,6 @@ def lifespan(
 def is_lifespan(value: object) -> bool:
     """Whether a value has ``@zmesh.lifespan``."""
     return type(value) is FunctionType and hasattr(value, LIFESPAN_ATTRIBUTE)
-
-
-def check_function_options(options: FunctionOptions) -> None:
-    """Raise ``UsageError`` if an option is invalid, or needs another one that is missing."""
-    name = options.name
-    durable = options.durable
-    if name is not None and (type(name) is not str or not name):
-        raise UsageError(f"name={name!r:.100} must be a non-empty string")
-    check_served_concurrency(options.concurrency)
-    if options.read_only not in (True, False):
-        raise UsageError(f"read_only={options.read_only!r:.60} must be True or False")
-    if durable not in (True, False):
-        raise UsageError(f"durable={durable!r:.60} must be True or False")
-    checked_retry_policy(options.retries, options.backoff_s)  # Only its validation is needed here.
-    for option in JOB_OPTIONS:
-        if not durable and getattr(options, option) != FunctionOptions._field_defaults[option]:
-            raise UsageError(f"{option} only applies to jobs: add durable=True, and start the function with spawn")
-
-
-def _checked_raises(raises: Raises) -> tuple[type[Exception], ...]:
-    classes: tuple[Any, ...] = tuple(raises) if isinstance(raises, Iterable) else (raises,)
-    if not all(isinstance(cls, type) and issubclass(cls, Exception) for cls in classes):
-        raise UsageError(f"raises={raises!r:.100} must be a tuple of exception classes, such as (KeyError, ValueError)")
-    return classes
 
 
 def check_durable_name(name: object) -> str:

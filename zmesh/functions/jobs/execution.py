@@ -183,18 +183,6 @@ class Execution(JobInvocation):
         """The event loop time at which the job last started, resumed, finished an operation or reported progress."""
         return self._lifecycle.progressed_at
 
-    def add_data_key(self, key: str) -> None:
-        """Register a store key that the journal did not write, so that the key is cleaned up with the job's data."""
-        # ``keys`` maps each of the job's store keys to the step that is stored there, or to None for other data.
-        self._journal.keys.setdefault(key)
-
-    def without_handled_children(self, data: Sequence[KeyValue]) -> list[KeyValue]:
-        """Return this job's history without the links to the child jobs that it no longer needs."""
-        handled = settled_children(self._journal.decode_entries(data))
-        prefix = self._journal.prefix + JOB_CHILD
-        # A link's key ends with the child's "FUNCTION/ID". The history has only ``MAX_LABEL_CHARS`` of that name.
-        return [stored for stored in data if stored.key.removeprefix(prefix)[:MAX_LABEL_CHARS] not in handled]
-
     # -- from start to end ---------------------------------------------------------------------------------------------
 
     async def run(self, data: Sequence[KeyValue]) -> None:
@@ -208,9 +196,9 @@ class Execution(JobInvocation):
         outcome: StoredResult | BaseException | None = None
         try:
             self._lifecycle.note_function_start()
-            # ``labelled`` returns a copy of a wrapper function that is named after this job. The job then appears in
-            # stack dumps, so that a supervisor can identify it if the process hangs.
             deadline = began + (limit_s or inf)
+            # ``labelled(run_awaitable)`` only awaits its argument, in a stack frame that is named after this label.
+            # If the process hangs, its supervisor can then identify the job from a stack dump.
             set_label(self.record.uid, self._context.server.retry_policy, deadline, self.function)
             try:
                 outcome = await labelled(run_awaitable)(self._call_function(data))
@@ -229,6 +217,7 @@ class Execution(JobInvocation):
                 await self._store_outcome(outcome)
             else:
                 await self._store_failure_task
+
             if self.claim.is_settled:
                 await self.claim.discard_uploads()
         finally:
@@ -241,14 +230,6 @@ class Execution(JobInvocation):
             del outcome
         if self.claim.store_error is not None:
             raise self.claim.store_error
-
-    def _count_attempt(self, outcome: StoredResult | BaseException, began: float) -> None:
-        """Record the attempt in its function's statistics, unless the job was cancelled or moved to another worker."""
-        statistics = self._runtime.history.series(self.function, "jobs")
-        if self._store_failure_task or isinstance(outcome, Exception):
-            statistics.record_error(began)
-        elif not isinstance(outcome, BaseException):
-            statistics.record(began)
 
     async def _call_function(self, data: Sequence[KeyValue]) -> StoredResult:
         """Load the job, run its function in the root scope, and return the encoded result."""
@@ -283,11 +264,31 @@ class Execution(JobInvocation):
                 self._output.supersede_running_steps()
                 await self._journal.flush_shielded()
             if self._attempt.is_replay_test:
-                self._report_unreplayed_steps()
+                self._check_all_steps_replayed()
             return encode_result(server.signature, returned)
 
+    async def _let_steps_finish(self, root: Scope) -> None:
+        """Let running steps finish after the function has raised, so that a retry does not have to repeat them.
+
+        Steps are still running if, for example, only one branch of a ``gather`` has failed.
+        """
+        if self._lifecycle.state is AttemptState.RUNNING:
+            # Keep the slot until the scope is fully closed.
+            self.slot.add_runnable()
+            root.close()
+            self.slot.remove_runnable()
+            await self.slot.finish_running_work(STEP_GRACE_S)
+            self._output.queue_batches()
+            if not self._journal.is_flushed:
+                await self._journal.flush_shielded()
+
+    # -- loading -------------------------------------------------------------------------------------------------------
+
     async def _load(self, data: Sequence[KeyValue]) -> dict[str, Any]:
-        """Load the job's history, and return its decoded arguments."""
+        """Load the job's history, and return its decoded arguments.
+
+        If the function must not run, this raises an exception, which ``run`` treats as the function's outcome.
+        """
         record = self.record
         values = self._journal.load(data)
         self._output.load(values)
@@ -360,22 +361,6 @@ class Execution(JobInvocation):
         self._lifecycle.stop()
         raise asyncio.CancelledError
 
-    async def _let_steps_finish(self, root: Scope) -> None:
-        """Let running steps finish after the function has raised, so that a retry does not have to repeat them.
-
-        Steps are still running if, for example, only one branch of a ``gather`` has failed.
-        """
-        if self._lifecycle.state is AttemptState.RUNNING:
-            # Closing the scope may release the slot. An extra runnable part delays that until the scope is fully
-            # closed.
-            self.slot.add_runnable()
-            root.close()
-            self.slot.remove_runnable()
-            await self.slot.finish_running_work(STEP_GRACE_S)
-            self._output.queue_batches()
-            if not self._journal.is_flushed:
-                await self._journal.flush_shielded()
-
     # -- storing the outcome -------------------------------------------------------------------------------------------
 
     async def _store_outcome(self, outcome: StoredResult | BaseException) -> None:
@@ -395,10 +380,11 @@ class Execution(JobInvocation):
         elif isinstance(outcome, BaseException):
             await self._store_failure(outcome)
         else:
-            self._report_unreplayed_steps()
+            self._check_all_steps_replayed()
             await store_result(self._attempt, self._log, outcome, self._earlier_attempts_bytes)
 
-    def _report_unreplayed_steps(self) -> None:
+    def _check_all_steps_replayed(self) -> None:
+        """Report recorded steps that the function never asked for. A replay test raises ``NotReplayable`` instead."""
         unused = [] if self._root is None else self._root.unreplayed()
         if unused:
             names = ", ".join(dict.fromkeys(entry.step.name for entry in unused))
@@ -412,6 +398,14 @@ class Execution(JobInvocation):
 
     async def _store_failure(self, error: BaseException) -> None:
         await store_failure(self._attempt, self._log, self._root, error, final_errors=(NodesLost, NotReplayable))
+
+    def _count_attempt(self, outcome: StoredResult | BaseException, began: float) -> None:
+        """Record the attempt in its function's statistics, unless the job was cancelled or moved to another worker."""
+        statistics = self._runtime.history.series(self.function, "jobs")
+        if self._store_failure_task is not None or isinstance(outcome, Exception):
+            statistics.record_error(began)
+        elif not isinstance(outcome, BaseException):
+            statistics.record(began)
 
     # -- the time limit ------------------------------------------------------------------------------------------------
 
@@ -427,23 +421,19 @@ class Execution(JobInvocation):
             storing = self.claim.stop_on_error(self._store_failure(error))
             self._store_failure_task = self._context.tasks.spawn(storing, "job time limit")
 
-    def _stacks(self) -> list[Frames]:
-        """Return the stacks of the attempt's tasks and threads. A thread is recognized by the log in its context."""
-        threads = call_stacks(lambda call: isinstance(call, ThreadCall) and call.context.get(CURRENT_LOG) is self._log)
-        return [*map(task_stack, self._lifecycle.tasks()), *threads]
-
-    def _note_subprocesses(self) -> None:
-        # Finding the job's subprocesses requires reading the stacks of all threads. That is slow, so skip it if the job
-        # has returned or is suspended.
-        is_running = self.slot.is_needed and self._lifecycle.state is not AttemptState.ENDED
-        if is_running or self.slot.has_busy_threads:
-            age_s = (self._runtime.wall_ms() - self.record.began_ms) / 1000
-            self._subprocesses += awaited_subprocesses(self._stacks(), age_s)
-
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
     def _on_cancel(self) -> None:
-        """Cancel the job's function, and let it clean up."""
+        """Cancel the job's function, and let it clean up.
+
+        A cancellation has three stages:
+
+        1. It is *stored*: ``claim.is_cancelled`` is true, and the claim calls this method.
+        2. It is *delivered*: the root scope raises ``CancelledError`` in the function, and ``is_cancelled`` is true.
+           A replay delays this, so that the function first enters the ``try`` blocks that must clean up.
+        3. The claim is settled: by ``_settle_cancelled_job`` if the function exits in time, and otherwise by
+           ``_enforce_cleanup_deadline``.
+        """
         if self._lifecycle.state is AttemptState.RUNNING:
             self._note_subprocesses()
             self._lifecycle.request_cancel()
@@ -454,9 +444,20 @@ class Execution(JobInvocation):
     async def _enforce_cleanup_deadline(self) -> None:
         """Stop a cancelled job that has not ended within the grace period."""
         grace_s = self._context.grace_s
+        began = await self._begin_grace_period(grace_s)
+        await asyncio.sleep(began + grace_s - self._lifecycle.loop.time())
+        if not self.is_stopped:
+            self._warn_of_cleanup(f"it did not end within the grace period of {grace_s:g} s")
+            await self._log.flush()
+            # A store error can be ignored here, because the worker detects it separately.
+            with suppress(NetworkError):
+                await self.claim.settle()
+            self.stop()
+
+    async def _begin_grace_period(self, grace_s: float) -> float:
+        """Get a slot for the cleanup, since a suspended job has none. Returns the loop's time when it was acquired."""
         self.slot.add_runnable()
         try:
-            # The grace period starts once the job has a concurrency slot.
             await self.slot.wait_until_held()
             began = self._lifecycle.loop.time()
             # Keep the slot until the function has been cancelled, and has had one loop iteration to begin its cleanup.
@@ -466,15 +467,7 @@ class Execution(JobInvocation):
                     await asyncio.sleep(0)
         finally:
             self.slot.remove_runnable()
-
-        await asyncio.sleep(began + grace_s - self._lifecycle.loop.time())
-        if not self.is_stopped:
-            self._warn_of_cleanup(f"it did not end within the grace period of {grace_s:g} s")
-            await self._log.flush()
-            # A store error can be ignored here, because the worker detects it separately.
-            with suppress(NetworkError):
-                await self.claim.settle()
-            self.stop()
+        return began
 
     async def _settle_cancelled_job(self, outcome: StoredResult | BaseException) -> None:
         if self._lifecycle.state is AttemptState.BLOCKED:
@@ -502,6 +495,19 @@ class Execution(JobInvocation):
         self._note_subprocesses()
         self._lifecycle.stop()
 
+    def _stacks(self) -> list[Frames]:
+        """Return the stacks of the attempt's tasks and threads. A thread is recognized by the log in its context."""
+        threads = call_stacks(lambda call: isinstance(call, ThreadCall) and call.context.get(CURRENT_LOG) is self._log)
+        return [*map(task_stack, self._lifecycle.tasks()), *threads]
+
+    def _note_subprocesses(self) -> None:
+        # Finding the job's subprocesses requires reading the stacks of all threads. That is slow, so skip it if the job
+        # has returned or is suspended.
+        is_running = self.slot.is_needed and self._lifecycle.state is not AttemptState.ENDED
+        if is_running or self.slot.has_busy_threads:
+            age_s = (self._runtime.wall_ms() - self.record.began_ms) / 1000
+            self._subprocesses += awaited_subprocesses(self._stacks(), age_s)
+
     def close(self) -> None:
         """Clean up after the attempt, however it has ended. The slot is freed once the job's threads have finished."""
         self._lifecycle.note_function_exit()
@@ -526,15 +532,18 @@ class Execution(JobInvocation):
             await self.slot.finish_running_work(grace_s=None)
         if self._lifecycle.state not in (AttemptState.ENDED, AttemptState.BLOCKED) and not self.claim.is_settled:
             self.stop()
-            # A drain and a shutdown may both call this method. Cache the writes, because building them closes the
-            # job's log and must run only once. Only one caller's transaction will succeed.
+            # A drain and a shutdown may both get here. They send the same transaction, and only one succeeds.
             if self._handover is None:
-                record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
-                record = replace(record, state=record.unclaimed_state)
-                record, writes = attempt_end_writes(self._attempt, self._log, record, outcome="moved")
-                self._handover = record, [*self._journal.peek_batch(), *writes]
+                self._handover = self._prepare_handover()
             record, operations = self._handover
             await self.claim.hand_over(record, *operations)
+
+    def _prepare_handover(self) -> tuple[JobRecord, list[Operation]]:
+        """Close the job's log, and return the record and the writes that requeue the job. Call this only once."""
+        record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
+        record = replace(record, state=record.unclaimed_state)
+        record, writes = attempt_end_writes(self._attempt, self._log, record, outcome="moved")
+        return record, [*self._journal.peek_batch(), *writes]
 
     # -- what the function calls ---------------------------------------------------------------------------------------
 
@@ -561,6 +570,18 @@ class Execution(JobInvocation):
     def emit(self, json: bytes) -> None:
         """Append a value to the job's output."""
         self._output.emit(json)
+
+    def add_data_key(self, key: str) -> None:
+        """Register a store key that the journal did not write, so that the key is cleaned up with the job's data."""
+        # ``keys`` maps each of the job's store keys to the step that is stored there, or to None for other data.
+        self._journal.keys.setdefault(key)
+
+    def without_handled_children(self, data: Sequence[KeyValue]) -> list[KeyValue]:
+        """Return this job's history without the links to the child jobs that it no longer needs."""
+        handled = settled_children(self._journal.decode_entries(data))
+        prefix = self._journal.prefix + JOB_CHILD
+        # A link's key ends with the child's "FUNCTION/ID". The history has only ``MAX_LABEL_CHARS`` of that name.
+        return [stored for stored in data if stored.key.removeprefix(prefix)[:MAX_LABEL_CHARS] not in handled]
 
     def _scope(self) -> Scope:
         scope = SCOPE.get()
@@ -594,7 +615,6 @@ class Execution(JobInvocation):
     ) -> tuple[str, bool]:
         """Spawn a child job as a recorded operation. Returns the child's id, and whether the child is new."""
         scope = self._scope()
-        id_seed = b""
         if job_id is None:
             # A replay recognizes the spawn like a step, by its function and arguments. If a deploy has changed their
             # defaults, it falls back on the arguments that were passed.
@@ -602,17 +622,21 @@ class Execution(JobInvocation):
             identity = b"spawn " + call.identity
             # The checksums let a blocked job say which argument differs from its history.
             spawn = Call(identity, fallback_identity=as_passed, checksums=call.checksums(scope.objects.is_in_use))
-            # The child's id is derived from the call, so that every attempt finds the same child.
+            # Every attempt must find the same child, so its id is derived from the call, and from the number of
+            # identical spawns so far.
             id_seed = child_identity(function, payload)
-            job_id = scope.next_child_id(id_seed)
+            counted_id = scope.next_child_id(id_seed)
+
+            def store(operation: Work) -> Awaitable[tuple[str, bool]]:
+                # If several tasks make identical spawns, a replay may count them in another order. The scope then
+                # supplies an id that does not depend on the order.
+                return store_job(scope.order_free_child_id(id_seed, operation) or counted_id, payload)
+
         else:
             spawn = Call(f"spawn id {function}/{job_id}".encode())
 
-        def store(operation: Work) -> Awaitable[tuple[str, bool]]:
-            # A derived id counts the identical spawns so far. If several tasks make them, their order can differ in a
-            # replay, so the scope supplies an id that does not depend on the order.
-            order_free_id = scope.order_free_child_id(id_seed, operation) if id_seed else None
-            return store_job(order_free_id or job_id, payload)
+            def store(operation: Work) -> Awaitable[tuple[str, bool]]:
+                return store_job(job_id, payload)
 
         child: tuple[str, bool] = await scope.start(SpawnOperation(function, spawn, store, limit_s))
         return child

@@ -47,10 +47,11 @@ OFFER_S: Final = 1.0
 MAX_OFFER_S: Final = 2.0
 # The dispatcher reports the queue as idle to its workers only if the queue has not changed for this long.
 ACTIVE_S: Final = 0.5
-# While this many workers have been sent offers and have claimed none of them yet, the dispatcher buffers new offers,
-# for at most ``MAX_BUFFER_S``. A worker then gets several offers in one message, and is woken less often.
+# Offers are buffered while this many workers are claiming, for at most ``MAX_BUFFER_S`` (see ``_dispatch``).
 MAX_CLAIMING_WORKERS: Final = 4
 MAX_BUFFER_S: Final = 0.25
+# As ``Demand.session`` or as ``Supply.number``, this value ends a session.
+_END_OF_SESSION: Final = 0
 
 
 class _Session:
@@ -59,13 +60,13 @@ class _Session:
     def __init__(self, worker: str, session_number: int) -> None:
         self.worker = worker
         self.demand = Demand(session_number)
-        # Offers and job updates accumulate in this message until it is sent. A session's messages are numbered from 1,
-        # and the number 0 ends the session.
+        # Offers and job updates accumulate in this message until it is sent. A session's messages are numbered from 1.
         self.supply = Supply(session=session_number, number=1)
-        # These count the offers made and allowed in this session. Below the limit, the worker has a free slot.
+        # Both are totals since the session began: with 7 offers made and a limit of 9, the worker has 2 free slots.
         self.offered = 0
         self.offer_limit = 0
         # These jobs became ready while all suitable workers were busy. Try them again when this worker has a free slot.
+        # A job is listed with every suitable worker, and counts only while it is also in ``ReadyQueue.skipped``.
         self.skipped = deque[str]()
 
 
@@ -81,10 +82,6 @@ class JobDispatcher:
     An offer does not assign the job. The worker must still claim it, with a store transaction that checks the job and
     the limits. So the dispatcher stores nothing, and a second dispatcher or an outdated offer causes at worst a failed
     claim.
-
-    Waking a worker costs several times as much as a short job. So when jobs arrive faster than workers claim them,
-    offers are buffered, as in Nagle's algorithm, and each worker claims several jobs at once. Buffering does not change
-    which worker gets which job.
     """
 
     def __init__(self, name: str, context: WorkerContext, channel: DispatchChannel, watchdog: QueueWatchdog) -> None:
@@ -100,9 +97,11 @@ class JobDispatcher:
         # The queue reflects the store up to this revision, which is 0 until the first load has finished.
         self._revision = 0
         self._changed_at = 0.0
+
         self._sessions: dict[str, _Session] = {}
         # These workers have a free slot. The first one gets the next offer.
         self._available = OrderedDict[_Session, None]()
+
         # These workers have an urgent update, so the next ``_dispatch`` sends their ``Supply`` without buffering.
         self._urgent: dict[_Session, None] = {}
         # A worker is in ``_buffered`` while its new job offers wait to be sent. It is then in ``_awaiting_claim`` until
@@ -110,6 +109,7 @@ class JobDispatcher:
         self._buffered = OrderedDict[_Session, None]()
         self._awaiting_claim: set[_Session] = set()
         self._flush_timer: asyncio.TimerHandle | None = None
+
         # The open offers are indexed by job id, and the oldest comes first.
         self._offers: dict[str, _OpenOffer] = {}
         self._offer_timeout_s = min(context.store.runtime.with_min_wait(OFFER_S), MAX_OFFER_S)
@@ -124,6 +124,124 @@ class JobDispatcher:
             self._loaded.clear()
             self._buffered.clear()
             self._watchdog.update_declined({})
+
+    # -- making offers -------------------------------------------------------------------------------------------------
+
+    async def _dispatch_loop(self) -> NoReturn:
+        while True:
+            await self._ready.wakeup.wait()
+            # Another caller of ``_dispatch`` may have handled the wakeup before this task has resumed.
+            if self._ready.wakeup.is_set():
+                self._dispatch()
+
+    def _dispatch(self) -> None:
+        """Offer ready jobs to the workers that have free slots, and send each worker at most one message.
+
+        Waking a worker costs several times as much as a short job, so offers are buffered, as in Nagle's algorithm.
+        Say that the workers A to D have been sent offers, and fill ``_awaiting_claim``. Offers for E now accumulate in
+        its ``Supply``. They leave in one message as soon as an offer of A to D ends, E gets an urgent update, or the
+        flush timer fires. Buffering does not change which worker gets which job.
+        """
+        self._ready.wakeup.clear()
+        if self._loaded.is_set():
+            self._offer_skipped_jobs()
+            while self._available and self._ready and self._queue.has_permit:
+                self._offer_or_skip(self._ready.pop())
+
+        # Always send the queue's state to the worker on this node, because that worker never asks for updates.
+        if self._local_worker in self._sessions:
+            self._urgent[self._sessions[self._local_worker]] = None
+        while self._urgent:
+            session, _ = self._urgent.popitem()
+            self._send_supply(session)
+
+        while self._buffered and len(self._awaiting_claim) < MAX_CLAIMING_WORKERS:
+            self._send_supply(next(iter(self._buffered)))
+        if self._buffered and self._flush_timer is None:
+            self._flush_timer = self._loop.call_later(MAX_BUFFER_S, self._flush_buffered)
+
+    def _offer_skipped_jobs(self) -> None:
+        for session in [session for session in self._available if session.skipped]:
+            while session.skipped and session in self._available and self._queue.has_permit:
+                job_id = session.skipped.popleft()
+                if job_id in self._ready.skipped:
+                    del self._ready.skipped[job_id]
+                    self._offer_or_skip(job_id)
+
+    def _offer_or_skip(self, job_id: str) -> None:
+        """Offer a job to the first available worker that can run it, or set the job aside until there is one."""
+        if job_id in self._offers:
+            return
+        for session in self._available:
+            if self._can_run(session, job_id):
+                self._offer(session, job_id)
+                return
+        self._ready.skipped[job_id] = None
+        for session in self._sessions.values():
+            if self._can_run(session, job_id):
+                session.skipped.append(job_id)
+
+    def _offer(self, session: _Session, job_id: str) -> None:
+        offer = self._queue.reserve(job_id)
+        self._offers[job_id] = _OpenOffer(offer, session, self._loop.time() + self._offer_timeout_s)
+        self._has_offers.set()
+        session.supply.offers.append(offer)
+        self._buffered[session] = None
+
+        session.offered += 1
+        if session.offered < session.offer_limit:
+            self._available.move_to_end(session)
+        else:
+            del self._available[session]
+
+    def _can_run(self, session: _Session, job_id: str) -> bool:
+        return job_id not in session.demand.deferred and self._queue.may_claim(session.worker, job_id)
+
+    # -- sending -------------------------------------------------------------------------------------------------------
+
+    def _flush_buffered(self) -> None:
+        self._flush_timer = None
+        while self._buffered:
+            self._send_supply(next(iter(self._buffered)))
+        # Offers are buffered while ``_awaiting_claim`` is full. Empty it, so that stalled workers cannot keep it full.
+        self._awaiting_claim.clear()
+
+    def _notify_all(self) -> None:
+        self._urgent = dict.fromkeys(self._sessions.values())
+        self._dispatch()
+
+    def _send_supply(self, session: _Session) -> None:
+        """Send a worker its accumulated offers and updates, together with the state of the queue."""
+        queue = self._queue
+        supply = session.supply
+        session.supply = Supply(supply.session, supply.number + 1)
+        self._buffered.pop(session, None)
+        if supply.offers:
+            self._awaiting_claim.add(session)
+
+        supply.demand = session.demand.number  # This acknowledges the latest demand.
+        supply.limit = session.offer_limit
+        supply.queued = queue.length
+
+        # The worker's watchdog needs to know whether any job could start if this worker were not busy. Besides the
+        # ready jobs, that applies to jobs that were skipped because of this worker, and to jobs whose concurrency key
+        # is still used by one of its earlier attempts. In any case, the rate limit must have a permit for the start.
+        has_skipped = any(job_id in self._ready.skipped for job_id in chain(session.demand.deferred, session.skipped))
+        holds_awaited_key = queue.key_limiter is not None and queue.key_limiter.delays_jobs(session.demand.deferred)
+        has_waiting_jobs = bool(self._ready) or has_skipped or holds_awaited_key
+        supply.has_ready_jobs = has_waiting_jobs and queue.has_permit
+
+        # To recognize a stall, a watchdog needs to know how long healthy jobs have gone without progress. The watchdogs
+        # keep that interval in the store.
+        supply.interval = queue.other_keys.get(self._keys.interval, b"")
+
+        # While the queue is idle, the worker can stop checking that this dispatcher is alive.
+        if self._loaded.is_set():
+            supply.revision = self._revision
+            has_work = bool(self._offers) or has_skipped
+            if not has_work and self._loop.time() - self._changed_at > ACTIVE_S:
+                supply.idle_s = queue.idle_s()
+        self._channel.send(self._store.function, self._local_worker, session.worker, supply)
 
     # -- the store -----------------------------------------------------------------------------------------------------
 
@@ -187,7 +305,7 @@ class JobDispatcher:
         session = self._sessions.get(worker)
         if session is not None and not is_registered:
             self._end_session(session)
-            end_of_session = Supply(session.demand.session, number=0)
+            end_of_session = Supply(session.demand.session, number=_END_OF_SESSION)
             self._channel.send(self._store.function, self._local_worker, session.worker, end_of_session)
 
     def _apply_job(self, job_id: str, entry: KeyValue) -> None:
@@ -218,10 +336,10 @@ class JobDispatcher:
     # -- the workers ---------------------------------------------------------------------------------------------------
 
     def receive(self, worker: str, demand: Demand) -> None:
-        """Apply a worker's demand, and reply. A new session number replaces the old session, and 0 only ends it."""
+        """Apply a worker's demand, and reply. A new session number replaces the old session."""
         if worker in self._sessions and self._sessions[worker].demand.session != demand.session:
             self._end_session(self._sessions[worker])
-        if not demand.session:
+        if demand.session == _END_OF_SESSION:
             return
         if worker not in self._sessions:
             self._sessions[worker] = _Session(worker, demand.session)
@@ -253,10 +371,7 @@ class JobDispatcher:
         self._urgent.pop(session, None)
         self._buffered.pop(session, None)
         self._requeue(self._queue.dropped.pop(session.worker, ()))
-        offered_jobs = [job_id for job_id, offer in self._offers.items() if offer.session is session]
-        # Each job returns to the front of the queue, so the oldest must be withdrawn last.
-        for job_id in reversed(offered_jobs):
-            self._withdraw_offer(job_id)
+        self._withdraw_offers([job_id for job_id, offer in self._offers.items() if offer.session is session])
 
     def _set_offer_limit(self, session: _Session, limit: int) -> None:
         """Set how many offers a worker accepts in its whole session, and so whether it is available for another."""
@@ -266,110 +381,10 @@ class JobDispatcher:
         else:
             self._available.pop(session, None)
 
-    def _notify_all(self) -> None:
-        self._urgent = dict.fromkeys(self._sessions.values())
-        self._dispatch()
-
-    def _send_supply(self, session: _Session) -> None:
-        """Send a worker its accumulated offers and updates, together with the state of the queue."""
-        queue = self._queue
-        supply = session.supply
-        session.supply = Supply(supply.session, supply.number + 1)
-        self._buffered.pop(session, None)
-        if supply.offers:
-            self._awaiting_claim.add(session)
-
-        supply.demand = session.demand.number  # This acknowledges the latest demand.
-        supply.limit = session.offer_limit
-        supply.queued = queue.length
-
-        # The worker's watchdog needs to know whether any job could start if this worker were not busy. Besides the
-        # ready jobs, that applies to jobs that were skipped because of this worker, and to jobs whose concurrency key
-        # is still used by one of its earlier attempts. In any case, the rate limit must have a permit for the start.
-        has_skipped = any(job_id in self._ready.skipped for job_id in chain(session.demand.deferred, session.skipped))
-        holds_awaited_key = queue.key_limiter is not None and queue.key_limiter.delays_jobs(session.demand.deferred)
-        has_waiting_jobs = bool(self._ready) or has_skipped or holds_awaited_key
-        supply.has_ready_jobs = has_waiting_jobs and queue.has_permit
-
-        # To recognize a stall, a watchdog needs to know how long healthy jobs have gone without progress. The watchdogs
-        # keep that interval in the store.
-        supply.interval = queue.other_keys.get(self._keys.interval, b"")
-
-        # While the queue is idle, the worker can stop checking that this dispatcher is alive.
-        if self._loaded.is_set():
-            supply.revision = self._revision
-            has_work = bool(self._offers) or has_skipped
-            if not has_work and self._loop.time() - self._changed_at > ACTIVE_S:
-                supply.idle_s = queue.idle_s()
-        self._channel.send(self._store.function, self._local_worker, session.worker, supply)
-
-    # -- offers --------------------------------------------------------------------------------------------------------
-
-    async def _dispatch_loop(self) -> NoReturn:
-        while True:
-            await self._ready.wakeup.wait()
-            # Another caller of ``_dispatch`` may have handled the wakeup before this task has resumed.
-            if self._ready.wakeup.is_set():
-                self._dispatch()
-
-    def _dispatch(self) -> None:
-        """Offer ready jobs to the workers that have free slots, and send each worker at most one message."""
-        self._ready.wakeup.clear()
-        if self._loaded.is_set():
-            self._offer_skipped_jobs()
-            while self._available and self._ready and self._queue.has_permit:
-                self._offer_or_skip(self._ready.pop())
-        # Always send the queue's state to the worker on this node, because that worker never asks for updates.
-        if self._local_worker in self._sessions:
-            self._urgent[self._sessions[self._local_worker]] = None
-        while self._urgent:
-            session, _ = self._urgent.popitem()
-            self._send_supply(session)
-        while self._buffered and len(self._awaiting_claim) < MAX_CLAIMING_WORKERS:
-            self._send_supply(next(iter(self._buffered)))
-        if self._buffered and self._flush_timer is None:
-            self._flush_timer = self._loop.call_later(MAX_BUFFER_S, self._flush_buffered)
-
-    def _flush_buffered(self) -> None:
-        self._flush_timer = None
-        while self._buffered:
-            self._send_supply(next(iter(self._buffered)))
-        # Offers are buffered while ``_awaiting_claim`` is full. Empty it, so that stalled workers cannot keep it full.
-        self._awaiting_claim.clear()
-
-    def _offer_skipped_jobs(self) -> None:
-        for session in [session for session in self._available if session.skipped]:
-            while session.skipped and session in self._available and self._queue.has_permit:
-                job_id = session.skipped.popleft()
-                if job_id in self._ready.skipped:
-                    del self._ready.skipped[job_id]
-                    self._offer_or_skip(job_id)
-
-    def _offer_or_skip(self, job_id: str) -> None:
-        """Offer a job to the first available worker that can run it, or set the job aside until there is one."""
-        if job_id in self._offers:
-            return
-        for session in self._available:
-            if self._can_run(session, job_id):
-                offer = self._queue.reserve(job_id)
-                self._offers[job_id] = _OpenOffer(offer, session, self._loop.time() + self._offer_timeout_s)
-                self._has_offers.set()
-                session.supply.offers.append(offer)
-                self._buffered[session] = None
-                session.offered += 1
-                self._available.move_to_end(session)
-                # This removes the worker from ``_available`` if the offer has used its last free slot.
-                self._set_offer_limit(session, session.offer_limit)
-                return
-        self._ready.skipped[job_id] = None
-        for session in self._sessions.values():
-            if self._can_run(session, job_id):
-                session.skipped.append(job_id)
-
-    def _can_run(self, session: _Session, job_id: str) -> bool:
-        return job_id not in session.demand.deferred and self._queue.may_claim(session.worker, job_id)
+    # -- ending offers -------------------------------------------------------------------------------------------------
 
     def _end_offer(self, job_id: str, concurrency_key: str = "") -> None:
+        """Release what an offer has reserved. ``concurrency_key`` is the job's key, if its worker has computed it."""
         ended = self._offers.pop(job_id)
         self._awaiting_claim.discard(ended.session)
         self._queue.release(ended.offer, concurrency_key)
@@ -377,6 +392,11 @@ class JobDispatcher:
     def _withdraw_offer(self, job_id: str, concurrency_key: str = "") -> None:
         self._end_offer(job_id, concurrency_key)
         self._queue.requeue(job_id, at_front=True)
+
+    def _withdraw_offers(self, job_ids: Sequence[str]) -> None:
+        """Withdraw offers, so that their jobs are at the front of the queue, in the given order."""
+        for job_id in reversed(job_ids):
+            self._withdraw_offer(job_id)
 
     def _requeue(self, job_ids: Sequence[str]) -> None:
         for job_id in reversed(job_ids):
@@ -397,12 +417,13 @@ class JobDispatcher:
                 # offering the jobs again would only add load.
                 await retry_until_available(self._store.strong.read, (Get(self._keys.interval),), STORE_TIMEOUT_S)
             expired = [job_id for job_id, offer in self._offers.items() if offer.expires_at <= now]
-            for job_id in reversed(expired):
-                self._withdraw_offer(job_id)
             if expired:
-                # An expired offer suggests a stalled worker, and others may be stalled too. So each worker must ask for
-                # jobs again before it gets another offer.
-                for session in list(self._available):
-                    self._set_offer_limit(session, session.offered)
-                    self._urgent[session] = None
+                self._withdraw_offers(expired)
+                self._require_new_demands()
                 self._dispatch()
+
+    def _require_new_demands(self) -> None:
+        """Make each worker ask again before its next offer. If one worker has stalled, others may have too."""
+        for session in list(self._available):
+            self._set_offer_limit(session, session.offered)
+            self._urgent[session] = None

@@ -36,7 +36,7 @@ from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Put, Txn
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
-# A *gate* is a counter in the store that detects simultaneous claims of jobs (see ``KeyLimiter``). Concurrency keys are
+# A *gate* is a counter in the store that detects simultaneous claims (see ``claim_conditions``). Concurrency keys are
 # hexadecimal hashes, and share a gate if this many leading digits match. That gives at most 256 gates, few enough that
 # they never need to be deleted.
 GATE_DIGITS: Final = 2
@@ -48,6 +48,10 @@ SLOW_KEY: Final = "the job is waiting for its concurrency key to be computed: ca
 KEY_THREADS: Final = 1024
 # An incident is reported when jobs have waited this long for a concurrency key that other jobs hold.
 STALLED_KEY_S: Final = 600.0
+
+# This replaces a key whose computation has failed, or is unsafe. The job is admitted without a slot, so that a worker
+# can either report the error, or compute the key and requeue the job.
+_LEFT_TO_WORKER: Final = ""
 
 _KeyFuture = asyncio.Future[tuple[str, BaseException | None]]
 
@@ -82,19 +86,20 @@ class KeyLimiter:
     """Limits the number of active jobs that have the same concurrency key. Other jobs stay out of the ready queue.
 
     A job's first claim writes the concurrency key into the job's record. The dispatcher counts the unfinished jobs with
-    that key, so releasing a key needs no separate write that a crash could prevent. Three cases need more than that.
+    that key, so releasing a key needs no separate write that a crash could prevent.
 
-    The dispatcher's count may be stale, so each claim also increments a counter in the store, the key's *gate*. If the
-    dispatcher saw room for 3 more jobs, claims fail once the counter has grown by 3.
+    A thread can outlive a job that was cancelled or has timed out, and must still count toward the limit. So each
+    attempt also writes a marker to the store, called a *hold*. The hold is deleted when the attempt's last thread ends,
+    or when the worker's lease expires. For example, with a limit of 1, and two jobs with the same key:
 
-    A thread can outlive a job that was cancelled or has timed out. That thread must still count toward the limit. So
-    each attempt also writes a marker to the store, called a *hold*. The hold is deleted when the attempt's last thread
-    ends, or when the worker's lease expires.
+        event                            A counts through      waiting   in the ready queue
+        A and B are spawned              nothing               A, B      A
+        a worker claims A                its record, its hold  B
+        A fails, but its thread runs on  its hold              B
+        the thread exits                 nothing               B         B
 
-    Computing a key runs user code, which may crash or hang the process. A job that existed before this dispatcher
-    started may be what killed the previous dispatcher. So while the dispatcher computes the keys of such jobs, it lists
-    them in the store. If it dies too, its successor does not compute the keys of the listed jobs. A worker computes
-    each of those keys within an attempt instead, where a crash or a hang counts against the job.
+    ``claim_conditions`` explains how the limit holds when the count is stale, and ``_store_suspects`` what happens if
+    computing a key crashes the process.
     """
 
     def __init__(self, store: JobStore, server: FunctionServer, limit: KeyLimit, ready: ReadyQueue) -> None:
@@ -105,9 +110,7 @@ class KeyLimiter:
         # The store's revision at this dispatcher's first read. Jobs up to that revision are older than the dispatcher.
         self._first_revision = 0
         self._store = store
-        self._signature = server.signature
-        # Computing a key runs user code. A separate thread pool keeps slow code from delaying other jobs.
-        self._threads = ThreadPool(server.threads.loop, "concurrency keys", KEY_THREADS, server.threads.network)
+        self._key_threads = _KeyThreads(server, limit)
         self._limit = limit
         self._ready = ready
         self._groups = defaultdict[str, _KeyGroup](_KeyGroup)
@@ -116,7 +119,6 @@ class KeyLimiter:
 
         # The following dictionaries are indexed by job id.
         # ``_computed_keys`` has (job uid, concurrency key) pairs. The uid distinguishes jobs that reuse the same id.
-        # An empty key means that a worker must compute it.
         self._computed_keys: dict[str, tuple[str, str]] = {}
         # ``_claimed_keys`` has the key in the record of each unfinished job that has been claimed.
         self._claimed_keys: dict[str, str] = {}
@@ -129,21 +131,6 @@ class KeyLimiter:
         self._waiting: dict[str, _UnclaimedJob] = {}
         # These jobs cannot start yet, because an earlier attempt of the same job is still running.
         self._behind_own_attempt: dict[str, _UnclaimedJob] = {}
-
-    @property
-    def is_computing_keys(self) -> bool:
-        return bool(self._unread or self._computing)
-
-    def delays_jobs(self, job_ids: Sequence[str]) -> bool:
-        """Whether any job is waiting for a running attempt of one of ``job_ids`` to end."""
-        for job_id in job_ids:
-            for hold in self._holds.get(job_id, ()):
-                # A hold's name begins with its concurrency key (see ``update_hold``).
-                key, _, _ = hold.removeprefix(self._store.keys.hold).partition(" ")
-                group = self._groups[key]
-                if len(group.waiting) > len(group.admitted):
-                    return True
-        return any(job_id in self._behind_own_attempt for job_id in job_ids)
 
     # -- what the watch delivers ---------------------------------------------------------------------------------------
 
@@ -167,9 +154,9 @@ class KeyLimiter:
     def add(self, job_id: str, revision: int, record: JobRecord, *, at_front: bool) -> None:
         """Add an unclaimed job. The job enters the ready queue as soon as its concurrency key has a free slot."""
         # An unclaimed job that still names a worker has lost that worker. Computing its key may be what has crashed the
-        # worker, or an earlier dispatcher. So do not try that here, but set an empty key.
+        # worker, or an earlier dispatcher. So do not try that here.
         if record.worker or record.uid in self.suspects:
-            self._computed_keys.setdefault(job_id, (record.uid, ""))
+            self._computed_keys.setdefault(job_id, (record.uid, _LEFT_TO_WORKER))
         self._place(_UnclaimedJob(-record.priority, revision, job_id, record.uid, at_front))
 
     def update_hold(self, entry: KeyValue) -> None:
@@ -189,36 +176,11 @@ class KeyLimiter:
                     self._place(self._behind_own_attempt.pop(job_id))
             self._count_active(key, job_id, -1)
 
-    # -- offering ------------------------------------------------------------------------------------------------------
-
-    def claim_conditions(self, job_id: str) -> tuple[str, int]:
-        """Return ``(concurrency key, bound)`` for a job that is ready to be claimed.
-
-        The bound keeps simultaneous claims from exceeding the key's limit. Each claim increments the key's gate (a
-        counter in the store), and succeeds only if the gate was below ``bound``. A bound of 0 disables the check.
-        """
-        # A job that is already active needs no further slot.
-        if job_id in self._claimed_keys:
-            return self._claimed_keys[job_id], 0
-        _, key = self._computed_keys[job_id]
-        if not key:
-            return key, 0
-        room = self._limit.jobs - len(self._groups[key].active_jobs)
-        gate = self._store.keys.gate + key[:GATE_DIGITS]
-        return key, self.gate_versions.get(gate, 0) + room
-
-    def set_key_from_worker(self, job_id: str, key: str) -> None:
-        """Set a job's concurrency key, as computed by a worker. The caller must then requeue the job with ``add``."""
-        if job_id in self._computed_keys:
-            self._withdraw(job_id)
-            uid, _ = self._computed_keys[job_id]
-            self._computed_keys[job_id] = uid, key
-
     # -- the groups ----------------------------------------------------------------------------------------------------
 
     def _place(self, job: _UnclaimedJob) -> None:
         """Put an unclaimed job into the stage that it must wait in next, or into the ready queue."""
-        uid, key = self._computed_keys.get(job.job_id, ("", ""))
+        computed_for_uid, key = self._computed_keys.get(job.job_id, ("", ""))
         if job.job_id in self._holds:
             self._behind_own_attempt[job.job_id] = job
             hold_ended = next(iter(self._holds[job.job_id].values()))
@@ -226,13 +188,11 @@ class KeyLimiter:
         elif job.job_id in self._claimed_keys:
             # The job is being retried or moved, and still has the slot from its first claim.
             self._admit(job)
-        elif uid != job.uid:
+        elif computed_for_uid != job.uid:
             # The job's concurrency key has not been computed yet.
             self._unread[job.job_id] = job
             self._wakeup.set()
-        elif not key:
-            # Computing the concurrency key has failed, or is unsafe. Admit the job anyway, so that a worker can either
-            # compute the key or report the error.
+        elif key == _LEFT_TO_WORKER:
             self._admit(job)
         else:
             self._waiting[job.job_id] = job
@@ -286,6 +246,49 @@ class KeyLimiter:
     def _admit(self, job: _UnclaimedJob) -> None:
         self._ready.add(job.job_id, at_front=job.at_front, priority=-job.negated_priority)
 
+    # -- offering ------------------------------------------------------------------------------------------------------
+
+    def claim_conditions(self, job_id: str) -> tuple[str, int]:
+        """Return ``(concurrency key, bound)`` for a job that is ready to be claimed.
+
+        The bound keeps simultaneous claims from exceeding the key's limit. Each claim increments the key's gate (a
+        counter in the store), and succeeds only if the gate was below ``bound``. A bound of 0 disables the check.
+
+        Say that the dispatcher sees the gate at 10, and room for 2 more jobs. The bound is 12, so at most two claims
+        with that bound succeed. If a claim that it has not seen yet has raised the gate to 11, only one does.
+        """
+        # A job that is already active needs no further slot.
+        if job_id in self._claimed_keys:
+            return self._claimed_keys[job_id], 0
+        _, key = self._computed_keys[job_id]
+        if key == _LEFT_TO_WORKER:
+            return key, 0
+        room = self._limit.jobs - len(self._groups[key].active_jobs)
+        gate = self._store.keys.gate + key[:GATE_DIGITS]
+        return key, self.gate_versions.get(gate, 0) + room
+
+    def set_key_from_worker(self, job_id: str, key: str) -> None:
+        """Set a job's concurrency key, as computed by a worker. The caller must then requeue the job with ``add``."""
+        if job_id in self._computed_keys:
+            self._withdraw(job_id)
+            uid, _ = self._computed_keys[job_id]
+            self._computed_keys[job_id] = uid, key
+
+    @property
+    def is_computing_keys(self) -> bool:
+        return bool(self._unread or self._computing)
+
+    def delays_jobs(self, job_ids: Sequence[str]) -> bool:
+        """Whether any job is waiting for a running attempt of one of ``job_ids`` to end."""
+        for job_id in job_ids:
+            for hold in self._holds.get(job_id, ()):
+                # A hold's name begins with its concurrency key (see ``update_hold``).
+                key, _, _ = hold.removeprefix(self._store.keys.hold).partition(" ")
+                group = self._groups[key]
+                if len(group.waiting) > len(group.admitted):
+                    return True
+        return any(job_id in self._behind_own_attempt for job_id in job_ids)
+
     # -- using the store -----------------------------------------------------------------------------------------------
 
     async def run(self) -> NoReturn:
@@ -295,14 +298,14 @@ class KeyLimiter:
                 await self._wakeup.wait()
                 self._wakeup.clear()
                 if self._unread:
-                    await self._read_keys()
+                    await self._compute_next_batch()
                     self._wakeup.set()
         finally:
             self._computing.clear()
-            self._threads.close()
+            self._key_threads.close()
             self._stalls.close()
 
-    async def _read_keys(self) -> None:
+    async def _compute_next_batch(self) -> None:
         """Read the arguments of a batch of jobs, and compute the jobs' concurrency keys.
 
         The process that spawns a job cannot compute the key, because that process might lack the current code.
@@ -327,24 +330,54 @@ class KeyLimiter:
                 arguments[job] = stored
 
         # A job that is older than this dispatcher may have crashed the previous one.
-        has_suspects = any(job.revision <= self._first_revision for job in arguments)
-        if has_suspects:
+        has_older_jobs = any(job.revision <= self._first_revision for job in arguments)
+        if has_older_jobs:
             await self._store_suspects()
-        await self._compute_in_order(arguments)
-        if has_suspects:
+        futures = await self._key_threads.compute(arguments)
+        for job, future in futures.items():
+            if future.done():
+                self._place_computed(job, future)
+            else:
+                future.add_done_callback(partial(self._place_computed, job))
+                self._store.explain_wait(job.job_id, SLOW_KEY, future)
+        if has_older_jobs:
             # This process has survived, so remove the finished jobs from the stored list.
             await self._store_suspects()
 
     async def _store_suspects(self) -> None:
-        """Store which jobs' keys are being computed now, for the next dispatcher's ``suspects``."""
+        """Store which jobs' keys are being computed now, for the next dispatcher's ``suspects``.
+
+        Say that a validator crashes the process on job J. The second dispatcher finds that J is older than itself, so
+        it lists J before it tries, and crashes too. The third finds J listed, and leaves its key to a worker. There, a
+        crash or a hang counts against J. Newly spawned jobs cause none of these writes.
+        """
         store_key = self._store.keys.computing
         uids = " ".join(job.uid for job in self._computing.values())
         write = Put(store_key, uids.encode()) if uids else Delete(store_key)
         txn = Txn((), (write,))
         await retry_until_available(self._store.strong.transact, txn, STORE_TIMEOUT_S)
 
-    async def _compute_in_order(self, arguments: dict[_UnclaimedJob, list[KeyValue]]) -> None:
-        """Compute the keys of a batch in threads, and place its jobs. A job with a slow key is placed later."""
+    def _place_computed(self, job: _UnclaimedJob, future: _KeyFuture) -> None:
+        # The job may have been withdrawn, or even added again, while its key was being computed.
+        if self._computing.get(job.job_id) is job:
+            del self._computing[job.job_id]
+            key, error = future.result()
+            if error is not None:
+                key = _LEFT_TO_WORKER
+            self._computed_keys[job.job_id] = job.uid, key
+            self._place(job)
+
+
+class _KeyThreads:
+    """Computes concurrency keys. That runs user code, so a separate thread pool keeps it from delaying other jobs."""
+
+    def __init__(self, server: FunctionServer, limit: KeyLimit) -> None:
+        self._signature = server.signature
+        self._limit = limit
+        self._threads = ThreadPool(server.threads.loop, "concurrency keys", KEY_THREADS, server.threads.network)
+
+    async def compute(self, arguments: dict[_UnclaimedJob, list[KeyValue]]) -> dict[_UnclaimedJob, _KeyFuture]:
+        """Return a future for each job's key, once all are done, or none has finished for ``SLOW_KEY_S``."""
         futures = {job: self._threads.run(partial(self._key_of, stored)).future for job, stored in arguments.items()}
         # Wait for the whole batch while it progresses, so that its jobs are queued together and ordered by priority.
         pending = set(futures.values())
@@ -352,31 +385,20 @@ class KeyLimiter:
             finished, pending = await asyncio.wait(pending, timeout=SLOW_KEY_S)
             if not finished:
                 break
-        for job, future in futures.items():
-            if future.done():
-                self._place_computed(job, future)
-            else:
-                future.add_done_callback(partial(self._place_computed, job))
-                self._store.explain_wait(job.job_id, SLOW_KEY, future)
+        return futures
 
     def _key_of(self, stored: Sequence[KeyValue]) -> str:
-        """Compute a job's concurrency key, or return "" for a deleted job.
+        """Compute a job's concurrency key from its stored arguments, which a deleted job lacks.
 
         This runs user code, such as validators, so it can block or raise anything.
         """
         if not stored:
-            return ""
+            return _LEFT_TO_WORKER
         _, payload = caller_of(stored[0].value)
         return self._limit.key_of(decode_job_arguments(self._signature, payload, None).values)
 
-    def _place_computed(self, job: _UnclaimedJob, future: _KeyFuture) -> None:
-        if self._computing.get(job.job_id) is job:
-            del self._computing[job.job_id]
-            key, error = future.result()
-            if error is not None:
-                key = ""
-            self._computed_keys[job.job_id] = job.uid, key
-            self._place(job)
+    def close(self) -> None:
+        self._threads.close()
 
 
 class _StalledKeys:

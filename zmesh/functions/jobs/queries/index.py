@@ -38,16 +38,14 @@ SORT_DIVISOR: Final = 4
 BATCH: Final = 5000
 # A query waits this long for the index to catch up with a change that this node has already seen.
 MAX_LAG_S: Final = 1.0
+# The revision of an index that is not loaded. It is below every revision of the store.
+_NOT_LOADED: Final = -1
 _QUEUED: Final = TAG_BY_STATE[JobState.QUEUED]
 _RUNNING: Final = TAG_BY_STATE[JobState.RUNNING]
-# The index groups jobs into named sets, called buckets. This bucket holds the queued jobs that have a start time or a
-# retry delay. They do not move to ``_QUEUED`` when they become due.
+# ``_JobTable`` explains these names of buckets.
 _TIMED: Final = b"timed"
-# These two buckets hold the jobs that a worker claimed but could not run. A job in ``_BLOCKED`` is left out of
-# ``_QUEUED`` and the other per-state buckets.
 _BLOCKED: Final = b"blocked"
 _UNDECODABLE: Final = b"undecodable"
-# There is one such bucket per version of the job format. It holds unfinished jobs that older workers cannot run.
 _OF_FORMAT: Final = b"format %d"
 # This pattern finds the fields that affect a job's buckets. For speed, records without these fields are not decoded.
 # Records are MessagePack, which writes the byte 0xA6 before a six-byte string such as the field name ``format``.
@@ -55,19 +53,17 @@ _OF_FORMAT: Final = b"format %d"
 _BUCKET_FIELDS: Final = re.compile(b"owner|wakes_ms|declined_by|\xa6format")
 
 
-class JobIndex:
-    """Answers queries about the jobs of one function by state, owner, time and id.
+class _JobTable:
+    """The stored entries of a function's jobs, grouped for queries. All other fields are derived from ``entries``.
 
-    The Raft store has no secondary indexes, since each would add writes to every job. Instead, the first query copies
-    all job records into memory, and a watch keeps the copy current. The copy is dropped after ``IDLE_S`` without a
-    query. Records stay encoded, because their first byte (the *tag*) already identifies the job's state.
+    Records stay encoded, because their first byte (the *tag*) already identifies the job's state.
 
-    The index consists of *buckets*, which are named sets of jobs. Each job is in exactly one bucket of the first group
+    Jobs are grouped into *buckets*, which are named sets of jobs. Each job is in exactly one bucket of the first group
     below, and in any number of the second:
 
         the bucket's name   its jobs
         a state's tag       have that state, and belong to neither of the next two buckets
-        _TIMED              are queued with a start time or a retry delay
+        _TIMED              are queued with a start time or a retry delay, even if it has passed
         _BLOCKED            have code that no longer matches their history
 
         _UNDECODABLE        have arguments that a worker could not decode
@@ -75,35 +71,114 @@ class JobIndex:
         an owner (a str)    were spawned by that gateway token
     """
 
+    def __init__(self) -> None:
+        # Jobs are identified by their keys in the Raft store. The oldest entry comes first.
+        self.entries: dict[str, KeyValue] = {}
+        self.buckets: dict[bytes | str, dict[str, None]] = {}
+        # The total size of each owner's unfinished jobs.
+        self.backlog_bytes = Counter[str]()
+        # The times at which the jobs in ``_TIMED`` become due, in ascending order.
+        self.due_times_ms: list[int] = []
+
+    def count(self, name: bytes) -> int:
+        return len(self.buckets.get(name, ()))
+
+    def candidates(self, names: Iterable[bytes | str]) -> Iterable[KeyValue]:
+        """Return the jobs in these buckets, the oldest first. If the buckets are large, return all jobs instead."""
+        buckets = [self.buckets.get(name, {}) for name in names]
+        if sum(map(len, buckets)) * SORT_DIVISOR >= len(self.entries):
+            return self.entries.values()
+        return sorted((self.entries[key] for bucket in buckets for key in bucket), key=attrgetter("create_revision"))
+
+    def oldest_in(self, name: bytes) -> JobRecord | None:
+        if name not in self.buckets:
+            return None
+        for entry in self.candidates([name]):
+            record = read_record(entry.value) if entry.key in self.buckets[name] else None
+            if record is not None:
+                return record
+        return None
+
+    def update(self, entry: KeyValue) -> None:
+        """Add or replace a job. An entry with a version of 0 deletes it."""
+        known = self.entries.get(entry.key)
+        if known is not None:
+            self._update_derived(known, is_added=False)
+        if entry.version:
+            self.entries[entry.key] = entry
+            self._update_derived(entry, is_added=True)
+        else:
+            self.entries.pop(entry.key, None)
+
+    def _update_derived(self, entry: KeyValue, *, is_added: bool) -> None:
+        """Add a job to its buckets, the due times and its owner's backlog, or remove it from them."""
+        tag = entry.value[:1]
+        names: tuple[bytes | str, ...] = (tag,)
+        record = read_record(entry.value) if _BUCKET_FIELDS.search(entry.value) else None
+        if record is not None:
+            if record.is_declined:
+                names = (_BLOCKED,) if record.is_blocked else (tag, _UNDECODABLE)
+            elif record.wakes_ms and tag == _QUEUED:
+                names = (_TIMED,)
+                self._update_due_times(record, is_added=is_added)
+            # A record is *hidden* from workers of earlier versions, so that they do not claim its job.
+            if record.is_hidden and not record.has_ended:
+                names += (_OF_FORMAT % record.format,)
+            if record.owner:
+                names += (record.owner,)
+                size_bytes = 0 if record.has_ended else backlog_bytes(record.backlog_class)
+                self.backlog_bytes[record.owner] += size_bytes if is_added else -size_bytes
+                if not self.backlog_bytes[record.owner]:
+                    del self.backlog_bytes[record.owner]
+
+        for name in names:
+            if is_added:
+                self.buckets.setdefault(name, {})[entry.key] = None
+            else:
+                del self.buckets[name][entry.key]
+                if not self.buckets[name]:
+                    del self.buckets[name]
+
+    def _update_due_times(self, record: JobRecord, *, is_added: bool) -> None:
+        # A job cannot be due before it was created, even if its requested start time is earlier.
+        due_ms = max(record.wakes_ms, record.created_ms)
+        position = bisect_right(self.due_times_ms, due_ms)
+        if is_added:
+            self.due_times_ms.insert(position, due_ms)
+        else:
+            del self.due_times_ms[position - 1]
+
+
+class JobIndex:
+    """Answers queries about the jobs of one function by state, owner, time and id.
+
+    The Raft store has no secondary indexes, since each would add writes to every job. Instead, the first query copies
+    all job records into memory, and a watch keeps the copy current. The copy is dropped after ``IDLE_S`` without a
+    query.
+    """
+
     def __init__(self, store: JobStore) -> None:
         self._store = store
-        # This maps each job's key in the Raft store to its entry. The oldest job comes first.
-        self._jobs: dict[str, KeyValue] = {}
-        # A bucket is a set of job keys. There are buckets per state, per owner, and for special cases like ``_TIMED``.
-        self._buckets: dict[bytes | str, dict[str, None]] = {}
-        # This is the total size of each owner's unfinished jobs.
-        self._backlog_bytes = Counter[str]()
-        # These are the times at which the delayed jobs in ``_TIMED`` become due, in ascending order.
-        self._due_times: list[int] = []
-        # The index reflects all changes up to this store revision. The value is -1 until the index is loaded.
-        self._revision = -1
+        self._table = _JobTable()
+        # The table reflects all changes up to this store revision.
+        self._revision = _NOT_LOADED
         self._changed = asyncio.Event()
-        self._is_used = False
+        self._was_queried = False
         self._sync_task: asyncio.Task[None] | None = None
 
     async def counts(self) -> JobCounts:
         # This call updates ``store.backlog``, from which the size of the queue is read below.
         await self._store.count_free_bytes()
         workers = await self._refresh()
-        counts = {state.value: len(self._buckets.get(tag, ())) for state, tag in TAG_BY_STATE.items()}
+        counts = {state.value: self._table.count(tag) for state, tag in TAG_BY_STATE.items()}
         # If the function has no worker, jobs that are stored as running count as queued.
         if self._store.no_worker_reason:
             counts["queued"] += counts["running"]
             counts["running"] = 0
-        due_count = bisect_right(self._due_times, self._store.runtime.wall_ms())
-        counts["queued"] += len(self._due_times)
-        counts["delayed"] = len(self._due_times) - due_count
-        counts["blocked"] = len(self._buckets.get(_BLOCKED, ()))
+        due_count = bisect_right(self._table.due_times_ms, self._store.runtime.wall_ms())
+        counts["queued"] += len(self._table.due_times_ms)
+        counts["delayed"] = len(self._table.due_times_ms) - due_count
+        counts["blocked"] = self._table.count(_BLOCKED)
         obstacle, stuck = self._obstacle(counts)
         return JobCounts(
             function=self._store.function,
@@ -120,22 +195,13 @@ class JobIndex:
         """Return since when the oldest job that is due has been waiting, or 0 if there is none."""
         # A delayed job has been waiting since it became due, and any other job since it was created.
         waiting_since_ms = []
-        if self._due_times and self._due_times[0] <= self._store.runtime.wall_ms():
-            waiting_since_ms.append(self._due_times[0])
+        if self._table.due_times_ms and self._table.due_times_ms[0] <= self._store.runtime.wall_ms():
+            waiting_since_ms.append(self._table.due_times_ms[0])
         for name in self._buckets_of(JobState.QUEUED):
-            oldest = None if name == _TIMED else self._oldest_in(name)
+            oldest = None if name == _TIMED else self._table.oldest_in(name)
             if oldest is not None:
                 waiting_since_ms.append(oldest.created_ms)
         return min(waiting_since_ms, default=0)
-
-    def _oldest_in(self, name: bytes) -> JobRecord | None:
-        if name not in self._buckets:
-            return None
-        for entry in self._candidates([name]):
-            record = read_record(entry.value) if entry.key in self._buckets[name] else None
-            if record is not None:
-                return record
-        return None
 
     def _obstacle(self, counts: dict[str, int]) -> tuple[str, int]:
         """Return the main reason why jobs are stuck, and the number of stuck jobs."""
@@ -148,13 +214,13 @@ class JobIndex:
             return store.stall_reason, due + counts["blocked"]
 
         later_formats = range(store.worker_format + 1, JOB_FORMAT + 1)
-        too_new = sum(len(self._buckets.get(_OF_FORMAT % number, ())) for number in later_formats)
+        too_new = sum(self._table.count(_OF_FORMAT % number) for number in later_formats)
         if too_new:
             return NEEDS_LATER_WORKER, too_new
 
         # A job is *declined* if the last worker that claimed it could not run it.
-        declined = [*self._buckets.get(_BLOCKED, ()), *self._buckets.get(_UNDECODABLE, ())]
-        record = read_record(self._jobs[declined[0]].value) if declined else None
+        declined = [*self._table.buckets.get(_BLOCKED, ()), *self._table.buckets.get(_UNDECODABLE, ())]
+        record = read_record(self._table.entries[declined[0]].value) if declined else None
         if record is None:
             return "", 0
         example_id = declined[0].removeprefix(store.keys.status)
@@ -181,10 +247,10 @@ class JobIndex:
         # after its tag, and the jobs in ``_TIMED`` and ``_BLOCKED`` have the tag of queued jobs.
         possible_tags = tuple(name if name in TAG_BY_STATE.values() else _QUEUED for name in state_buckets)
         key_prefix = self._store.keys.status + wanted.id_prefix
-        possible_keys = self._buckets.get(wanted.owner, {}) if wanted.owner else self._jobs
+        possible_keys = self._table.buckets.get(wanted.owner, {}) if wanted.owner else self._table.entries
 
         # Search the owner's jobs, or else those in the wanted states. Copy them, since the loop below has an ``await``.
-        candidates = list(self._candidates([wanted.owner] if wanted.owner else state_buckets))
+        candidates = list(self._table.candidates([wanted.owner] if wanted.owner else state_buckets))
         found: list[KeyValue] = []
         for number, entry in enumerate(reversed(candidates), start=1):
             if not number % BATCH:
@@ -216,9 +282,9 @@ class JobIndex:
         store = self._store
         free_bytes = await store.count_free_bytes()
         await self._refresh()
-        is_new = f"{store.keys.status}{job_id or ''}" not in self._jobs
+        is_new = f"{store.keys.status}{job_id or ''}" not in self._table.entries
         # A queue without any free bytes is full for everyone, which the spawn reports with an error of its own.
-        if is_new and 0 < free_bytes < self._backlog_bytes[owner]:
+        if is_new and 0 < free_bytes < self._table.backlog_bytes[owner]:
             raise BacklogFull(
                 f"{owner!r} has reached its quota in the job queue of {store.function}, so the job was not queued: "
                 "try again when some of its jobs have finished, or cancel some"
@@ -235,13 +301,6 @@ class JobIndex:
             return [_TIMED, _QUEUED, _RUNNING] if self._store.no_worker_reason else [_TIMED, _QUEUED]
         return [TAG_BY_STATE[state]]
 
-    def _candidates(self, names: Iterable[bytes | str]) -> Iterable[KeyValue]:
-        """Return the jobs in these buckets, the oldest first. If the buckets are large, return all jobs instead."""
-        buckets = [self._buckets.get(name, {}) for name in names]
-        if sum(map(len, buckets)) * SORT_DIVISOR >= len(self._jobs):
-            return self._jobs.values()
-        return sorted((self._jobs[key] for bucket in buckets for key in bucket), key=attrgetter("create_revision"))
-
     # -- keeping the copy current --------------------------------------------------------------------------------------
 
     async def _refresh(self) -> int:
@@ -250,7 +309,7 @@ class JobIndex:
         The number is always read from the Raft store. So this raises an error if the store is unavailable, or if this
         node has lost permission to read the jobs.
         """
-        self._is_used = True
+        self._was_queried = True
         needed_revision = self._store.latest_revision
         while True:
             workers = await self._store.count_workers()
@@ -263,15 +322,16 @@ class JobIndex:
                         self._changed.clear()
                         await self._changed.wait()
             # After a timeout, an index that lags is good enough, but one that is still loading is not.
-            if self._revision >= 0:
+            if self._revision > _NOT_LOADED:
                 return workers
 
     async def _sync_while_used(self) -> None:
+        """Keep the table current, and drop it after a whole period of ``IDLE_S`` without a query."""
         store = self._store
         watch = asyncio.ensure_future(watch_forever(store.strong, store.keys.status, self._load, self._apply))
         try:
-            while self._is_used and not watch.done():
-                self._is_used = False
+            while self._was_queried and not watch.done():
+                self._was_queried = False
                 await asyncio.wait([watch], timeout=IDLE_S)
             if watch.done():
                 # Ignore the watch's error. If the problem persists, the next query raises it.
@@ -283,11 +343,8 @@ class JobIndex:
             await cancel_and_wait([watch])
 
     def _clear(self) -> None:
-        self._jobs = {}
-        self._buckets = {}
-        self._backlog_bytes = Counter()
-        self._due_times = []
-        self._revision = -1
+        self._table = _JobTable()
+        self._revision = _NOT_LOADED
 
     async def _load(self) -> None:
         entries, revision = await self._store.strong.items(self._store.keys.status, self._store.timeout_s)
@@ -295,70 +352,18 @@ class JobIndex:
         self._clear()
         for batch in slices(entries, BATCH):
             for entry in batch:
-                self._update(entry)
+                self._table.update(entry)
             await asyncio.sleep(0)
         self._revision = revision
         self._changed.set()
 
     def _apply(self, changes: Sequence[KeyValue]) -> None:
         for entry in changes:
-            known = self._jobs.get(entry.key)
+            known = self._table.entries.get(entry.key)
             if known is None or known.mod_revision < entry.mod_revision:
-                self._update(entry)
+                self._table.update(entry)
         self._revision = max(self._revision, changes[-1].mod_revision)
         self._changed.set()
-
-    def _update(self, entry: KeyValue) -> None:
-        known = self._jobs.get(entry.key)
-        if known is not None:
-            for bucket in self._update_totals_and_classify(known, -1):
-                del self._buckets[bucket][entry.key]
-                if not self._buckets[bucket]:
-                    del self._buckets[bucket]
-        # A version of 0 means that the key was deleted.
-        if not entry.version:
-            self._jobs.pop(entry.key, None)
-            return
-        self._jobs[entry.key] = entry
-        for bucket in self._update_totals_and_classify(entry, +1):
-            self._buckets.setdefault(bucket, {})[entry.key] = None
-
-    def _update_totals_and_classify(self, entry: KeyValue, sign: int) -> tuple[bytes | str, ...]:
-        """Update ``_backlog_bytes`` and ``_due_times`` for a job, and return the names of the job's buckets.
-
-        ``sign`` is +1 when the job is added to the index, and -1 when it is removed. One method does both tasks, so
-        that the record is decoded only once.
-        """
-        tag = entry.value[:1]
-        buckets: tuple[bytes | str, ...] = (tag,)
-        record = read_record(entry.value) if _BUCKET_FIELDS.search(entry.value) else None
-        if record is None:
-            return buckets
-
-        if record.is_declined:
-            buckets = (_BLOCKED,) if record.is_blocked else (*buckets, _UNDECODABLE)
-        elif record.wakes_ms and tag == _QUEUED:
-            buckets = (_TIMED,)
-            # A job cannot be due before it was created, even if its requested start time is earlier.
-            due_ms = max(record.wakes_ms, record.created_ms)
-            position = bisect_right(self._due_times, due_ms)
-            if sign > 0:
-                self._due_times.insert(position, due_ms)
-            else:
-                del self._due_times[position - 1]
-        # A record is *hidden* from workers of earlier versions, so that they do not claim its job.
-        needs_recent_worker = record.is_hidden and not record.has_ended
-        if needs_recent_worker:
-            buckets += (_OF_FORMAT % record.format,)
-
-        if not record.owner:
-            return buckets
-        if not record.has_ended:
-            # A record has only the job's size class, which ``backlog_bytes`` converts to bytes.
-            self._backlog_bytes[record.owner] += sign * backlog_bytes(record.backlog_class)
-            if not self._backlog_bytes[record.owner]:
-                del self._backlog_bytes[record.owner]
-        return *buckets, record.owner
 
 
 class IndexedJobStore(JobStore):

@@ -15,12 +15,11 @@ has no recorded outcome, so it runs, and parks until its result is stored.
 After a deploy, the code may no longer do what the history says. ``_wait_or_skip`` then relaxes the replay in stages.
 If that does not help, ``_handle_divergence`` *blocks* the job, which then waits for other code or for an operator.
 
-Three more terms are used throughout:
+Two more terms are used throughout:
 
 - A *position* in the history is ``(turn, time in microseconds)``. ``Driver`` explains turns.
 - A *wakeup* is an expired timer or a finished thread. An *exact* replay fires wakeups in their recorded order, and an
   *approximate* one by their due times (see ``timing/clock.py``).
-- A job gives up its concurrency *slot* when none of its parts can run.
 
 The scope's ``ScopeHistory`` identifies each try of an operation by ``try_id``: its name and the number of earlier
 tries. Besides the queue of ``events``, it has these collections:
@@ -59,9 +58,15 @@ from zmesh.functions.jobs.replay.history import (
 from zmesh.functions.jobs.replay.journal import BATCH_BYTES, BATCH_OPERATIONS, Write
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
 from zmesh.functions.jobs.replay.running.lifecycle import AttemptState
-from zmesh.functions.jobs.replay.timing.clock import SETTLE_TICKS, SLEEP, Wakeup
+from zmesh.functions.jobs.replay.timing.clock import SETTLE_TICKS
+from zmesh.functions.jobs.replay.timing.selection import (
+    TIMER_SLACK_US,
+    expected_wait_s,
+    find_simultaneous,
+    take_next_of_series,
+)
 from zmesh.functions.jobs.replay.timing.tasks import TaskTree
-from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, WakeupGroup
+from zmesh.functions.jobs.replay.timing.wakeups import WakeupGroup
 
 # A replayed job gets this much extra time to reach its next operation, compared with the original run.
 PATIENCE_S: Final = 3.0
@@ -69,9 +74,6 @@ PATIENCE_S: Final = 3.0
 IDLE_CHECK_S: Final = 0.05
 # A replay expects the job's code to take as long between two operations as in the original run, up to this limit.
 MAX_GAP_S: Final = 300.0
-# Recorded times are imprecise. So when a replay advances to a recorded time, it also fires the timers that are due up
-# to this much later.
-TIMER_SLACK_US: Final = 100_000
 # A replay fires at most this many timers in a row. Otherwise, a job that polls in a loop could fire timers forever.
 MAX_TIMERS: Final = 1000
 # A replay sleeps briefly after this many events. Otherwise, the simulator would report a busy loop.
@@ -96,6 +98,11 @@ class Driver:
     If the code does not start the operations that its history lists, the code has *diverged*.
 
     The driver runs in a single task, which exists only while there is something to deliver.
+
+    The job keeps its concurrency slot while the slot's count of *runnable* parts is above zero. The driver's task
+    counts as one, except while it waits for the code. An open scope counts as one for each thing that it awaits, but
+    at least as one, and each parked operation subtracts one. So a scope that gathers A and B counts 2, then 0 once
+    both have parked, and 1 when A is resumed.
     """
 
     def __init__(self, attempt: AttemptContext, recorder: Recorder, tasks: TaskTree) -> None:
@@ -341,7 +348,10 @@ class Driver:
         is_cancel_pending = self._lifecycle.state is AttemptState.CANCEL_PENDING
         has_new_operations = bool(self.running or self.finished)
         if is_cancel_pending and (has_new_operations or not self.unreplayed()):
-            await self._deliver_pending_cancel()
+            if self._is_step_scope:
+                await self._wait_for_pending_cancel()
+            else:
+                await self._deliver_pending_cancel()
             return True
         has_started = self._start_postponed() if self._postponed else False
         if has_started:
@@ -354,31 +364,8 @@ class Driver:
         is_stalled = bool(self._postponed or self._matched) and not self.running
         if not is_stalled or self._clock.is_closed:
             return False
-        # Operations are waiting, but nothing is running that could release them. Unless the job's code makes progress
-        # soon, it has diverged from its history. ``seconds_until(0)`` is the length of its longest pending sleep.
-        has_progressed = await self._wait_for_code(self._clock.seconds_until(0))
-        if not has_progressed:
-            await self._handle_divergence()
+        await self._handle_stall()
         return True
-
-    async def _let_code_react(self, *, again: bool = False) -> None:
-        """Yield to the event loop several times, so that the job's code can react to the delivered outcomes.
-
-        The number of iterations is fixed, because asyncio does not report when the loop is idle. If the code has
-        already had its time since the last delivery, this does nothing, unless ``again`` is true.
-        """
-        if again or not self._has_code_reacted:
-            self._has_code_reacted = True
-            for _ in range(SETTLE_TICKS):
-                await asyncio.sleep(0)
-
-    async def _let_code_react_if_racing(self) -> None:
-        """Let the code react if an outcome could race with another operation or, in a replay, with any activity.
-
-        The job's path may depend on which of the two it sees first, so it must react to one before it gets the other.
-        """
-        if len(self._awaited) > 1 or (self._clock.is_replaying and not self._tasks.is_sequential):
-            await self._let_code_react()
 
     def _deliver(self, operation: JobOperation) -> None:
         """Resume a parked operation with its outcome, which is either replayed or new."""
@@ -405,71 +392,6 @@ class Driver:
         else:
             self._journal.legacy.consume(entry)
 
-    async def _record_turn(self) -> None:
-        """Store the outcomes of the finished operations, and deliver those outcomes to the job's code."""
-        turn = self._recorder.next_turn()
-        outcomes: dict[JobOperation, Entry] = {}
-        writes: list[Write] = []
-        size = 0
-
-        # Outcomes are normally stored before the job's code sees them. They may be stored in the background instead if
-        # a crash would lose nothing: each operation ran alone, and gives the same outcome again, as a sleep does.
-        may_store_later = True
-        # An operation can add two writes: its entry and, for a question, the deletion of the answer.
-        while self.finished and len(writes) < BATCH_OPERATIONS - 1:
-            operation, entry = self.finished[0]
-            size += len(entry.data)
-            if outcomes and size > BATCH_BYTES:
-                break
-            self.finished.popleft()
-            is_result = entry.outcome is EntryOutcome.RESULT
-            # A result is worth storing even if the code no longer awaits it, because the step's next try can use it.
-            is_reusable = is_result and not self._attempt.claim.is_cancelled
-            if is_reusable or not operation.future.cancelled():
-                operation.entry = outcomes[operation] = replace(entry, ended=(turn, self._clock.now()))
-                writes += [self._recorder.prepare_write(operation.entry), *operation.writes]
-                is_repeatable = is_result and operation.kind not in (OperationKind.STEP, OperationKind.INPUT)
-                may_store_later = may_store_later and is_repeatable and operation.is_alone
-
-        if may_store_later and not (self._journal.must_flush or self._attempt.is_replay_test):
-            self._journal.add(*writes)
-            self._journal.flush_soon()
-        else:
-            group = self._journal.add(*writes, is_outcome=True)
-            await self._journal.flush()
-            # The write is dropped if the job was cancelled meanwhile. Put the operations back in the queue, so that the
-            # job sees the cancellation before their outcomes.
-            if group.is_dropped:
-                self.finished.extendleft(reversed(outcomes.items()))
-                return
-            # Jobs that are suspected of crashing their worker run one at a time. If this is one, it has now made
-            # progress, so the next may run.
-            self._attempt.release_isolation()
-
-        if self._attempt.restart_for_test is not None and outcomes and not self._would_repeat_step(outcomes):
-            # A restart cancels all of the job's tasks, including the current one. So run the restart in a task that
-            # belongs to the worker.
-            await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart_for_test(), "job restart"))
-
-        # Deliver the turn. The wakeups that the code has seen until now still belong to the previous turn.
-        await self._slot.wait_until_held()
-        await self._clock.wait_for_delivery_turn()
-        self._recorder.note_wakeups()
-        self._recorder.turn = turn
-        for operation in outcomes:
-            self._deliver(operation)
-        await self._let_code_react_if_racing()
-
-    def _would_repeat_step(self, recorded: dict[JobOperation, Entry]) -> bool:
-        """Whether restarting the job now would repeat a running step that has recorded no operations of its own."""
-        for operation in self._lifecycle.tracked():
-            if not isinstance(operation, JobOperation) or operation in recorded:
-                continue
-            is_running_step = operation.kind is OperationKind.STEP and operation.has_started
-            if is_running_step and not self._journal.entries_of(operation.scope_id):
-                return True
-        return False
-
     def _start_postponed(self) -> bool:
         """Start the operations that no longer have to wait for the replay. Returns whether there were any."""
         if self._history.required:
@@ -485,172 +407,29 @@ class Driver:
             self._unnamed.pop(operation, None)
             self._unpark(operation)
 
-    # -- replaying -----------------------------------------------------------------------------------------------------
+    # -- giving the job's code time ------------------------------------------------------------------------------------
 
-    async def _deliver_unordered(self) -> None:
-        await self._let_code_react_if_racing()
-        await self._slot.wait_until_held()
-        _, _, operation = heappop(self._unordered)
-        self._deliver(operation)
-        await self._let_code_react_if_racing()
+    async def _let_code_react(self, *, again: bool = False) -> None:
+        """Yield to the event loop several times, so that the job's code can react to the delivered outcomes.
 
-    async def _replay_event(self, event: ReplayEvent) -> None:
-        """Try to replay the next event of the job's history.
+        The number of iterations is fixed, because asyncio does not report when the loop is idle. If the code has
+        already had its time since the last delivery, this does nothing, unless ``again`` is true.
 
-        On success, the event leaves the queue. Otherwise it stays at the front, and ``_advance`` tries it again.
+        Say that the code races A against B, and A won. A's outcome needs several iterations to pass through its task
+        and ``asyncio.wait``. If B were delivered before that, the code would see both as done.
         """
-        events = self._history.events
-        turn, time_us = event.position
-        if event.action is Action.RESTART:
+        if again or not self._has_code_reacted:
+            self._has_code_reacted = True
+            for _ in range(SETTLE_TICKS):
+                await asyncio.sleep(0)
+
+    async def _let_code_react_if_racing(self) -> None:
+        """Let the code react if an outcome could race with another operation or, in a replay, with any activity.
+
+        The job's path may depend on which of the two it sees first, so it must react to one before it gets the other.
+        """
+        if len(self._awaited) > 1 or (self._clock.is_replaying and not self._tasks.is_sequential):
             await self._let_code_react()
-            self._clock.restart_timers_at(time_us)
-        elif event.action is Action.CANCEL:
-            await self._let_code_react()
-            await self._fire_timers(time_us)
-            await self._cancel()
-        elif event.wakeups is not None:
-            is_replayed = await self._replay_wakeups(event.wakeups)
-            if not is_replayed:
-                return
-        else:
-            # The event concerns an operation: its start, its abandonment or its outcome.
-            may_continue = await self._wait_until_reproduced(event)
-            if not may_continue:
-                return
-            if event.action is Action.DELIVER:
-                # This removes all events of the turn from the queue.
-                await self._replay_turn(event)
-                return
-
-        # ``end_replay`` may have emptied the queue in the meantime.
-        if events and events[0] is event:
-            events.popleft()
-            self._event_deadline = None
-            self._recorder.turn = max(self._recorder.turn, turn)
-            self._clock.move_to(time_us)
-
-    async def _replay_turn(self, first: ReplayEvent) -> None:
-        """Deliver the recorded outcomes that belong to the same turn as ``first``, in one iteration of the loop."""
-        turn, first_us = first.position
-        events = self._history.events
-        # Storing the turn gave the other tasks time to reach their next waits, so they must get that time now.
-        await self._let_code_react_if_racing()
-        await self._fire_timers(first_us)
-        await self._slot.wait_until_held()
-
-        self._recorder.turn = turn
-        while events:
-            event_turn, time_us = events[0].position
-            if events[0].action is not Action.DELIVER or event_turn != turn:
-                break
-            entry = events.popleft().entry
-            self._clock.move_to(time_us)
-            self._history.ordered.discard(entry.try_id)
-            operation = self._matched.get(entry.key)
-            if operation is not None:
-                self._deliver(operation)
-        await self._let_code_react_if_racing()
-
-    async def _wait_until_reproduced(self, event: ReplayEvent) -> bool:
-        """Wait for the job's code to do what ``event`` recorded: start an operation, or stop awaiting one.
-
-        Returns True if the replay can move on to the next event, or False if the caller must try again.
-        """
-        _, time_us = event.position
-        must_begin = event.action is Action.AWAIT_BEGIN and event.entry.try_id not in self._begun
-        must_abandon = event.action is Action.AWAIT_ABANDON and event.entry.key in self._matched
-        if not (must_begin or must_abandon):
-            return True
-
-        # The code may need a timer to get there. Fire the due timers one at a time, until the code does something.
-        for _ in range(MAX_TIMERS):
-            if not self._has_code_reacted:
-                self._activity.clear()
-                for _tick in range(SETTLE_TICKS):
-                    await asyncio.sleep(0)
-                    if self._activity.is_set():
-                        return False
-                self._has_code_reacted = True
-            has_fired = self._clock.fire_next(time_us + TIMER_SLACK_US)
-            if not has_fired:
-                return await self._wait_or_skip(event)
-            self._has_code_reacted = False
-
-        # The code keeps setting timers, as a polling loop does. Jump to the event's time instead of firing them all.
-        self._clock.move_to(time_us)
-        return await self._wait_or_skip(event)
-
-    async def _wait_or_skip(self, event: ReplayEvent) -> bool:
-        """Handle a recorded event that the job's code has not repeated yet.
-
-        This first waits for the code. It then looks for a waiting operation that resembles the recorded one, such as a
-        sleep of another duration. If there is none, the event is skipped, or the code has diverged.
-
-        Returns True to skip the event. False means that something has changed, and the driver must look again.
-        """
-        # Waiting is pointless while all of the job's tasks are idle, so try an approximate match first.
-        if self._unnamed and self._tasks.is_idle and self._match_approximately(event.entry):
-            return False
-
-        # After one event has been skipped, the following ones are skipped without another wait.
-        is_skipping = self._diverged_at != NEVER and bool(self._matched)
-        if not is_skipping:
-            _, time_us = event.position
-            has_progressed = await self._wait_for_code(self._expected_wait_s(time_us))
-            if has_progressed:
-                return False
-
-        has_relaxed = self._relax_replay(event.entry)
-        if has_relaxed:
-            return False
-
-        self._diverged_at = min(self._diverged_at, event.position)
-        if not self._matched:
-            await self._handle_divergence()
-            return False
-        # The job's code already awaits an operation from later in its history. So a deploy has probably removed or
-        # moved the operation of ``event``. Skip the event, but keep its outcome in case the code asks for it later.
-        self._make_unordered(event.entry)
-        return True
-
-    def _relax_replay(self, expected: Entry) -> bool:
-        """Make the smallest concession that may let a stalled replay continue. Returns False if there is none."""
-        # First, accept a waiting operation that resembles the expected one.
-        has_matched = self._match_any_sleep(expected) or self._match_approximately(expected)
-        if has_matched:
-            return True
-
-        # Next, stop enforcing the recorded order of timers.
-        has_freed_wakeups = self._clock.switch_to_approximate()
-        if has_freed_wakeups:
-            self._has_code_reacted = False
-            return True
-
-        # Finally, if no operation has a recorded outcome yet, accept a match with any recorded call.
-        if self._matched:
-            return False
-        return self._match_approximately(entry=None)
-
-    def _expected_wait_s(self, time_us: int) -> float:
-        """Return how many seconds to wait for the job's code to reach the time ``time_us`` in its history.
-
-        During a replay, the driver fires the job's timers. If the code waits only for such timers, it cannot advance by
-        itself, so the result is 0.
-        """
-        clock = self._clock
-        waits_only_for_wakeups = clock.is_exact and clock.has_pending and self._tasks.is_idle
-        if waits_only_for_wakeups:
-            # A thread that is still running, and a sleep that races with nothing, both end without the driver.
-            all_need_driver = all(wakeup.can_fire and not wakeup.is_alone for wakeup in clock.pending())
-            if all_need_driver:
-                return 0.0
-        return clock.seconds_until(time_us)
-
-    async def _fire_timers(self, until_us: int) -> None:
-        for _ in range(MAX_TIMERS):
-            if not self._clock.fire_next(until_us):
-                return
-            await self._let_code_react(again=True)
 
     async def _wait_for_code(self, expected_s: float) -> bool:
         """Wait for the job's code to make progress. Returns False if the wait times out."""
@@ -705,21 +484,171 @@ class Driver:
             if self._tasks.is_idle:
                 self._activity.set()
 
-    def _match_any_sleep(self, entry: Entry) -> bool:
-        """Match the recorded sleep ``entry`` with a sleep that the job is awaiting. Returns True on a match.
+    # -- recording -----------------------------------------------------------------------------------------------------
 
-        The durations need not be equal, so a replay can continue after a deploy has changed the length of a sleep.
-        """
-        is_finished_sleep = entry.step.kind == OperationKind.SLEEP and entry.outcome is EntryOutcome.RESULT
-        if not is_finished_sleep or entry.try_id in self._begun:
-            return False
-        for operation in self._postponed:
-            if operation.kind is OperationKind.SLEEP and operation.opened is None and operation.identity.name.text:
-                del self._postponed[operation]
-                self._begun.add(entry.try_id)
-                self._expect_outcome(operation, entry)
+    async def _record_turn(self) -> None:
+        """Store the outcomes of the finished operations, and deliver those outcomes to the job's code."""
+        turn = self._recorder.next_turn()
+        outcomes: dict[JobOperation, Entry] = {}
+        writes: list[Write] = []
+        size = 0
+
+        # Outcomes are normally stored before the job's code sees them. They may be stored in the background instead if
+        # a crash would lose nothing: each operation ran alone, and gives the same outcome again, as a sleep does.
+        may_store_later = True
+        # An operation can add two writes: its entry and, for a question, the deletion of the answer.
+        while self.finished and len(writes) < BATCH_OPERATIONS - 1:
+            operation, entry = self.finished[0]
+            size += len(entry.data)
+            if outcomes and size > BATCH_BYTES:
+                break
+            self.finished.popleft()
+            is_result = entry.outcome is EntryOutcome.RESULT
+            # A result is worth storing even if the code no longer awaits it, because the step's next try can use it.
+            is_reusable = is_result and not self._attempt.claim.is_cancelled
+            if is_reusable or not operation.future.cancelled():
+                operation.entry = replace(entry, ended=(turn, self._clock.now()))
+                outcomes[operation] = operation.entry
+                writes += [self._recorder.prepare_write(operation.entry), *operation.writes]
+                is_repeatable = is_result and operation.kind not in (OperationKind.STEP, OperationKind.INPUT)
+                may_store_later = may_store_later and is_repeatable and operation.is_alone
+
+        if may_store_later and not (self._journal.must_flush or self._attempt.is_replay_test):
+            self._journal.add(*writes)
+            self._journal.flush_soon()
+        else:
+            group = self._journal.add(*writes, is_outcome=True)
+            await self._journal.flush()
+            # The write is dropped if the job was cancelled meanwhile. Put the operations back in the queue, so that the
+            # job sees the cancellation before their outcomes.
+            if group.is_dropped:
+                self.finished.extendleft(reversed(outcomes.items()))
+                return
+            # Jobs that are suspected of crashing their worker run one at a time. If this is one, it has now made
+            # progress, so the next may run.
+            self._attempt.release_isolation()
+
+        if self._attempt.restart_for_test is not None and outcomes and not self._would_repeat_step(outcomes):
+            # A restart cancels all of the job's tasks, including the current one. So run the restart in a task that
+            # belongs to the worker.
+            await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart_for_test(), "job restart"))
+
+        # Deliver the turn. The wakeups that the code has seen until now still belong to the previous turn.
+        await self._slot.wait_until_held()
+        await self._clock.wait_for_delivery_turn()
+        self._recorder.note_wakeups()
+        self._recorder.turn = turn
+        for operation in outcomes:
+            self._deliver(operation)
+        await self._let_code_react_if_racing()
+
+    def _would_repeat_step(self, recorded: dict[JobOperation, Entry]) -> bool:
+        """Whether restarting the job now would repeat a running step that has recorded no operations of its own."""
+        for operation in self._lifecycle.tracked():
+            if not isinstance(operation, JobOperation) or operation in recorded:
+                continue
+            is_running_step = operation.kind is OperationKind.STEP and operation.has_started
+            if is_running_step and not self._journal.entries_of(operation.scope_id):
                 return True
         return False
+
+    # -- replaying -----------------------------------------------------------------------------------------------------
+
+    async def _deliver_unordered(self) -> None:
+        await self._let_code_react_if_racing()
+        await self._slot.wait_until_held()
+        _, _, operation = heappop(self._unordered)
+        self._deliver(operation)
+        await self._let_code_react_if_racing()
+
+    async def _replay_event(self, event: ReplayEvent) -> None:
+        """Try to replay the next event of the job's history.
+
+        On success, the event leaves the queue. Otherwise it stays at the front, and ``_advance`` tries it again.
+        """
+        events = self._history.events
+        turn, time_us = event.position
+        is_done = True
+        if event.action is Action.RESTART:
+            await self._let_code_react()
+            self._clock.restart_timers_at(time_us)
+        elif event.action is Action.CANCEL:
+            await self._let_code_react()
+            await self._fire_timers(time_us)
+            await self._cancel()
+        elif event.wakeups is not None:
+            is_done = await self._replay_wakeups(event.wakeups)
+        elif event.action is Action.DELIVER:
+            # This removes all events of the turn from the queue.
+            await self._replay_turn(event)
+            return
+        else:
+            # The code must start an operation, or stop awaiting one. If it already has, the event is done.
+            must_begin = event.action is Action.AWAIT_BEGIN and event.entry.try_id not in self._begun
+            must_abandon = event.action is Action.AWAIT_ABANDON and event.entry.key in self._matched
+            if must_begin or must_abandon:
+                has_code_acted = await self._fire_timers_until_code_acts(time_us)
+                if has_code_acted:
+                    return
+                is_done = await self._wait_or_skip(event)
+
+        # ``end_replay`` may have emptied the queue in the meantime.
+        if is_done and events and events[0] is event:
+            events.popleft()
+            self._event_deadline = None
+            self._recorder.turn = max(self._recorder.turn, turn)
+            self._clock.move_to(time_us)
+
+    async def _replay_turn(self, first: ReplayEvent) -> None:
+        """Deliver the recorded outcomes that belong to the same turn as ``first``, in one iteration of the loop."""
+        turn, first_us = first.position
+        events = self._history.events
+        # Storing the turn gave the other tasks time to reach their next waits, so they must get that time now.
+        await self._let_code_react_if_racing()
+        await self._fire_timers(first_us)
+        await self._slot.wait_until_held()
+
+        self._recorder.turn = turn
+        while events:
+            event_turn, time_us = events[0].position
+            if events[0].action is not Action.DELIVER or event_turn != turn:
+                break
+            entry = events.popleft().entry
+            self._clock.move_to(time_us)
+            self._history.ordered.discard(entry.try_id)
+            operation = self._matched.get(entry.key)
+            if operation is not None:
+                self._deliver(operation)
+        await self._let_code_react_if_racing()
+
+    async def _fire_timers_until_code_acts(self, time_us: int) -> bool:
+        """Fire the timers that are due by ``time_us``, one at a time. Returns True as soon as the code does something.
+
+        For example, code that calls ``asyncio.sleep(5)`` before a step reaches that step only once the timer is fired.
+        """
+        for _ in range(MAX_TIMERS):
+            # Let the code react, as ``_let_code_react`` does, but stop at its first activity.
+            if not self._has_code_reacted:
+                self._activity.clear()
+                for _tick in range(SETTLE_TICKS):
+                    await asyncio.sleep(0)
+                    if self._activity.is_set():
+                        return True
+                self._has_code_reacted = True
+            has_fired = self._clock.fire_next(time_us + TIMER_SLACK_US)
+            if not has_fired:
+                return False
+            self._has_code_reacted = False
+
+        # The code keeps setting timers, as a polling loop does. Jump to the event's time instead of firing them all.
+        self._clock.move_to(time_us)
+        return False
+
+    async def _fire_timers(self, until_us: int) -> None:
+        for _ in range(MAX_TIMERS):
+            if not self._clock.fire_next(until_us):
+                return
+            await self._let_code_react(again=True)
 
     def _make_unordered(self, entry: Entry) -> None:
         """Let the code have a recorded outcome whenever it asks, instead of at the recorded position."""
@@ -743,7 +672,127 @@ class Driver:
         self._clock.end_replay()
         self._recorder.turn = max(self._recorder.turn, last_turn)
 
+    # -- replaying wakeups ---------------------------------------------------------------------------------------------
+
+    async def _replay_wakeups(self, group: WakeupGroup) -> bool:
+        """Try to replay ``group``, a recorded batch of expired timers and finished threads.
+
+        Returns True once the whole batch has been replayed. Until then, the caller must call this again.
+        """
+        clock = self._clock
+        await self._let_code_react()
+        if not clock.is_exact:
+            await self._fire_timers(group.time_us)
+            return True
+
+        if group.counts:
+            # The group summarizes a long series. Each call of this method fires one wakeup, until no counts are left.
+            wakeups = take_next_of_series(clock, self._tasks, group)
+        else:
+            wakeups = find_simultaneous(clock, self._tasks, group)
+        if wakeups is None:
+            await self._wait_for_missing_wakeups(group)
+            return False
+
+        await self._slot.wait_until_held()
+        for wakeup in wakeups:
+            clock.fire(wakeup)
+        self._event_deadline = None
+        is_complete = not group.counts
+        reached_us = group.time_us if is_complete else min(wakeups[0].due_us, group.time_us)
+        clock.move_to(reached_us)
+        await self._let_code_react(again=True)
+        return is_complete
+
+    async def _wait_for_missing_wakeups(self, group: WakeupGroup) -> None:
+        """Help the code to reach the timers and threads of ``group``. If it does not, give up their recorded order."""
+        has_fired = self._clock.fire_next(group.time_us)
+        if has_fired:
+            self._has_code_reacted = False
+            return
+        has_progressed = await self._wait_for_code(expected_wait_s(self._clock, self._tasks, group.time_us))
+        if not has_progressed:
+            self._clock.switch_to_approximate()
+            self._has_code_reacted = False
+
     # -- code that has diverged from its history -----------------------------------------------------------------------
+
+    async def _wait_or_skip(self, event: ReplayEvent) -> bool:
+        """Handle a recorded event that the job's code has not repeated yet.
+
+        Say that the history is a sleep of 5 s, step A, step B. After waiting in vain, the driver finds that a deploy:
+
+        - has made the sleep 9 s long. ``_relax_replay`` matches the two sleeps.
+        - has removed A. The code awaits B, which is in ``_matched``, so the event of A is skipped.
+        - has renamed A. The code awaits nothing that is recorded, so it has diverged.
+
+        Returns True to skip the event. False means that something has changed, and the driver must look again.
+        """
+        # Waiting is pointless while all of the job's tasks are idle, so try an approximate match first.
+        if self._unnamed and self._tasks.is_idle and self._match_approximately(event.entry):
+            return False
+
+        # After one event has been skipped, the following ones are skipped without another wait.
+        is_skipping = self._diverged_at != NEVER and bool(self._matched)
+        if not is_skipping:
+            _, time_us = event.position
+            has_progressed = await self._wait_for_code(expected_wait_s(self._clock, self._tasks, time_us))
+            if has_progressed:
+                return False
+
+        has_relaxed = self._relax_replay(event.entry)
+        if has_relaxed:
+            return False
+
+        self._diverged_at = min(self._diverged_at, event.position)
+        if not self._matched:
+            await self._handle_divergence()
+            return False
+        # The job's code already awaits an operation from later in its history. So a deploy has probably removed or
+        # moved the operation of ``event``. Skip the event, but keep its outcome in case the code asks for it later.
+        self._make_unordered(event.entry)
+        return True
+
+    def _relax_replay(self, expected: Entry) -> bool:
+        """Make the smallest concession that may let a stalled replay continue. Returns False if there is none."""
+        # First, accept a waiting operation that resembles the expected one.
+        has_matched = self._match_any_sleep(expected) or self._match_approximately(expected)
+        if has_matched:
+            return True
+
+        # Next, stop enforcing the recorded order of timers.
+        has_freed_wakeups = self._clock.switch_to_approximate()
+        if has_freed_wakeups:
+            self._has_code_reacted = False
+            return True
+
+        # Finally, if no operation has a recorded outcome yet, accept a match with any recorded call.
+        if self._matched:
+            return False
+        return self._match_approximately(entry=None)
+
+    def _match_any_sleep(self, entry: Entry) -> bool:
+        """Match the recorded sleep ``entry`` with a sleep that the job is awaiting. Returns True on a match.
+
+        The durations need not be equal, so a replay can continue after a deploy has changed the length of a sleep.
+        """
+        is_finished_sleep = entry.step.kind == OperationKind.SLEEP and entry.outcome is EntryOutcome.RESULT
+        if not is_finished_sleep or entry.try_id in self._begun:
+            return False
+        for operation in self._postponed:
+            if operation.kind is OperationKind.SLEEP and operation.opened is None and operation.identity.name.text:
+                del self._postponed[operation]
+                self._begun.add(entry.try_id)
+                self._expect_outcome(operation, entry)
+                return True
+        return False
+
+    async def _handle_stall(self) -> None:
+        """Handle waiting operations that nothing running can release. Unless the code acts soon, it has diverged."""
+        longest_pending_sleep_s = self._clock.seconds_until(0)
+        has_progressed = await self._wait_for_code(longest_pending_sleep_s)
+        if not has_progressed:
+            await self._handle_divergence()
 
     async def _handle_divergence(self) -> None:
         """Handle a job whose code no longer does what its history recorded.
@@ -793,89 +842,6 @@ class Driver:
             self._slot.add_runnable()
         self._lifecycle.block(reason)
 
-    # -- replaying wakeups ---------------------------------------------------------------------------------------------
-
-    async def _replay_wakeups(self, group: WakeupGroup) -> bool:
-        """Try to replay ``group``, a recorded batch of expired timers and finished threads.
-
-        Returns True once the whole batch has been replayed. Until then, the caller must call this again.
-        """
-        clock = self._clock
-        await self._let_code_react()
-        if not clock.is_exact:
-            await self._fire_timers(group.time_us)
-            return True
-
-        # An ordinary group is fired all at once. A group with ``counts`` summarizes a long series, and each call of
-        # this method fires one wakeup of that series.
-        wakeups = self._take_next_of_series(group) if group.counts else self._find_simultaneous(group)
-        if wakeups is None:
-            await self._wait_for_missing_wakeups(group)
-            return False
-
-        await self._slot.wait_until_held()
-        for wakeup in wakeups:
-            clock.fire(wakeup)
-        self._event_deadline = None
-        is_complete = not group.counts
-        reached_us = group.time_us if is_complete else min(wakeups[0].due_us, group.time_us)
-        clock.move_to(reached_us)
-        await self._let_code_react(again=True)
-        return is_complete
-
-    async def _wait_for_missing_wakeups(self, group: WakeupGroup) -> None:
-        """Help the code to reach the timers and threads of ``group``. If it does not, give up their recorded order."""
-        has_fired = self._clock.fire_next(group.time_us)
-        if has_fired:
-            self._has_code_reacted = False
-            return
-        has_progressed = await self._wait_for_code(self._expected_wait_s(group.time_us))
-        if not has_progressed:
-            self._clock.switch_to_approximate()
-            self._has_code_reacted = False
-
-    def _find_simultaneous(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """Find the job's pending timers and threads that correspond to the recorded ones in ``group``.
-
-        Returns None if any of them is not ready yet.
-        """
-        found: dict[Wakeup, None] = {}
-        for source, delay_us in group.together:
-            pending = [wakeup for wakeup in self._clock.pending_of(source) if wakeup not in found]
-            if not pending and self._tasks.has_passed(source):
-                continue
-            differences = {wakeup: abs(wakeup.delay_us - delay_us) for wakeup in pending if wakeup.can_fire}
-            if not differences:
-                return None
-            nearest = min(differences, key=differences.__getitem__)
-            # No timer has the recorded duration. If the job's code is still running, it may be about to set the right
-            # timer, for example in a nested ``asyncio.timeout``. So do not choose a timer yet.
-            if differences[nearest] > TIMER_SLACK_US and source.function != SLEEP and not self._tasks.is_idle:
-                return None
-            found[nearest] = None
-        return list(found)
-
-    def _take_next_of_series(self, group: WakeupGroup) -> list[Wakeup] | None:
-        """Choose the next timer or thread that should wake the job, and decrement its count in ``group.counts``.
-
-        For a long series of wakeups, the history stores only these counts, and not the order.
-
-        Returns a list of one wakeup, an empty list if the code has moved past the whole series, or None if the next
-        wakeup is not ready yet.
-        """
-        counts = group.counts
-        wakeup = self._clock.earliest_wakeup_of(counts, group.time_us + TIMER_SLACK_US)
-        if wakeup is None:
-            if not all(self._tasks.has_passed(source) and not self._clock.pending_of(source) for source in counts):
-                return None
-            counts.clear()
-            return []
-        source = wakeup.source if wakeup.source in counts else ANY_SOURCE
-        counts[source] -= 1
-        if not counts[source]:
-            del counts[source]
-        return [wakeup]
-
     # -- matching calls whose task or arguments differ from the history ------------------------------------------------
 
     async def _match_unnamed(self) -> None:
@@ -884,11 +850,11 @@ class Driver:
         This runs after the replay. Operations that still have no match are executed as new operations.
         """
         await self._let_code_react(again=True)
-        has_entries = any(self._calls.may_repeat(operation.identity) for operation in self._unnamed)
+        may_match = any(self._calls.may_repeat(operation.identity) for operation in self._unnamed)
         if self._unordered:
-            return
+            return  # The code has just asked for a recorded outcome, which ``_advance`` must deliver first.
         # A task that is still busy may yet make a call that matches better.
-        if has_entries and not self._tasks.is_idle:
+        if may_match and not self._tasks.is_idle:
             has_progressed = await self._wait_for_code(expected_s=0.0)
             if has_progressed:
                 return
@@ -912,24 +878,22 @@ class Driver:
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
-    async def _deliver_pending_cancel(self) -> None:
-        """Deliver a cancellation that had to wait for the end of the replay.
+    async def _wait_for_pending_cancel(self) -> None:
+        """In a step's scope, wait until the job's own driver has delivered the cancellation."""
+        self._resume_steps()
+        # The job's driver waits in ``_cancel`` until no step's driver is busy.
+        self._attempt.busy_replays -= 1
+        try:
+            await self._lifecycle.cancel_delivered.wait()
+        finally:
+            self._attempt.busy_replays += 1
+        await self._let_code_react(again=True)
 
-        Only the job's own ``Driver`` delivers the cancellation. The ``Driver`` of a step waits until that has happened.
-        """
-        if self._is_step_scope:
-            self._resume_steps()
-            # The job's driver waits in ``_cancel`` until no step's driver is busy.
-            self._attempt.busy_replays -= 1
-            try:
-                await self._lifecycle.cancel_delivered.wait()
-            finally:
-                self._attempt.busy_replays += 1
-            await self._let_code_react(again=True)
-            return
+    async def _deliver_pending_cancel(self) -> None:
+        """In the job's own scope, record and deliver a cancellation that had to wait for the end of the replay."""
         await self._let_code_react()
         if self._unordered:
-            return
+            return  # The code has just asked for a recorded outcome, which ``_advance`` must deliver first.
         if self._recorder.has_entries or self._awaited:
             self._recorder.note_marker(EntryOutcome.CANCELLED)
         await self._cancel()
