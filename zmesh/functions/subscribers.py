@@ -158,10 +158,10 @@ class SubscriberServer:
             self._has_gap = True
 
         # Skip messages that are not events. During a handover, also skip an event that the old process has already
-        # dealt with (``is_repeat``), or that ``set_aside`` now saves for the new process.
+        # dealt with (``take_repeat``), or that ``set_aside`` now saves for the new process.
         handover = self._handover
         topic = message.group
-        if topic is None or (handover is not None and (handover.is_repeat(message) or handover.set_aside(message))):
+        if topic is None or (handover is not None and (handover.take_repeat(message) or handover.set_aside(message))):
             return
 
         # The first event may arrive before the startup code of the subscriber's object has finished.
@@ -217,7 +217,7 @@ class SubscriberServer:
             except IndexError:
                 break
             topic = message.group
-            if topic is not None and not (handover and handover.is_repeat(message)):
+            if topic is not None and not (handover and handover.take_repeat(message)):
                 result = copy_context().run(self._function, **{self._parameter: self._argument(message, topic)})
         return result
 

@@ -350,6 +350,97 @@ def _call_function(function: Callable[..., Any], args: tuple[Any, ...], _: None)
     function(*args)
 
 
+# -- programs on hosts -------------------------------------------------------------------------------------------------
+
+
+@exported_from("zmesh.testing")
+class Process:
+    """One run of a program, from its start to its end. Subclass it to simulate a protocol.
+
+    The world calls these methods with inputs, and asks for ``next_deadline`` after each. The process sends messages and
+    reports observations through ``self.host``. All times are the host's monotonic clock.
+    """
+
+    def __init__(self, host: Host) -> None:
+        self.host = host
+        """The host through which the process sends messages, reports observations and reads the time."""
+
+    def start(self, now: float) -> None:
+        """Called once, when the process starts."""
+
+    def receive(self, now: float, sender: str, message: Any) -> None:
+        """Called with each message that arrives. ``sender`` is the identity of the sending host."""
+
+    def handle_timeout(self, now: float) -> None:
+        """Called when the time that ``next_deadline`` returned has come."""
+
+    def next_deadline(self) -> float | None:
+        """Return when ``handle_timeout`` must be called next, or None if no timer is pending."""
+        return None
+
+    def disconnected(self, now: float, peer: str) -> None:
+        """Called when a connection has closed. ``peer`` is the identity of the other host."""
+
+    def ended(self) -> None:
+        """Called when the process is killed or loses power. The process must do nothing afterwards."""
+
+    def bury(self) -> None:
+        """Internal. Called when the world is closed, for processes that were put into its ``graveyard``."""
+
+
+@exported_from("zmesh.testing")
+class Machine(Protocol):
+    """A sans-I/O state machine, which ``MachineProcess`` can run.
+
+    It gets the current time with each input, and returns *effects*: descriptions of actions, such as sending a message,
+    that the caller carries out in order.
+    """
+
+    def receive(self, now: float, sender: str, message: Any) -> Iterable[Any]:
+        """Handle a message, and return the effects."""
+
+    def handle_timeout(self, now: float) -> Iterable[Any]:
+        """Handle the timers that have expired, and return the effects."""
+
+    def next_deadline(self) -> float | None:
+        """Return when ``handle_timeout`` must be called next, or None if no timer is pending."""
+
+
+@exported_from("zmesh.testing")
+class MachineProcess(Process):
+    """Runs a ``Machine``. A subclass says in ``perform`` how each effect is carried out."""
+
+    def __init__(self, host: Host, machine: Machine) -> None:
+        super().__init__(host)
+        self.machine = machine
+        """The state machine that this process runs."""
+        self.next_deadline = machine.next_deadline  # type: ignore[method-assign]  # bound once: asked after every input
+        """Internal. The machine's own method."""
+
+    def perform(self, effect: Any) -> None:
+        """Carry out one effect. It is done when this returns."""
+        raise NotImplementedError
+
+    def perform_all(self, effects: Iterable[Any]) -> None:
+        """Carry out the effects of one input."""
+        for effect in effects:
+            self.perform(effect)
+
+    def start(self, now: float) -> None:
+        """Start the machine with its first timeout."""
+        self.perform_all(self.machine.handle_timeout(now))
+
+    def receive(self, now: float, sender: str, message: Any) -> None:
+        """Feed the machine a message."""
+        for effect in self.machine.receive(now, sender, message):
+            self.perform(effect)
+
+    def handle_timeout(self, now: float) -> None:
+        """Let the machine do what has fallen due."""
+        for effect in self.machine.handle_timeout(now):
+            self.perform(effect)
+
+
 # -- hosts -------------------------------------------------------------------------------------------------------------
 
 # This many inputs may wait for a paused process, much as sockets have a high-water mark.
@@ -479,7 +570,6 @@ class Host:
         # -- what survives a restart -----------------------------------------------------------------------------------
         self.clock = Clock()
         """The host's clocks."""
-        # The disk is created on first use.
         self._disk: Disk | None = None
 
         # -- what simulated zmesh nodes store here ---------------------------------------------------------------------
@@ -734,7 +824,6 @@ class Host:
 
 
 def deliver(host: Host, sender: str, message: Any) -> None:
-    """A message arrives."""
     if not host.is_open:
         host.hold(_deliver_now, sender, message)
         return
@@ -762,7 +851,6 @@ def _run_input(host: Host, function: Callable[..., Any], args: tuple[Any, ...]) 
 
 
 def disconnect(host: Host, peer: str, _: None) -> None:
-    """A connection closes."""
     if not host.is_open:
         host.hold(_disconnect_now, peer, None)
         return
@@ -775,7 +863,6 @@ def _disconnect_now(host: Host, peer: str, _: None) -> None:
 
 
 def fire_timer(host: Host, deadline: float, run: int) -> None:
-    """A timer goes off."""
     if deadline != host.armed or run != host.run:
         return  # Another timer has replaced this one.
     if not host.is_open:
@@ -808,13 +895,12 @@ def _fire_callback(host: Host, run: int, call: tuple[Callable[..., None], tuple[
     if run != host.run or host.process is None:
         return
     if not host.is_open:
-        host.hold(_fire_callback_now, run, call)
+        host.hold(_fire_callback_now, *call)
         return
-    _fire_callback_now(host, run, call)
+    _fire_callback_now(host, *call)
 
 
-def _fire_callback_now(host: Host, _run: int, call: tuple[Callable[..., None], tuple[Any, ...]]) -> None:
-    callback, args = call
+def _fire_callback_now(host: Host, callback: Callable[..., None], args: tuple[Any, ...]) -> None:
     callback(*args)
     host.arm()
     host.finish_input()
@@ -827,13 +913,17 @@ def _send_delayed(host: Host, run: int, message: tuple[Sequence[str], Any, int])
 
 
 def _end_pause(host: Host, run: int, _: None) -> None:
-    """A pause is over."""
     if run == host.run:
         host.resume()
 
 
 def drain_inbox(host: Host, inbox: deque[HeldInput], _: None) -> None:
-    """Give the process one input from its inbox, and schedule another event for the next input."""
+    """Give the process one input from its inbox, and schedule another event for the next input.
+
+    Suppose that each input takes 5 ms. A arrives at 0 ms and is handled at once, after which ``finish_input`` creates
+    the inbox. B arrives at 1 ms, and is held. This event handles B at 5 ms, and removes the empty inbox at 10 ms.
+    Only one chain of these events may run. ``resume`` and a process's end cancel the old one by replacing the inbox.
+    """
     if host.inbox is not inbox or host.is_paused:
         return
     if not inbox:
@@ -846,97 +936,6 @@ def drain_inbox(host: Host, inbox: deque[HeldInput], _: None) -> None:
         busy_s = host.busy_s + host.cost_s
         host.busy_s = 0.0
         host.world.push_after(busy_s, drain_inbox, host, inbox, None)
-
-
-# -- programs on hosts -------------------------------------------------------------------------------------------------
-
-
-@exported_from("zmesh.testing")
-class Process:
-    """One run of a program, from its start to its end. Subclass it to simulate a protocol.
-
-    The world calls these methods with inputs, and asks for ``next_deadline`` after each. The process sends messages and
-    reports observations through ``self.host``. All times are the host's monotonic clock.
-    """
-
-    def __init__(self, host: Host) -> None:
-        self.host = host
-        """The host through which the process sends messages, reports observations and reads the time."""
-
-    def start(self, now: float) -> None:
-        """Called once, when the process starts."""
-
-    def receive(self, now: float, sender: str, message: Any) -> None:
-        """Called with each message that arrives. ``sender`` is the identity of the sending host."""
-
-    def handle_timeout(self, now: float) -> None:
-        """Called when the time that ``next_deadline`` returned has come."""
-
-    def next_deadline(self) -> float | None:
-        """Return when ``handle_timeout`` must be called next, or None if no timer is pending."""
-        return None
-
-    def disconnected(self, now: float, peer: str) -> None:
-        """Called when a connection has closed. ``peer`` is the identity of the other host."""
-
-    def ended(self) -> None:
-        """Called when the process is killed or loses power. The process must do nothing afterwards."""
-
-    def bury(self) -> None:
-        """Internal. Called when the world is closed, for processes that were put into its ``graveyard``."""
-
-
-@exported_from("zmesh.testing")
-class Machine(Protocol):
-    """A sans-I/O state machine, which ``MachineProcess`` can run.
-
-    It gets the current time with each input, and returns *effects*: descriptions of actions, such as sending a message,
-    that the caller carries out in order.
-    """
-
-    def receive(self, now: float, sender: str, message: Any) -> Iterable[Any]:
-        """Handle a message, and return the effects."""
-
-    def handle_timeout(self, now: float) -> Iterable[Any]:
-        """Handle the timers that have expired, and return the effects."""
-
-    def next_deadline(self) -> float | None:
-        """Return when ``handle_timeout`` must be called next, or None if no timer is pending."""
-
-
-@exported_from("zmesh.testing")
-class MachineProcess(Process):
-    """Runs a ``Machine``. A subclass says in ``perform`` how each effect is carried out."""
-
-    def __init__(self, host: Host, machine: Machine) -> None:
-        super().__init__(host)
-        self.machine = machine
-        """The state machine that this process runs."""
-        self.next_deadline = machine.next_deadline  # type: ignore[method-assign]  # bound once: asked after every input
-        """Internal. The machine's own method."""
-
-    def perform(self, effect: Any) -> None:
-        """Carry out one effect. It is done when this returns."""
-        raise NotImplementedError
-
-    def perform_all(self, effects: Iterable[Any]) -> None:
-        """Carry out the effects of one input."""
-        for effect in effects:
-            self.perform(effect)
-
-    def start(self, now: float) -> None:
-        """Start the machine with its first timeout."""
-        self.perform_all(self.machine.handle_timeout(now))
-
-    def receive(self, now: float, sender: str, message: Any) -> None:
-        """Feed the machine a message."""
-        for effect in self.machine.receive(now, sender, message):
-            self.perform(effect)
-
-    def handle_timeout(self, now: float) -> None:
-        """Let the machine do what has fallen due."""
-        for effect in self.machine.handle_timeout(now):
-            self.perform(effect)
 
 
 # -- the network -------------------------------------------------------------------------------------------------------
@@ -1227,8 +1226,6 @@ UNACKED_S: Final = 5.0
 RECONNECT_S: Final = 0.1
 # One stream has a throttled link to itself for this long, while the others wait.
 TURN_S: Final = 0.01
-# A closed stream belongs to this run. No run of a host has that number, so the stream never reconnects.
-_CLOSED_RUN: Final = -1
 # Packet loss on a stream is capped at this fraction, so that its retransmissions always end.
 MAX_STREAM_LOSS: Final = 0.9
 
@@ -1251,6 +1248,7 @@ class Stream:
     __slots__ = (
         "_awaiting_bandwidth",
         "_epoch",
+        "_is_closed",
         "_last_arrival_at",
         "_old_messages_arrive_until",
         "_on_open",
@@ -1284,8 +1282,9 @@ class Stream:
         """Internal. If this is set, a cut that stalls data for ``UNACKED_S`` breaks the stream, and this is called."""
         self._stalled_at = 0.0
         self._on_open = opened
-        # The stream ends with the process that has opened it.
+        # The stream reconnects until it is closed, or the process that has opened it ends.
         self._owner_run = source.run
+        self._is_closed = False
         # The *epoch* numbers the stream's connections. Events carry it, so that those of a broken one can be ignored.
         self._epoch = 0
         self._last_arrival_at = 0.0
@@ -1326,6 +1325,7 @@ class Stream:
             return
         now = self.source.world.now
         share = self.source.chance() if keep is None else keep
+        # If the last message would arrive in 10 ms, a share of 0.3 keeps those that arrive within 3 ms.
         self._old_messages_arrive_until = now + max(self._last_arrival_at - now, 0.0) * share
         self._stalled_messages.clear()
         self._awaiting_bandwidth.clear()
@@ -1338,7 +1338,7 @@ class Stream:
         """Close the connection permanently. Messages in flight still arrive."""
         self._stalled_messages.clear()
         self.is_open = False
-        self._owner_run = _CLOSED_RUN
+        self._is_closed = True
         if self in self.source.streams:
             self.source.streams.remove(self)
 
@@ -1363,7 +1363,7 @@ class Stream:
         self.source.world.after(RECONNECT_S * (0.5 + self.source.chance()), self._connect)
 
     def _connect(self) -> None:
-        has_ended = self.source.run != self._owner_run or self.source.process is None
+        has_ended = self._is_closed or self.source.run != self._owner_run or self.source.process is None
         if self.is_open or has_ended:
             return
         target = self.source.world.network.at_address.get(self.address)
@@ -1438,7 +1438,7 @@ class Stream:
 
     def _retransmit(self, epoch: int) -> None:
         """Send the backlog if the cut has ended. Otherwise try again later, or time out."""
-        has_ended = self.source.run != self._owner_run or self.source.process is None
+        has_ended = self._is_closed or self.source.run != self._owner_run or self.source.process is None
         if epoch != self._epoch or has_ended:
             return
 

@@ -5,16 +5,14 @@ subscribed for a moment, but only one of them handles events. Their supervisor t
 ``HandoverStep``, and carries the predecessor's unhandled events to the successor (docs/design/24-workers.md).
 
 An event that is published during the overlap can reach both processes. So the predecessor also passes on the
-*fingerprints* of its events, and the successor skips its own copies of them.
+*fingerprints* of its events, and the successor skips its own copies of them. For example:
 
-The predecessor's part depends on the kind of subscriber:
+1. PAUSE: the predecessor stops handling events. Event A arrives, and waits in its mailbox.
+2. SUBSCRIBE: the successor subscribes, with a paused mailbox. Event B arrives in both mailboxes.
+3. RELEASE: the predecessor unsubscribes, and returns A and B with their fingerprints. C reaches only the successor.
+4. RESUME: the successor handles the returned A and B, skips its own B, and handles C.
 
-- An ordinary subscriber pauses its mailbox at PAUSE. At RELEASE, it unsubscribes, and returns the waiting events.
-- A member of a queue group asks publishers to prefer other members at PAUSE, and returns the waiting events at RELEASE.
-  It needs no fingerprints, because each event goes to only one member.
-- A subscriber with ``last_values`` or ``newest`` is said to *follow state*. Its successor needs the current values, and
-  so subscribes as soon as it starts. The predecessor therefore returns its events at PAUSE already, and only
-  unsubscribes at RELEASE.
+``_SubscriberKind`` describes how other kinds of subscribers depart from this.
 """
 
 from __future__ import annotations
@@ -69,6 +67,23 @@ class HandoverStep(enum.Enum):
     """The predecessor unsubscribes, finishes its running and its durable events, and returns the others."""
     RESUME = "resume"
     """The successor handles the returned events, and then its own. If it has died, the predecessor does."""
+
+
+class _SubscriberKind(enum.Enum):
+    """Decides what a predecessor does at ``PAUSE`` and at ``RELEASE``."""
+
+    ORDINARY = enum.auto()
+    """It pauses its mailbox. At RELEASE, it unsubscribes, and returns the waiting events with their fingerprints."""
+    QUEUE_MEMBER = enum.auto()
+    """It asks publishers to prefer other members. At RELEASE, it returns the waiting events.
+
+    It needs no fingerprints, because each event goes to only one member.
+    """
+    STATE_FOLLOWER = enum.auto()
+    """It has ``last_values`` or ``newest``, so its successor needs the current values, and subscribes as it starts.
+
+    The predecessor therefore returns its events at PAUSE already, and only unsubscribes at RELEASE.
+    """
 
 
 class _ReturnedOrigin(Origin):
@@ -142,6 +157,12 @@ def follows_state(subscription: SubscribeOptions) -> bool:
     return subscription.last_values or subscription.newest
 
 
+def _kind_of(subscription: SubscribeOptions) -> _SubscriberKind:
+    if follows_state(subscription):
+        return _SubscriberKind.STATE_FOLLOWER
+    return _SubscriberKind.ORDINARY if subscription.queue is None else _SubscriberKind.QUEUE_MEMBER
+
+
 def _fingerprint(message: ReceivedMessage) -> Fingerprint:
     if message.is_durable:  # Each copy has its own id.
         return f"{message.sender_node} {message.group} {crc32(message.payload)}", message.timestamp
@@ -151,7 +172,7 @@ def _fingerprint(message: ReceivedMessage) -> Fingerprint:
 class Handover:
     """One subscriber's part in handovers, as the predecessor or as the successor.
 
-    The supervisor's steps arrive at ``perform``. The subscriber itself calls ``is_repeat``, ``set_aside`` and
+    The supervisor's steps arrive at ``perform``. The subscriber itself calls ``take_repeat``, ``set_aside`` and
     ``record_handled`` for its events. ``subscription.queue`` names its queue group, and is None if it has none.
     """
 
@@ -162,7 +183,7 @@ class Handover:
         self.former_pattern: str | None = None
         self._is_subscribed = False
         # The fingerprints of the events to skip, as a map from their content to their timestamps.
-        self.repeats: dict[str, list[int]] = {}
+        self._repeats: dict[str, list[int]] = {}
         # The next two fields are None in normal operation. ``PAUSE`` begins at most one of these collections.
         # An ordinary subscriber collects the fingerprints of the durable events that it still handles.
         self.handled_since_pause: list[Fingerprint] | None = None
@@ -186,12 +207,12 @@ class Handover:
 
     # -- what the subscriber calls for its events ----------------------------------------------------------------------
 
-    def is_repeat(self, message: ReceivedMessage) -> bool:
-        """Whether the predecessor has handled or returned another copy of this event. A match is used up."""
-        if not self.repeats:
+    def take_repeat(self, message: ReceivedMessage) -> bool:
+        """Whether the predecessor has handled or returned another copy of this event. If so, forget that copy."""
+        if not self._repeats:
             return False
         content, timestamp = _fingerprint(message)
-        timestamps = self.repeats.get(content)
+        timestamps = self._repeats.get(content)
         if not timestamps or isinstance(message._origin, _ReturnedOrigin):
             return False
         nearest = min(timestamps, key=lambda other: abs(other - timestamp))
@@ -230,46 +251,18 @@ class Handover:
         """
         if self._mailbox.closed:  # The user's code has closed the agent.
             return Remainder()
-        if step is HandoverStep.RELEASE:
-            return await self._release(timeout_s)
-        if step is HandoverStep.PAUSE:
-            if follows_state(self.subscription):
-                return await self._pause_state_follower(timeout_s)
-            self._pause()
-            return Remainder()
-        # ``RESUME`` subscribes too, because a predecessor whose successor has died may have unsubscribed already.
-        await self._subscribe()
-        if step is HandoverStep.RESUME:
-            self._take_over(remainder)
+        match step:
+            case HandoverStep.PAUSE:
+                return await self._pause(timeout_s)
+            case HandoverStep.SUBSCRIBE:
+                await self._subscribe()
+            case HandoverStep.RELEASE:
+                return await self._release(timeout_s)
+            case HandoverStep.RESUME:
+                # A predecessor whose successor has died may have unsubscribed already.
+                await self._subscribe()
+                self._take_over(remainder)
         return Remainder()
-
-    def _take_over(self, remainder: Remainder) -> None:
-        """Become the active subscriber, beginning with the returned events that match this subscription."""
-        self.handled_since_pause = None
-        self._set_leaving(is_on=False)
-        self.repeats = {}
-        for content, timestamp in remainder.repeats:
-            self.repeats.setdefault(content, []).append(timestamp)
-        self.resume([event for event in remainder.events if matches(self.subscription.topic, event.topic)])
-
-    def resume(self, events: list[WaitingEvent]) -> None:
-        """Handle these events, and then those that wait in the mailbox.
-
-        If a subscriber that follows state is paused and still subscribed, the events that it has set aside take the
-        place of ``events``.
-        """
-        if self.set_aside_events is not None and self._is_subscribed:
-            # This subscriber has paused, but no successor has taken over. It handles the events that it has set aside.
-            events = list(self.set_aside_events.values())
-            self.set_aside_events = None
-        messages = [event.message() for event in events]
-        if messages and follows_state(self.subscription):
-            # If both processes have received an event, keep this subscriber's copy, because that is ordered after the
-            # retained values.
-            own = self._mailbox.take_waiting()
-            received = set(map(_fingerprint, own))
-            messages = [*(message for message in messages if _fingerprint(message) not in received), *own]
-        self._mailbox.resume(messages)
 
     async def _subscribe(self) -> None:
         if not self._is_subscribed:
@@ -280,6 +273,17 @@ class Handover:
         self._is_subscribed = False
         with suppress(NetworkError):
             await self._agent.leave_group(self.subscription.topic)
+
+    async def _pause(self, timeout_s: float) -> Remainder:
+        match _kind_of(self.subscription):
+            case _SubscriberKind.ORDINARY:
+                self.handled_since_pause = []
+                self._mailbox.pause()
+            case _SubscriberKind.QUEUE_MEMBER:
+                self._set_leaving(is_on=True)
+            case _SubscriberKind.STATE_FOLLOWER:
+                return await self._pause_state_follower(timeout_s)
+        return Remainder()
 
     async def _pause_state_follower(self, timeout_s: float) -> Remainder:
         """Perform ``PAUSE`` for a subscriber that follows state: finish the running events, and return the others.
@@ -302,14 +306,6 @@ class Handover:
         self._pause_timer = runtime.loop.call_later(MAX_PAUSE_S, self.resume, [])
         return Remainder(list(kept.values()))
 
-    def _pause(self) -> None:
-        """Perform ``PAUSE`` for an ordinary subscriber, or for a member of a queue group."""
-        if self.subscription.queue is None:
-            self.handled_since_pause = []
-            self._mailbox.pause()
-        else:
-            self._set_leaving(is_on=True)
-
     def _set_leaving(self, *, is_on: bool) -> None:
         """Tell the publishers of a queue group whether to avoid this member."""
         if self.subscription.queue is not None:
@@ -318,15 +314,19 @@ class Handover:
             self._node.agent_manager.announce(self._agent.agent_id)
 
     async def _release(self, timeout_s: float) -> Remainder:
-        """Perform ``RELEASE``: take the waiting events from the mailbox, and let the running and durable ones end."""
         if self.subscription.queue is None:
             await self._unsubscribe()
         if follows_state(self.subscription):
             # The successor has all events that were set aside, so drop them. Any late ones are set aside too.
             self.set_aside_events = {}
             return Remainder()
+        return await self._empty_mailbox(timeout_s)
 
-        waiting = [message for message in self._mailbox.take_waiting() if message.group and not self.is_repeat(message)]
+    async def _empty_mailbox(self, timeout_s: float) -> Remainder:
+        """Take the waiting events from the mailbox, and let the running and durable ones end."""
+        waiting = [
+            message for message in self._mailbox.take_waiting() if message.group and not self.take_repeat(message)
+        ]
         events = list(map(WaitingEvent.of, waiting))
         # Durable events cannot be returned, because they are in this node's journal. Let the mailbox handle them.
         self.resume(events=[])
@@ -367,6 +367,39 @@ class Handover:
         is_arriving = inbox is not None and inbox.is_storing_for(self._agent.agent_id)
         return bool(is_arriving or self._mailbox.running or self._mailbox.backlog)
 
+    def _take_over(self, remainder: Remainder) -> None:
+        """Become the active subscriber, beginning with the returned events that match this subscription."""
+        self.handled_since_pause = None
+        self._set_leaving(is_on=False)
+        self._repeats = {}
+        for content, timestamp in remainder.repeats:
+            self._repeats.setdefault(content, []).append(timestamp)
+        self.resume([event for event in remainder.events if matches(self.subscription.topic, event.topic)])
+
+    def resume(self, events: list[WaitingEvent]) -> None:
+        """Handle these events, and then those that wait in the mailbox.
+
+        If a subscriber that follows state is paused and still subscribed, the events that it has set aside take the
+        place of ``events``.
+        """
+        if self.set_aside_events is not None and self._is_subscribed:
+            # This subscriber has paused, but no successor has taken over. It handles the events that it has set aside.
+            own_events = list(self.set_aside_events.values())
+            self.set_aside_events = None
+            self._resume_mailbox(own_events)
+        else:
+            self._resume_mailbox(events)
+
+    def _resume_mailbox(self, events: list[WaitingEvent]) -> None:
+        messages = [event.message() for event in events]
+        if messages and follows_state(self.subscription):
+            # If both processes have received an event, keep this subscriber's copy, because that is ordered after the
+            # retained values.
+            own = self._mailbox.take_waiting()
+            received = set(map(_fingerprint, own))
+            messages = [*(message for message in messages if _fingerprint(message) not in received), *own]
+        self._mailbox.resume(messages)
+
 
 class TemporarySubscriber(Handover):
     """Keeps a subscriber's events between the exit of its process and the start of the next one.
@@ -388,7 +421,7 @@ class TemporarySubscriber(Handover):
 
     async def keep(self, message: Any) -> None:
         """The handler of the temporary subscriber's agent."""
-        if message.group is None or self.is_repeat(message):
+        if message.group is None or self.take_repeat(message):
             return
         self._buffered.append(message)
         self._buffered_bytes += len(message.payload) + EVENT_OVERHEAD_BYTES

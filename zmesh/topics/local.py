@@ -166,21 +166,23 @@ class LocalTopics:
         return AsyncBatchStream(self.batches(options))
 
     async def batches(self, options: SubscribeOptions) -> AsyncGenerator[EventBatch]:
-        """Subscribe until the generator is closed. Unread events stay in the agent's mailbox, which is bounded."""
+        """Subscribe until the generator is closed. Unread events stay in the agent's mailbox, which is bounded.
+
+        A ``yield`` returns when the subscriber has *taken* the batch, possibly before it has handled the events. To
+        wait until it has *finished* them, the generator yields an empty batch, which is taken only then. After the
+        first batch, which confirms the subscription, one of these rounds repeats:
+
+        - Normally, one batch has the events that are waiting.
+        - On demand (a queue group, or ``newest``), an empty batch comes first, and then a single event. So no event
+          leaves the mailbox while the subscriber is busy.
+
+        In both cases, a durable event comes alone, and ``ACKNOWLEDGEMENT_BATCHES`` empty batches follow it.
+        """
         node = self._reference.node()
         if options.durable and node.config.client:
             await asyncio.sleep(NO_JOURNAL_DELAY_S)
             raise _no_journal()
-        metadata = {"name": options.program} if options.program else None
-        agent = node.agent_manager.register(
-            queue_member_id(node, options),
-            capabilities=(),
-            handler=None,
-            metadata=metadata,
-            health=None,
-            weight=1,
-            mailbox_limit=QUEUE_LIMIT,
-        )
+        agent = _register_loop_agent(node, options)
         mailbox = node.plane.mailboxes[agent.agent_id]
         report_stalls(node, mailbox, f"the loop over {options.topic!r} in {options.program or 'the node itself'}")
         reader = MailboxReader(mailbox)
@@ -191,9 +193,6 @@ class LocalTopics:
             await join(node, agent, options)
             yield EventBatch(is_first=True, is_on_own_node=node.config.client, agent_id=agent.agent_id)
             while True:
-                # The generator resumes when the subscriber takes a batch, possibly before it has handled the events. It
-                # takes a following empty batch only when it is ready for more. An on-demand subscription (a queue
-                # group, or ``newest``) waits for that before it reads the mailbox.
                 if is_on_demand:
                     yield EventBatch()
                 message = await reader.next_message()
@@ -263,6 +262,20 @@ def current_subscriber_of(topic: str) -> int | None:
     return None
 
 
+def _register_loop_agent(node: NodeParts, options: SubscribeOptions) -> Agent:
+    """Register an agent without a handler, so that its events wait in the mailbox until the loop reads them."""
+    metadata = {"name": options.program} if options.program else None
+    return node.agent_manager.register(
+        queue_member_id(node, options),
+        capabilities=(),
+        handler=None,
+        metadata=metadata,
+        health=None,
+        weight=1,
+        mailbox_limit=QUEUE_LIMIT,
+    )
+
+
 def queue_member_id(node: NodeParts, options: SubscribeOptions) -> int | None:
     """An agent id that the next subscriber with this queue gets again, so that absent members do not accumulate."""
     if options.queue is None:
@@ -292,16 +305,21 @@ async def join(
     ``former_pattern`` is the topic pattern of the old one.
     """
     agent.is_lasting = options.durable
-    # A loop passes no ``function``, so build a name from its pattern and its ``command``, a hash of its command line. A
-    # client older than 0.8 sends only ``program``, which has the form "SCRIPT[PID]".
-    script, _, _ = options.program.partition("[")
-    command = options.command or script
-    if command:
-        function = f"{LOOP_PREFIX}{command:.60}:{options.topic}"[:255]
+    subscriber = _loop_name(options) or function
     await node.agent_manager.recipients.reporter.prepare_subscription(
-        agent, options.topic, options.queue, function, former_pattern
+        agent, options.topic, options.queue, subscriber, former_pattern
     )
     await add_topic(node, agent, options)
+
+
+def _loop_name(options: SubscribeOptions) -> str | None:
+    """Name a loop after its pattern and the hash of its command line. Returns None if no program is known."""
+    # A client older than 0.8 sends only ``program``, which has the form "SCRIPT[PID]".
+    script, _, _ = options.program.partition("[")
+    command = options.command or script
+    if not command:
+        return None
+    return f"{LOOP_PREFIX}{command:.60}:{options.topic}"[:255]
 
 
 async def add_topic(node: NodeParts, agent: Agent, options: SubscribeOptions) -> None:
@@ -332,7 +350,11 @@ class _Gap(NamedTuple):
 
 
 class MailboxReader:
-    """Takes the events of one subscription from its mailbox, and knows where among them the gaps are."""
+    """Takes the events of one subscription from its mailbox, and knows where among them the gaps are.
+
+    A batch can report a gap only before its first event. Suppose that 3 messages arrive, 10 are dropped, and 2 more
+    arrive. The gap has the position 3, so one batch ends when 3 are taken. The next has ``missed=10`` and the last 2.
+    """
 
     def __init__(self, mailbox: Mailbox) -> None:
         self._mailbox = mailbox
@@ -380,6 +402,7 @@ class MailboxReader:
                 # Such messages, durable ones for example, need a reply, and so are read one by one.
                 return
 
+            # Take the frame out of the backlog, as if each of its messages had been read.
             count = frame.left
             messages = list(frame.messages)
             backlog.remove(frame)
@@ -390,11 +413,14 @@ class MailboxReader:
 
             # Messages without a topic, such as broadcasts, are dropped.
             topic = messages[0].group if messages else None
-            if topic is not None and messages[0].retained:
+            if topic is None:
+                continue
+            if messages[0].retained:
                 # Unlike the messages of a frame, retained ones differ in their topics, publishers and times.
                 for message in messages:
                     _add_event(result, message, durable_id="")
-            elif topic is not None:
+            else:
+                # Fast path: ``_add_event`` is inlined, with one source for the whole frame.
                 result.events += [
                     (topic, message.payload, message.encoding, message.key, False, "") for message in messages
                 ]

@@ -3,10 +3,6 @@
 A *register* holds the last retained value of one topic and key. The merger reads registers from *servers*, the nodes
 that access the weak store for it. For each shard it keeps a *cursor*, the position up to which it has read the server's
 changes. The agent is *behind* in a register if the stored value is newer than the last event it has received.
-
-Events of one publisher are ordered by their numbers, and those of different publishers by a server's clock. A stored
-value has that time, but a live event has only its publisher's timestamp. So the merger tracks how far the clocks of the
-publishers and of this node differ from the server's.
 """
 
 from __future__ import annotations
@@ -78,14 +74,19 @@ class _Stored(Struct, frozen=True, gc=False):
 class RetainedMerger:
     """Makes the last event that an agent receives for each topic and key at least as new as the stored value.
 
-    An agent gets values in three ways: live, from a publisher's memory, and from the store. ``_admit`` sees all of
-    them in the order of delivery, and drops the retained ones that are outdated or repeated. Live events are always
-    delivered, even if one publisher's overtake another's.
+    An agent gets values in three ways: live, from a publisher's memory, and from the store. All of them pass through
+    the mailbox's filter, ``_RegisterTracker.admit``, which drops repeated events and outdated retained ones. A new live
+    event is always delivered, even if it was overtaken by another publisher's.
 
-    The merger also polls the store. If a stored value is newer than the agent's last event, and no event for its key
-    arrives before the next poll, the merger delivers that value. This repairs the effects of outages and lost events
-    without having to detect them. Polls become rare while nothing happens, and frequent again after an event, a failed
-    read, or a change of the members or the policy.
+    The merger also polls the store, which repairs outages and lost events without having to detect them:
+
+    1. The agent has received event 7 of a key, and a poll reads event 8 from the store. The agent is behind, but
+       nothing is delivered yet, because the live event may still be on its way.
+    2. At the next poll, the agent's last event is still 7. The value is *overdue*, and goes into the mailbox.
+    3. If the live event 8 arrives next after all, the filter drops it as a repetition.
+
+    Polls become rare while nothing happens, and frequent again after an event, a failed read, or a change of the
+    members or the policy.
     """
 
     def __init__(self, node: NodeParts, channel: RetainedChannel, mailbox: Mailbox) -> None:
@@ -96,20 +97,7 @@ class RetainedMerger:
         # For each followed pattern, this maps a shard to the server that was last read, and that server's cursor.
         self._cursors: dict[str, dict[int, tuple[str, int]]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._stored: dict[RegisterId, _Stored] = {}
-        # This has the last event that the agent has received for each register.
-        self._received: dict[RegisterId, EventVersion] = {}
-        # These registers were received or read since the last poll.
-        self._changed: dict[RegisterId, None] = {}
-        # The agent was behind in these registers at the last poll. Each maps to the last event received by then.
-        self._behind: dict[RegisterId, EventVersion | None] = {}
-        # ``_deliver_overdue`` prunes the dictionaries when one of them has more entries than this.
-        self._max_entries = MAX_UNSTORED_KEYS
-        self._last_matched_topic = ""
-        # The clock of the server that was read last is this far ahead of this node's.
-        self._server_offset_ms = 0
-        # Each publishing node maps to (time of its newest stored value in us, how many ms its clock was behind then).
-        self._publisher_lags: dict[str, tuple[int, int]] = {}
+        self._registers = _RegisterTracker(node)
         # The mailbox holds this many bytes of stored values that the agent has not taken yet.
         self._unread_bytes = 0
 
@@ -121,9 +109,7 @@ class RetainedMerger:
         self.unfollow(pattern)
         if not is_observer:
             self.mailbox.filter_batch = self._filter_batch
-        self._received = {
-            (topic, key): last for (topic, key), last in self._received.items() if not matches(pattern, topic)
-        }
+        self._registers.follow(pattern)
         shards = range(SHARDS) if is_pattern(pattern) else [shard_of_topic(pattern)]
         # No server has been read yet, so each shard is read from its beginning.
         self._cursors[pattern] = dict.fromkeys(shards, ("", 0))
@@ -139,10 +125,7 @@ class RetainedMerger:
         if pattern in self._cursors:
             del self._cursors[pattern]
             self._tasks.pop(pattern).cancel()
-            self._last_matched_topic = ""
-            self._stored = {
-                register: stored for register, stored in self._stored.items() if self._is_followed(stored.value.topic)
-            }
+            self._registers.unfollow(pattern)
         if not self._cursors:
             self.mailbox.filter_batch = None
 
@@ -155,7 +138,7 @@ class RetainedMerger:
                 break
         was_read.set()
         await joined.wait()
-        registers = [(topic, key) for topic, key in self._stored if matches(pattern, topic)]
+        registers = [(topic, key) for topic, key in self._registers.stored if matches(pattern, topic)]
         # A mailbox starts its handlers at once, which it cannot do from within a task.
         self._runtime.loop.call_soon(self._deliver, registers)
         await self._poll(pattern)
@@ -171,7 +154,7 @@ class RetainedMerger:
                 return
 
             activity = self._node.registry.table.version, self._runtime.access.enforced, self.mailbox.delivered
-            is_quiet = activity == last_activity and not self._behind
+            is_quiet = activity == last_activity and not self._registers.behind_at_last_poll
             quiet_polls = quiet_polls + 1 if is_quiet else 0
             last_activity = activity
             if quiet_polls < ALERT_POLLS or quiet_polls % IDLE_POLLS == 0:
@@ -183,12 +166,6 @@ class RetainedMerger:
             # One of the tasks is enough to deliver the values of all patterns.
             if pattern == next(iter(self._tasks)):
                 self._runtime.loop.call_soon(self._deliver_overdue)
-
-    def _is_followed(self, topic: str) -> bool:
-        """Whether a followed pattern matches. The last match is cached, as messages nearly always repeat its topic."""
-        if topic != self._last_matched_topic and any(matches(pattern, topic) for pattern in self._cursors):
-            self._last_matched_topic = topic
-        return topic == self._last_matched_topic
 
     def _is_member(self, topic: str) -> bool:
         return self._node.agent_manager.groups.memberships.is_member(self.mailbox.agent_id, topic)
@@ -217,30 +194,13 @@ class RetainedMerger:
             reply = await self._channel.request(server, partial(ReadValues, pattern=pattern, cursors=cursors))
             if reply is None:
                 return False
-            self._server_offset_ms = self._channel.offset_ms(server)
+            self._registers.server_offset_ms = self._channel.offset_ms(server)
             for value in reply.values:
-                self._take_stored(value)
+                self._registers.record_stored(value)
             cursors = {shard: reply.cursors.get(shard, cursor) for shard, cursor in cursors.items()}
             self._cursors[pattern].update({shard: (server, cursor) for shard, cursor in cursors.items()})
             if not reply.has_more:
                 return True
-
-    def _take_stored(self, value: RetainedValue) -> None:
-        register = value.topic, value.key
-        # Each value shows how far its publisher's clock was behind the server's. Keep the newest such sample.
-        lag_ms = value.ordered_at_us // 1000 - value.published_at_ms
-        sample = value.ordered_at_us, lag_ms
-        self._publisher_lags[value.node_id] = max(sample, self._publisher_lags.get(value.node_id, sample))
-
-        if register in self._stored and self._stored[register].value.supersedes(value):
-            return
-        id_prefix = id_prefix_of(value.node_id, value.incarnation, topic_of(value.topic))
-        version = EventVersion(id_prefix, value.number, value.ordered_at_us)
-        self._stored[register] = _Stored(version, value)
-        self._changed[register] = None
-        # If the agent has already received this event live, replace its estimated time with the stored one.
-        if register in self._received and self._received[register].is_same(version):
-            self._received[register] = version
 
     # -- filtering what the agent receives -----------------------------------------------------------------------------
 
@@ -248,90 +208,30 @@ class RetainedMerger:
         """Remove outdated and repeated events from a batch that the agent's mailbox is about to deliver."""
         # Only a batch of published messages has neither field. Each of its messages has an origin of its own.
         if batch.origin is None and batch.reply_to is None:
-            messages = self._admit(batch.messages)
+            messages = self._registers.admit(batch.messages)
             batch.messages = iter(messages)
             batch.left = len(messages)
 
     async def filter_observed(self, items: AsyncIterator[T]) -> AsyncIterator[T]:
         """Pass on an observer's items, except for outdated and repeated events."""
         async for item in items:
-            if not isinstance(item, ReceivedMessage) or self._admit([item]):
+            if not isinstance(item, ReceivedMessage) or self._registers.admit([item]):
                 yield item
 
-    def _admit(self, messages: Iterable[ReceivedMessage]) -> list[ReceivedMessage]:
-        """Return the messages that the agent should receive, and record them as received."""
-        now_ms = self._runtime.wall_ms() + self._server_offset_ms
-        admitted = []
-        for message in messages:
-            origin = message._origin
-            if origin is None or origin.group is None:
-                admitted.append(message)
-                continue
-            register = origin.group, message._key
-            stored = self._stored.get(register)
-            if stored is None and not self._is_followed(origin.group):
-                admitted.append(message)
-                continue
-
-            # Estimate the event's time by the server's clock. It cannot be in the future, whatever its publisher says.
-            _, lag_ms = self._publisher_lags.get(origin.node_id, (0, 0))
-            published_ms = message.timestamp + lag_ms
-            version = EventVersion(origin.id_prefix, message._number, min(published_ms, now_ms) * 1000)
-            if stored is not None and stored.version.is_same(version):
-                version = stored.version
-
-            last = self._received.get(register)
-            if last is not None and last.is_same(version):
-                continue
-            # Raw bytes without a stored value come from the byte-level API, which retains values per publisher.
-            is_typed = stored is not None or message.encoding is Encoding.PACKED
-            if origin.is_retained and is_typed and _is_outdated(version, last, stored):
-                continue
-
-            self._received[register] = version
-            if stored is not None:
-                self._changed[register] = None
-            admitted.append(message)
-        return admitted
-
     # -- delivering stored values --------------------------------------------------------------------------------------
-
-    def _is_behind(self, register: RegisterId) -> bool:
-        """Whether the register has a stored value that the agent should still receive."""
-        if register not in self._stored:
-            return False
-        version = self._stored[register].version
-        value = self._stored[register].value
-        if self._node.is_revoked(value.node_id, value.incarnation, value.ordered_at_us // 1000):
-            return False
-        last = self._received.get(register)
-        now_ms = self._runtime.wall_ms() + self._server_offset_ms
-        if last is None:
-            return value.is_alive(now_ms)
-        # A value with a short ttl may expire between two polls. It is still delivered for ``CORRECTION_MS`` after that,
-        # so that the agent is not left with the older event that the value has replaced.
-        return version.follows(last) and value.is_alive(now_ms - CORRECTION_MS)
 
     def _deliver_overdue(self) -> None:
         """Deliver the values that the agent has lacked since the last poll. Newer ones may still be on their way."""
         # A subscriber that has stopped reading gets no more values, so that its mailbox stays bounded.
         if not self._unread_bytes:
-            self._deliver([register for register, last in self._behind.items() if self._received.get(register) == last])
-        behind = filter(self._is_behind, chain(self._behind, self._changed))
-        self._behind = {register: self._received.get(register) for register in behind}
-        self._changed = {}
-        # To bound the memory, forget expired values, and the events of keys that have no stored value.
-        if max(len(self._received), len(self._stored), len(self._publisher_lags)) > self._max_entries:
-            since_ms = self._runtime.wall_ms() + self._server_offset_ms - CORRECTION_MS
-            self._stored = {
-                register: stored for register, stored in self._stored.items() if stored.value.is_alive(since_ms)
-            }
-            self._received = {register: last for register, last in self._received.items() if register in self._stored}
-            self._publisher_lags = {}
-            self._max_entries = len(self._stored) + MAX_UNSTORED_KEYS
+            received = self._registers.last_received
+            behind = self._registers.behind_at_last_poll
+            self._deliver([register for register, last in behind.items() if received.get(register) == last])
+        self._registers.end_poll()
 
     def _deliver(self, registers: list[RegisterId]) -> None:
-        due = [self._stored[register] for register in registers if self._is_behind(register)]
+        """Deliver the stored values that the agent lacks in these registers, oldest first and in pages."""
+        due = [self._registers.stored[register] for register in registers if self._registers.is_behind(register)]
         due.sort(key=lambda stored: (stored.version.ordered_at_us, stored.version.number))
         patterns = [pattern for pattern in self._cursors if self._is_member(pattern) and self._may_subscribe(pattern)]
         messages: list[ReceivedMessage] = []
@@ -339,15 +239,16 @@ class RetainedMerger:
         for stored in due:
             value = stored.value
             if any(matches(pattern, value.topic) for pattern in patterns):
-                messages += self._messages_of(stored.version, value)
+                messages += self._decrypt_or_give_up(stored.version, value)
                 size += value.size
             if size >= PAGE_BYTES:
                 self._put(messages, size)
                 messages = []
                 size = 0
-        self._put(messages, size)
+        if messages:
+            self._put(messages, size)
 
-    def _messages_of(self, version: EventVersion, value: RetainedValue) -> Iterable[ReceivedMessage]:
+    def _decrypt_or_give_up(self, version: EventVersion, value: RetainedValue) -> Iterable[ReceivedMessage]:
         origin = Origin(value.node_id, version.id_prefix, value.topic, is_retained=True)
         message = RetainedMessage(
             value.number,
@@ -358,11 +259,11 @@ class RetainedMerger:
             value.encoding,
             value.classes,
         )
-        # Decrypt the payload. The result is None if that fails, or if it lacks encryption that the policy requires.
+        # The result is None if decryption fails, or if the payload lacks encryption that the policy requires.
         opened = opened_record(self._runtime, origin, message)
         if opened is None:
-            # The loss is recorded, and another attempt would fail in the same way.
-            self._received[value.topic, value.key] = version
+            # Another attempt would fail in the same way, so the value counts as received.
+            self._registers.last_received[value.topic, value.key] = version
             return ()
         return retained_messages([opened], origin)
 
@@ -378,6 +279,140 @@ class RetainedMerger:
     def release(self, size: int) -> None:
         """The mailbox calls this when the agent has taken stored values."""
         self._unread_bytes -= size
+
+
+class _RegisterTracker:
+    """Compares each register's stored value with the last event that the agent has received. It does no I/O.
+
+    Events of one publisher are ordered by their numbers, and those of different publishers by a server's clock. A
+    stored value has that time, but a live event has only its publisher's timestamp. So the tracker converts it: if a
+    publisher's last value was stamped 10:00 and stored at 10:05, its live event of 10:01 counts as one of 10:06.
+    """
+
+    def __init__(self, node: NodeParts) -> None:
+        self._node = node
+        self._runtime = node.plane.runtime
+        self._patterns: list[str] = []
+        self._last_matched_topic = ""
+
+        self.stored: dict[RegisterId, _Stored] = {}
+        self.last_received: dict[RegisterId, EventVersion] = {}
+        # Each of these registers maps to the last event that the agent had received by that poll.
+        self.behind_at_last_poll: dict[RegisterId, EventVersion | None] = {}
+        self._changed_since_poll: dict[RegisterId, None] = {}
+        self._max_entries = MAX_UNSTORED_KEYS
+
+        # The clock of the server that was read last is this far ahead of this node's.
+        self.server_offset_ms = 0
+        # Each publishing node maps to (time of its newest stored value in us, how many ms its clock was behind then).
+        self._publisher_lags: dict[str, tuple[int, int]] = {}
+
+    def follow(self, pattern: str) -> None:
+        """Track a pattern's topics. Their earlier events are forgotten, so that the agent gets the values again."""
+        self._patterns.append(pattern)
+        self.last_received = {
+            (topic, key): last for (topic, key), last in self.last_received.items() if not matches(pattern, topic)
+        }
+
+    def unfollow(self, pattern: str) -> None:
+        self._patterns.remove(pattern)
+        self._last_matched_topic = ""
+        self.stored = {
+            register: stored for register, stored in self.stored.items() if self._is_followed(stored.value.topic)
+        }
+
+    def _is_followed(self, topic: str) -> bool:
+        """Whether a followed pattern matches. The last match is cached, as messages nearly always repeat its topic."""
+        if topic != self._last_matched_topic and any(matches(pattern, topic) for pattern in self._patterns):
+            self._last_matched_topic = topic
+        return topic == self._last_matched_topic
+
+    def record_stored(self, value: RetainedValue) -> None:
+        register = value.topic, value.key
+        # Each value shows how far its publisher's clock was behind the server's. Keep the newest such sample.
+        lag_ms = value.ordered_at_us // 1000 - value.published_at_ms
+        sample = value.ordered_at_us, lag_ms
+        self._publisher_lags[value.node_id] = max(sample, self._publisher_lags.get(value.node_id, sample))
+
+        if register in self.stored and self.stored[register].value.supersedes(value):
+            return
+        id_prefix = id_prefix_of(value.node_id, value.incarnation, topic_of(value.topic))
+        version = EventVersion(id_prefix, value.number, value.ordered_at_us)
+        self.stored[register] = _Stored(version, value)
+        self._changed_since_poll[register] = None
+        # If the agent has already received this event live, replace its estimated time with the stored one.
+        if register in self.last_received and self.last_received[register].is_same(version):
+            self.last_received[register] = version
+
+    def admit(self, messages: Iterable[ReceivedMessage]) -> list[ReceivedMessage]:
+        """Return the messages that the agent should receive, and record them as received."""
+        now_ms = self._runtime.wall_ms() + self.server_offset_ms
+        admitted = []
+        for message in messages:
+            origin = message._origin
+            if origin is None or origin.group is None:
+                admitted.append(message)
+                continue
+            register = origin.group, message._key
+            stored = self.stored.get(register)
+            if stored is None and not self._is_followed(origin.group):
+                admitted.append(message)
+                continue
+
+            # Estimate the event's time by the server's clock. It cannot be in the future, whatever its publisher says.
+            _, lag_ms = self._publisher_lags.get(origin.node_id, (0, 0))
+            published_ms = message.timestamp + lag_ms
+            version = EventVersion(origin.id_prefix, message._number, min(published_ms, now_ms) * 1000)
+            if stored is not None and stored.version.is_same(version):
+                version = stored.version
+
+            last = self.last_received.get(register)
+            if last is not None and last.is_same(version):
+                continue
+            # Raw bytes without a stored value come from the byte-level API, which retains values per publisher.
+            is_typed = stored is not None or message.encoding is Encoding.PACKED
+            if origin.is_retained and is_typed and _is_outdated(version, last, stored):
+                continue
+
+            self.last_received[register] = version
+            if stored is not None:
+                self._changed_since_poll[register] = None
+            admitted.append(message)
+        return admitted
+
+    def is_behind(self, register: RegisterId) -> bool:
+        """Whether the register has a stored value that the agent should still receive."""
+        if register not in self.stored:
+            return False
+        version = self.stored[register].version
+        value = self.stored[register].value
+        if self._node.is_revoked(value.node_id, value.incarnation, value.ordered_at_us // 1000):
+            return False
+        last = self.last_received.get(register)
+        now_ms = self._runtime.wall_ms() + self.server_offset_ms
+        if last is None:
+            return value.is_alive(now_ms)
+        # A value with a short ttl may expire between two polls. It is still delivered for ``CORRECTION_MS`` after that,
+        # so that the agent is not left with the older event that the value has replaced.
+        return version.follows(last) and value.is_alive(now_ms - CORRECTION_MS)
+
+    def end_poll(self) -> None:
+        """Record where the agent is behind now. Only registers that were behind or have changed need a check."""
+        behind = filter(self.is_behind, chain(self.behind_at_last_poll, self._changed_since_poll))
+        self.behind_at_last_poll = {register: self.last_received.get(register) for register in behind}
+        self._changed_since_poll = {}
+        if max(len(self.last_received), len(self.stored), len(self._publisher_lags)) > self._max_entries:
+            self._prune()
+
+    def _prune(self) -> None:
+        """To bound the memory, forget expired values, and the events of keys that have no stored value."""
+        since_ms = self._runtime.wall_ms() + self.server_offset_ms - CORRECTION_MS
+        self.stored = {register: stored for register, stored in self.stored.items() if stored.value.is_alive(since_ms)}
+        self.last_received = {
+            register: last for register, last in self.last_received.items() if register in self.stored
+        }
+        self._publisher_lags = {}
+        self._max_entries = len(self.stored) + MAX_UNSTORED_KEYS
 
 
 def _is_outdated(version: EventVersion, last: EventVersion | None, stored: _Stored | None) -> bool:
