@@ -35,7 +35,7 @@ from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 from zmesh.serialization.encoding import Mismatch, Reader, reader_of, write_in_order
 from zmesh.serialization.mismatch import warn_once
 from zmesh.serialization.recording.canonical import canonical, qualified_name
-from zmesh.serialization.recording.contents import SCALARS, ContentsCheckpoint
+from zmesh.serialization.recording.contents import SCALARS, ArgumentCopies, ContentsCheckpoint
 from zmesh.serialization.wire import write_in_utc
 
 RESULT_ADVICE: Final = "For a stream or another live object, write a step that reads it and returns the data"
@@ -148,9 +148,9 @@ class Step:
         self.strict_checksum_count = MAX_PATHS if is_wrapped else 0
         self.retry_policy = retry_policy
         self._is_remote = isinstance(work, RemoteFunction)
-        # The section "arguments" below explains these two checkpoints.
+        # The section "arguments" below explains these two fields.
         self._contents_at_call: ContentsCheckpoint | None = None
-        self._checkpoint_to_merge: ContentsCheckpoint | None = None
+        self._copies: ArgumentCopies | None = None
 
         # ``name`` is shown in the job's list of steps. ``label`` is the qualified name that identifies the function.
         if isinstance(work, RemoteFunction):
@@ -405,15 +405,18 @@ class Step:
         """Replace the objects that the job has changed since ``remember_arguments`` by copies."""
         checkpoint = self._contents_at_call
         self._contents_at_call = None
-        if checkpoint is not None and checkpoint.has_changed(ignore=self._is_in_use):
-            keywords = {name: checkpoint.as_it_was(value) for name, value in self.call.keywords.items()}
-            self.call = partial(self.call.func, *map(checkpoint.as_it_was, self.call.args), **keywords)
-            self._checkpoint_to_merge = checkpoint
+        if checkpoint is None:
+            return
+        copies = checkpoint.copies_if_changed(ignore=self._is_in_use)
+        if copies is not None:
+            keywords = {name: copies.as_it_was(value) for name, value in self.call.keywords.items()}
+            self.call = partial(self.call.func, *map(copies.as_it_was, self.call.args), **keywords)
+            self._copies = copies
 
     def merge_copies(self) -> None:
         """After the step has ended, apply its changes of the copies to the originals. Raises ``UsageError``."""
-        if self._checkpoint_to_merge is not None:
-            self._checkpoint_to_merge.merge_copies(self.name)
+        if self._copies is not None:
+            self._copies.merge_copies(self.name)
 
     # -- results -------------------------------------------------------------------------------------------------------
 

@@ -32,7 +32,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from itertools import combinations
 from pathlib import PurePath
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
@@ -102,7 +102,7 @@ def resolve(annotation: Any, names: Names | None = None) -> Type:
     """
     try:
         root = _Resolver(names or {}).run(annotation)
-        _spread_traits(root)
+        _complete_traits(root)
         # pydantic is responsible for everything within a node that has an adapter, so do not descend into those.
         for node in all_types(root, enters=lambda kind: not (isinstance(kind, Delegated) and kind.adapter)):
             _check_supported(node)
@@ -130,37 +130,6 @@ def without_aliases(annotation: Any) -> Any:
     return annotation
 
 
-def specialized(cls: Any, base: Any) -> Any:
-    """Apply a base class's type arguments to a generic subclass.
-
-    For example, given ``class Crate(Box[T])`` and the base ``Box[int]``, this returns ``Crate[int]``.
-    """
-    # In that example, ``own_variables`` is (T,), ``passed_to_base`` is (T,), and ``base_arguments`` is (int,).
-    if is_model(cls):
-        own_variables = cls.__pydantic_generic_metadata__["parameters"]
-        base_arguments = getattr(base, "__pydantic_generic_metadata__", {}).get("args", ())
-        passed_to_base = getattr(graph.generic_origin(base), "__parameters__", ())
-    else:
-        own_variables = getattr(cls, "__parameters__", ())
-        base_arguments = typing.get_args(base)
-        arguments_by_base = dict(_type_arguments(cls, {}))
-        passed_to_base = arguments_by_base.get(typing.get_origin(base), {}).values()
-
-    type_by_variable = dict(_bindings(passed_to_base, base_arguments))
-    if not (own_variables and type_by_variable):
-        return cls
-    return cls[tuple(type_by_variable.get(variable, variable) for variable in own_variables)]
-
-
-def _bindings(hints: abc.Iterable[Any], arguments: abc.Iterable[Any]) -> Iterator[tuple[Any, Any]]:
-    """Match hints against concrete types, and yield each type variable with the type that it is bound to."""
-    for hint, argument in zip(hints, arguments, strict=False):
-        if isinstance(hint, typing.TypeVar):
-            yield hint, argument
-        else:
-            yield from _bindings(typing.get_args(hint), typing.get_args(argument))
-
-
 def with_field_info(annotation: Any, field: Any) -> Any:
     """Move a field's metadata into its annotation: ``n: int = Field(3, ge=1)`` gives ``Annotated[int, Ge(1)]``."""
     notes = list(field.metadata)
@@ -179,7 +148,8 @@ class _Resolver:
 
     def __init__(self, names: Names) -> None:
         self._root_names = names
-        # Each class and alias gets only one node, so that a recursive type becomes a cycle in the graph.
+        # Each class, alias and forward reference gets only one node. It is stored here before its parts are resolved,
+        # so that a recursive type becomes a cycle in the graph.
         self._known: dict[object, Type] = {}
         # The fields of these classes have not been resolved yet.
         self._pending_records: list[Record] = []
@@ -198,7 +168,7 @@ class _Resolver:
                 node.core.is_discriminated = True
         return root
 
-    def _resolve(self, annotation: Any, names: Names) -> Type:
+    def _resolve(self, annotation: Any, names: Names) -> Type:  # noqa: C901  # one flat case for each construct
         annotation = type(None) if annotation is None else annotation
         origin = typing.get_origin(annotation) or annotation
         args = typing.get_args(annotation)
@@ -209,12 +179,14 @@ class _Resolver:
         if getattr(origin, "_name", None) in _QUALIFIERS:
             return self._resolve(args[0] if args else Any, names)
         if isinstance(annotation, typing.TypeVar):
-            return self._type_variable(annotation, names)
+            return self._resolve_type_variable(annotation, names)
         # Only a ``typing.NewType`` has this attribute.
         if hasattr(annotation, "__supertype__"):
             return self._resolve(annotation.__supertype__, names)
-        if _is_alias(origin) or isinstance(annotation, str | typing.ForwardRef):
-            return self._resolve_named(annotation, names)
+        if _is_alias(origin):
+            return self._resolve_alias(annotation, origin)
+        if isinstance(annotation, str | typing.ForwardRef):
+            return self._resolve_forward_reference(annotation, names)
         if origin in (typing.Union, types.UnionType):
             members = [self._resolve(arg, names) for arg in args if arg is not msgspec.UnsetType]
             return members[0] if len(members) == 1 else Alternatives(annotation, members)
@@ -253,32 +225,38 @@ class _Resolver:
             return mapping if cls in _MAPPINGS else Delegated(annotation, mapping)
         return Delegated(annotation, Opaque(annotation, cls))
 
-    def _type_variable(self, variable: Any, names: Names) -> Type:
+    def _resolve_type_variable(self, variable: Any, names: Names) -> Type:
         if not variable.__constraints__:
             return self._resolve(variable.__bound__ or Any, names)
         union = Alternatives(variable, [self._resolve(each, names) for each in variable.__constraints__])
         union.traits.add(graph.NOT_FOR_MSGSPEC)
         return union
 
-    def _resolve_named(self, annotation: Any, names: Names) -> Type:
-        """Resolve a type alias or a forward reference. Its node is registered first, because it may contain itself."""
-        alias = typing.get_origin(annotation) or annotation
-        is_alias = _is_alias(alias)
-        name = alias.__name__ if is_alias else getattr(annotation, "__forward_arg__", annotation)
-        key = _cache_key(annotation) if is_alias else (name, id(names))
-        if key not in self._known:
-            named = self._known[key] = Named(annotation, name)
-            if is_alias:
-                names = _module_names(alias)
-                arguments = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
-                target = _substituted(evaluated(alias.__value__, names, {name: alias}), arguments)
-            else:
-                target = evaluated(name, names, {})
-            named.inner = self._resolve(target, names)
-            # msgspec cannot handle forward references or the aliases of typing_extensions.
-            if not is_alias or type(alias).__module__ != "typing":
-                named.traits.add(graph.NOT_FOR_MSGSPEC)
-        return self._known[key]
+    def _resolve_alias(self, annotation: Any, alias: Any) -> Type:
+        """Resolve a use of a ``type`` statement. If ``annotation`` is ``Pair[int]``, ``alias`` is ``Pair``."""
+        key = _cache_key(annotation)
+        if key in self._known:
+            return self._known[key]
+        named = self._known[key] = Named(annotation, alias.__name__)
+        names = _module_names(alias)
+        arguments = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
+        target = evaluated(alias.__value__, names, {alias.__name__: alias})
+        named.inner = self._resolve(_substituted(target, arguments), names)
+        # msgspec cannot handle the aliases of typing_extensions.
+        if type(alias).__module__ != "typing":
+            named.traits.add(graph.NOT_FOR_MSGSPEC)
+        return named
+
+    def _resolve_forward_reference(self, annotation: Any, names: Names) -> Type:
+        name = getattr(annotation, "__forward_arg__", annotation)
+        # The same name may mean another type in another namespace.
+        key = (name, id(names))
+        if key in self._known:
+            return self._known[key]
+        named = self._known[key] = Named(annotation, name)
+        named.inner = self._resolve(evaluated(name, names, {}), names)
+        named.traits.add(graph.NOT_FOR_MSGSPEC)
+        return named
 
     def _resolve_annotated(self, annotation: Any, names: Names) -> Type:
         """Resolve ``Annotated``. Metadata for pydantic adds a ``Delegated`` node, and the rest a ``Constrained``."""
@@ -288,14 +266,7 @@ class _Resolver:
         # Split compound notes: the pieces of ``Field(ge=0, le=9)`` are ``Ge(0)`` and ``Le(9)``.
         pieces = list(flattened(pydantic_notes))
         if pydantic_notes:
-            constraints = [constraint for piece in pieces for constraint in constraints_of(piece)]
-            works_without_pydantic = all(map(is_plain_constraint, pieces))
-            kind = Delegated(annotation, kind, constraints if works_without_pydantic else None)
-            # A note such as ``AfterValidator`` keeps the user's function in ``func``.
-            if any(hasattr(piece, "func") for piece in pieces):
-                kind.traits.add(graph.VALIDATORS)
-            if any(getattr(piece, "strict", None) for piece in pieces):
-                _mark_strict(kind)
+            kind = _delegated(annotation, kind, pieces)
             if any(getattr(note, "discriminator", None) is not None for note in (*pydantic_notes, *pieces)):
                 self._discriminated.append(kind)
 
@@ -310,22 +281,9 @@ class _Resolver:
         if key not in self._known:
             record = Record(annotation, cls, flavor)
             self._pending_records.append(record)
-            is_delegated = flavor is Flavor.MODEL or (flavor is Flavor.DATACLASS and self._needs_pydantic(record))
+            is_delegated = _needs_pydantic(record, self._root_names)
             self._known[key] = Delegated(annotation, record) if is_delegated else record
         return self._known[key]
-
-    def _needs_pydantic(self, record: Record) -> bool:
-        """Whether a dataclass must be decoded by pydantic.
-
-        This is true of pydantic dataclasses, and of dataclasses that use a field alias or an ``InitVar``.
-        """
-        if hasattr(record.cls, "__pydantic_validator__"):
-            return True
-        hints = self._hints(record)
-        notes = [note for hint in hints.values() for note in getattr(hint, "__metadata__", ())]
-        notes += [field.default for field in dataclasses.fields(record.cls)]
-        has_alias = any(is_field_info(note) and note.validation_alias for note in notes)
-        return has_alias or any(isinstance(hint, dataclasses.InitVar) for hint in hints.values())
 
     def _fields(self, record: Record) -> Iterator[RecordField]:
         cls = record.cls
@@ -333,19 +291,21 @@ class _Resolver:
         if record.flavor is Flavor.MODEL or hasattr(cls, "__pydantic_fields__"):
             yield from self._model_fields(record, names)
             return
-        hints = self._hints(record)
+        hints = _hints(record, self._root_names)
         for name, key, default, factory in _declared_fields(record, hints):
             hint = hints.get(name, Any)
             if is_field_info(default):
+                # In ``n: int = pydantic.Field(3, ge=1)``, the real default and the constraints are within the default.
                 record.traits.add(graph.NOT_FOR_MSGSPEC)
                 hint = with_field_info(hint, default)
                 factory = default.default_factory
                 default = msgspec.NODEFAULT if factory or default.is_required() else default.default
             elif default is not msgspec.NODEFAULT and record.flavor is Flavor.DATACLASS:
                 record.traits.add(graph.CLASS_DEFAULTS)
-            is_required = default is msgspec.NODEFAULT and factory is None
             if record.flavor is Flavor.TYPED_DICT:
                 is_required = _is_required_key(cls, name, hint)
+            else:
+                is_required = default is msgspec.NODEFAULT and factory is None
             yield RecordField(name, key, self._resolve(hint, names), is_required, default, factory)
 
     def _model_fields(self, record: Record, names: Names) -> Iterator[RecordField]:
@@ -361,7 +321,7 @@ class _Resolver:
                 # because it also searches the local scope in which the model was defined.
                 kind = Untyped(Any, graph.UNTYPED)
             if _has_before_validators(cls):
-                _mark_strict(kind, is_strict=False)
+                _mark_lax(kind)
             elif getattr(cls, "model_config", {}).get("strict"):
                 _mark_strict(kind)
             aliases = _alias_paths(field.validation_alias or field.alias)
@@ -370,37 +330,18 @@ class _Resolver:
             default = msgspec.NODEFAULT if field.is_required() or field.default_factory else field.default
             yield RecordField(name, name, kind, field.is_required(), default, field.default_factory, aliases)
 
-    def _hints(self, record: Record) -> dict[str, Any]:
-        """Return the annotations of a class's fields, with type variables replaced by their arguments."""
-        cls = record.cls
-        try:
-            hints = typing.get_type_hints(cls, include_extras=True)
-        except NameError:
-            local_names = {**self._root_names, **_module_names(cls), cls.__name__: cls}
-            hints = typing.get_type_hints(cls, localns=local_names, include_extras=True)
-        for attribute in getattr(cls, "__attrs_attrs__", ()):
-            hints.setdefault(attribute.name, attribute.type or Any)
-        return _with_type_arguments(record, hints)
 
-
-def _with_type_arguments(record: Record, hints: dict[str, Any]) -> dict[str, Any]:
-    """Replace the type variables in a generic class's hints. In ``Box[int]``, ``item: T`` becomes ``item: int``."""
-    cls = record.cls
-    # This maps the class, and then each of its bases, to the values of their type variables.
-    arguments = dict(_type_arguments(record.annotation, {}))
-    if not any(arguments.values()):
-        return hints
-
-    is_typed_dict = record.flavor is Flavor.TYPED_DICT
-    if is_typed_dict and any(arguments[base] for base in arguments if base is not cls):
-        # msgspec confuses the type variables of a TypedDict with those of its bases.
-        record.traits.add(graph.NOT_FOR_MSGSPEC)
-
-    # Each field takes its type arguments from the class that declares it. Normally, the most derived class wins. But a
-    # TypedDict repeats all inherited fields in its own annotations, so there the farthest base wins.
-    winner_last = list(arguments) if is_typed_dict else list(reversed(arguments))
-    declared_by = {name: base for base in winner_last for name in getattr(base, "__annotations__", ())}
-    return {name: _substituted(hint, arguments[declared_by.get(name, cls)]) for name, hint in hints.items()}
+def _delegated(annotation: Any, inner: Type, pieces: list[Any]) -> Delegated:
+    """Wrap ``inner`` in a node that pydantic validates. ``pieces`` are its notes, such as ``Ge(0)``."""
+    constraints = [constraint for piece in pieces for constraint in constraints_of(piece)]
+    works_without_pydantic = all(map(is_plain_constraint, pieces))
+    kind = Delegated(annotation, inner, constraints if works_without_pydantic else None)
+    # A note such as ``AfterValidator`` keeps the user's function in ``func``.
+    if any(hasattr(piece, "func") for piece in pieces):
+        kind.traits.add(graph.VALIDATORS)
+    if any(getattr(piece, "strict", None) for piece in pieces):
+        _mark_strict(kind)
+    return kind
 
 
 def _enum_or_literal(scalar: Scalar) -> Type:
@@ -410,39 +351,6 @@ def _enum_or_literal(scalar: Scalar) -> Type:
         scalar.traits.add(graph.NOT_FOR_MSGSPEC)
         return scalar
     return scalar if scalar.is_for_msgspec else Delegated(scalar.annotation, scalar)
-
-
-def _mark_strict(kind: Type, *, is_strict: bool = True) -> None:
-    """Set or clear the ``STRICT`` trait on the bool, int, float and str types in ``kind``.
-
-    A strict value must not be coerced, for example from "1" to 1. zmesh enforces this itself, because it runs pydantic
-    in lax mode for MessagePack data.
-    """
-
-    def enters(node: Type) -> bool:
-        # The node of a class or an alias is shared with its other uses, which must not be affected.
-        if isinstance(node, Record | Named):
-            return False
-        if not is_strict:
-            return True
-        # A part stays lax if a validator may convert it, or if it has ``strict=False``.
-        notes = flattened(getattr(node.annotation, "__metadata__", ()))
-        stays_lax = graph.VALIDATORS in node.traits or any(getattr(note, "strict", None) is False for note in notes)
-        return not stays_lax
-
-    for node in all_types(kind, enters):
-        if isinstance(node, Scalar) and node.cls in (bool, int, float, str):
-            if is_strict:
-                node.traits.add(graph.STRICT)
-            else:
-                node.traits.discard(graph.STRICT)
-
-
-def _has_before_validators(cls: Any) -> bool:
-    """Whether a pydantic model has a validator that can convert raw input before the types are checked."""
-    decorators = cls.__pydantic_decorators__
-    validators = (*decorators.field_validators.values(), *decorators.model_validators.values())
-    return any(validator.info.mode != "after" for validator in validators)
 
 
 def _cache_key(annotation: Any) -> object:
@@ -461,6 +369,22 @@ def _module_names(defined: Any) -> Names:
     return getattr(sys.modules.get(defined.__module__), "__dict__", {})
 
 
+def _schema_keywords(metadata: tuple[Any, ...]) -> dict[str, Any]:
+    """Return the descriptive JSON Schema keywords in ``metadata``, such as ``title`` and ``description``."""
+    keywords: dict[str, Any] = {}
+    for note in metadata:
+        if isinstance(note, msgspec.Meta) or is_field_info(note):
+            keywords |= {key: getattr(note, key) for key in ("title", "description", "examples") if getattr(note, key)}
+            keywords |= getattr(note, "extra_json_schema", None) or {}
+    texts = [note for note in metadata if isinstance(note, str)]
+    if texts:
+        keywords["description"] = " ".join(texts)
+    return keywords
+
+
+# -- the fields of a class ---------------------------------------------------------------------------------------------
+
+
 def _flavor_of(cls: type) -> Flavor | None:
     if is_model(cls):
         return Flavor.MODEL
@@ -475,34 +399,75 @@ def _flavor_of(cls: type) -> Flavor | None:
     return Flavor.NAMED_TUPLE if issubclass(cls, tuple) and hasattr(cls, "_field_defaults") else None
 
 
-def _declared_fields(record: Record, hints: Names) -> Iterator[tuple[str, str, Any, Callable[[], Any] | None]]:
-    """Yield the name, encoded name, default and default factory of each field."""
+def _hints(record: Record, root_names: Names) -> dict[str, Any]:
+    """Return the annotations of a class's fields, with type variables replaced by their arguments."""
+    cls = record.cls
+    try:
+        hints = typing.get_type_hints(cls, include_extras=True)
+    except NameError:
+        local_names = {**root_names, **_module_names(cls), cls.__name__: cls}
+        hints = typing.get_type_hints(cls, localns=local_names, include_extras=True)
+    for attribute in getattr(cls, "__attrs_attrs__", ()):
+        hints.setdefault(attribute.name, attribute.type or Any)
+    return _with_type_arguments(record, hints)
+
+
+def _needs_pydantic(record: Record, root_names: Names) -> bool:
+    """Whether the class is a model, a pydantic dataclass, or a dataclass with a field alias or an ``InitVar``."""
+    if record.flavor is Flavor.MODEL:
+        return True
+    if record.flavor is not Flavor.DATACLASS:
+        return False
+    if hasattr(record.cls, "__pydantic_validator__"):
+        return True
+    hints = _hints(record, root_names)
+    notes = [note for hint in hints.values() for note in getattr(hint, "__metadata__", ())]
+    notes += [field.default for field in dataclasses.fields(record.cls)]
+    has_alias = any(is_field_info(note) and note.validation_alias for note in notes)
+    return has_alias or any(isinstance(hint, dataclasses.InitVar) for hint in hints.values())
+
+
+class _FieldDeclaration(NamedTuple):
+    """A field as its class declares it, before its type is resolved."""
+
+    name: str
+    encoded_name: str
+    default: Any = msgspec.NODEFAULT
+    factory: Callable[[], Any] | None = None
+
+
+def _declared_fields(record: Record, hints: Names) -> Iterator[_FieldDeclaration]:
     cls = record.cls
     no_default = msgspec.NODEFAULT
     if record.flavor is Flavor.STRUCT:
+        # The defaults belong to the last fields.
         defaults = dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False))
         for name, key in zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True):
-            yield name, key, *_default_or_factory(defaults.get(name, no_default))
+            yield _declaration(name, key, defaults.get(name, no_default))
     elif record.flavor is Flavor.DATACLASS:
         for field in dataclasses.fields(cls):
             factory = None if field.default_factory is dataclasses.MISSING else field.default_factory
-            yield field.name, field.name, no_default if field.default is dataclasses.MISSING else field.default, factory
+            default = no_default if field.default is dataclasses.MISSING else field.default
+            yield _FieldDeclaration(field.name, field.name, default, factory)
     elif record.flavor is Flavor.ATTRS:
         for attribute in cls.__attrs_attrs__:
             name = attribute.name
             if getattr(attribute.default, "takes_self", False):
                 raise TypeError(f"the default of {cls.__name__}.{name} has takes_self, which is not supported")
             default = no_default if attribute.default is sys.modules["attr"].NOTHING else attribute.default
-            yield name, name, *_default_or_factory(default)
+            yield _declaration(name, name, default)
     elif record.flavor is Flavor.NAMED_TUPLE:
-        yield from ((name, name, cls._field_defaults.get(name, no_default), None) for name in cls._fields)
+        for name in cls._fields:
+            yield _FieldDeclaration(name, name, cls._field_defaults.get(name, no_default))
     else:
-        yield from ((name, name, no_default, None) for name in hints)
+        yield from (_FieldDeclaration(name, name) for name in hints)
 
 
-def _default_or_factory(default: Any) -> tuple[Any, Callable[[], Any] | None]:
-    """Return (default, factory). msgspec and attrs both wrap a default factory in a class named ``Factory``."""
-    return (msgspec.NODEFAULT, default.factory) if type(default).__name__ == "Factory" else (default, None)
+def _declaration(name: str, encoded_name: str, default: Any) -> _FieldDeclaration:
+    """Describe a field of msgspec or attrs. Both wrap a default factory in a class named ``Factory``."""
+    if type(default).__name__ == "Factory":
+        return _FieldDeclaration(name, encoded_name, factory=default.factory)
+    return _FieldDeclaration(name, encoded_name, default)
 
 
 def _is_required_key(cls: Any, name: str, hint: Any) -> bool:
@@ -529,8 +494,66 @@ def _alias_paths(alias: Any) -> tuple[tuple[str | int, ...], ...]:
     return (tuple(alias.path),)
 
 
+# -- generic classes ---------------------------------------------------------------------------------------------------
+
+
+def specialized(cls: Any, base: Any) -> Any:
+    """Apply a base class's type arguments to a generic subclass.
+
+    For example, given ``class Crate(Box[T])`` and the base ``Box[int]``, this returns ``Crate[int]``.
+    """
+    # In that example, ``own_variables`` is (T,), ``passed_to_base`` is (T,), and ``base_arguments`` is (int,).
+    if is_model(cls):
+        own_variables = cls.__pydantic_generic_metadata__["parameters"]
+        base_arguments = getattr(base, "__pydantic_generic_metadata__", {}).get("args", ())
+        passed_to_base = getattr(graph.generic_origin(base), "__parameters__", ())
+    else:
+        own_variables = getattr(cls, "__parameters__", ())
+        base_arguments = typing.get_args(base)
+        arguments_by_base = dict(_type_arguments(cls, {}))
+        passed_to_base = arguments_by_base.get(typing.get_origin(base), {}).values()
+
+    type_by_variable = dict(_bindings(passed_to_base, base_arguments))
+    if not (own_variables and type_by_variable):
+        return cls
+    return cls[tuple(type_by_variable.get(variable, variable) for variable in own_variables)]
+
+
+def _bindings(hints: abc.Iterable[Any], arguments: abc.Iterable[Any]) -> Iterator[tuple[Any, Any]]:
+    """Match hints against concrete types, and yield each type variable with the type that it is bound to."""
+    for hint, argument in zip(hints, arguments, strict=False):
+        if isinstance(hint, typing.TypeVar):
+            yield hint, argument
+        else:
+            yield from _bindings(typing.get_args(hint), typing.get_args(argument))
+
+
+def _with_type_arguments(record: Record, hints: dict[str, Any]) -> dict[str, Any]:
+    """Replace the type variables in a generic class's hints. In ``Box[int]``, ``item: T`` becomes ``item: int``."""
+    cls = record.cls
+    # This maps the class, and then each of its bases, to the values of their type variables.
+    arguments = dict(_type_arguments(record.annotation, {}))
+    if not any(arguments.values()):
+        return hints
+
+    is_typed_dict = record.flavor is Flavor.TYPED_DICT
+    if is_typed_dict and any(arguments[base] for base in arguments if base is not cls):
+        # msgspec confuses the type variables of a TypedDict with those of its bases.
+        record.traits.add(graph.NOT_FOR_MSGSPEC)
+
+    # Each field takes its type arguments from the class that declares it. Normally, the most derived class wins. But a
+    # TypedDict repeats all inherited fields in its own annotations, so there the farthest base wins.
+    winner_last = list(arguments) if is_typed_dict else list(reversed(arguments))
+    declared_by = {name: base for base in winner_last for name in getattr(base, "__annotations__", ())}
+    return {name: _substituted(hint, arguments[declared_by.get(name, cls)]) for name, hint in hints.items()}
+
+
 def _type_arguments(annotation: Any, outer: Mapping[Any, Any]) -> Iterator[tuple[Any, dict[Any, Any]]]:
-    """Yield ``(class, {type variable: type})`` for the annotated class and for each of its bases."""
+    """Yield ``(class, {type variable: type})`` for the annotated class and for each of its bases.
+
+    With ``class Crate(Box[list[U]])``, ``Crate[int]`` yields ``(Crate, {U: int})`` and then ``(Box, {T: list[int]})``.
+    ``outer`` has the arguments of the subclass: ``{U: int}`` when ``Box[list[U]]`` is visited.
+    """
     cls = typing.get_origin(annotation) or annotation
     given = [_substituted(arg, outer) for arg in typing.get_args(annotation)]
     arguments = dict(zip(getattr(cls, "__parameters__", ()), given, strict=False))
@@ -550,24 +573,52 @@ def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
     return hint[tuple(arguments.get(variable, variable) for variable in variables)]
 
 
-def _schema_keywords(metadata: tuple[Any, ...]) -> dict[str, Any]:
-    """Return the descriptive JSON Schema keywords in ``metadata``, such as ``title`` and ``description``."""
-    keywords: dict[str, Any] = {}
-    for note in metadata:
-        if isinstance(note, msgspec.Meta) or is_field_info(note):
-            keywords |= {key: getattr(note, key) for key in ("title", "description", "examples") if getattr(note, key)}
-            keywords |= getattr(note, "extra_json_schema", None) or {}
-    texts = [note for note in metadata if isinstance(note, str)]
-    if texts:
-        keywords["description"] = " ".join(texts)
-    return keywords
+# -- strict types ------------------------------------------------------------------------------------------------------
+
+
+def _mark_strict(kind: Type) -> None:
+    """Forbid coercion, such as from "1" to 1, for the scalars in ``kind``.
+
+    zmesh enforces this itself, because it runs pydantic in lax mode for MessagePack data.
+    """
+    for node in all_types(kind, enters=lambda part: not (_is_shared(part) or _stays_lax(part))):
+        if _can_be_strict(node):
+            node.traits.add(graph.STRICT)
+
+
+def _mark_lax(kind: Type) -> None:
+    for node in all_types(kind, enters=lambda part: not _is_shared(part)):
+        if _can_be_strict(node):
+            node.traits.discard(graph.STRICT)
+
+
+def _can_be_strict(node: Type) -> bool:
+    return isinstance(node, Scalar) and node.cls in (bool, int, float, str)
+
+
+def _is_shared(node: Type) -> bool:
+    """Whether all uses of a class or an alias share this node, so that one use must not change what is within it."""
+    return isinstance(node, Record | Named)
+
+
+def _stays_lax(node: Type) -> bool:
+    """Whether a validator may convert the value, or the type has ``strict=False``."""
+    notes = flattened(getattr(node.annotation, "__metadata__", ()))
+    return graph.VALIDATORS in node.traits or any(getattr(note, "strict", None) is False for note in notes)
+
+
+def _has_before_validators(cls: Any) -> bool:
+    """Whether a pydantic model has a validator that can convert raw input before the types are checked."""
+    decorators = cls.__pydantic_decorators__
+    validators = (*decorators.field_validators.values(), *decorators.model_validators.values())
+    return any(validator.info.mode != "after" for validator in validators)
 
 
 # -- the second pass: traits -------------------------------------------------------------------------------------------
 
 
-def _spread_traits(root: Type) -> None:
-    """Propagate traits, such as ``RECURSIVE``, from each type to all the types that contain it."""
+def _complete_traits(root: Type) -> None:
+    """Add the traits that depend on the whole graph: ``OVERLAPS``, ``RECURSIVE``, and those of a type's parts."""
     nodes = all_types(root)
     parents: dict[Type, list[Type]] = {node: [] for node in nodes}
     for node in nodes:
@@ -583,9 +634,14 @@ def _spread_traits(root: Type) -> None:
     for node in _leading_to_cycles(parents):
         node.traits.add(graph.RECURSIVE)
 
-    # Use ``nodes`` as a worklist, until no parent gains a trait.
-    while nodes:
-        node = nodes.pop()
+    _spread_traits(parents)
+
+
+def _spread_traits(parents: dict[Type, list[Type]]) -> None:
+    """Copy the traits of each type to the types that contain it, until none gains a trait."""
+    pending = list(parents)
+    while pending:
+        node = pending.pop()
         for parent in parents[node]:
             new = node.traits - parent.traits
             if isinstance(parent, Delegated) and parent.is_model:
@@ -593,7 +649,7 @@ def _spread_traits(root: Type) -> None:
                 new.discard(graph.NOT_FOR_MSGSPEC)
             if new:
                 parent.traits |= new
-                nodes.append(parent)
+                pending.append(parent)
 
 
 def _leading_to_cycles(parents: dict[Type, list[Type]]) -> list[Type]:

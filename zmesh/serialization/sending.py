@@ -3,16 +3,17 @@
 An encoding does not say which class a value had. Wherever the annotation would let the receiver build another class,
 the sender adds the name of the class. A value that needs no name is encoded exactly as msgspec encodes it.
 
-There are two cases. If the sender knows the declared type, ``with_class_names`` names subclasses, and members of a
-union that are encoded alike. Without the type, ``write_with_likely_names`` names the classes that a receiver is likely
-to mistake: subclasses, and classes with the same fields as another class. ``wire.py`` has the format.
+    function                    the declared type   names
+    with_class_names            is known            subclasses, and members of a union that are encoded alike
+    write_with_likely_names     is unknown          subclasses, and classes with the same fields as another class
+    write_with_class_names      is unknown          every class
 
 For example, a ``Dog`` that is passed for a parameter of the type ``Animal`` becomes this map:
 
     {"name": "Rex", "breed": "pug", "$zmesh_class": ["Animal", "zoo:Dog", "zoo:Animal", ".breed"]}
 
 The list has the declared class, the instance's class and bases, and the fields that the declared class lacks. A value
-that is not a map can only be *tagged*: wrapped in a map that names its member of the union.
+that is not a map can only be *tagged*: wrapped in a map that names its member of the union. See ``wire.py``.
 
 The functions here never modify a value. They return the same object if it needs no names, so ``converted is value``
 means "unchanged". ``kind`` is a node of the declared type (see ``graph.py``):
@@ -51,7 +52,10 @@ from zmesh.serialization.wire import CLASS_KEY, UNDECLARED, VALUE_KEY, fields_of
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque, KeysView, ValuesView, ItemsView)
 _PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})
 # A search looks for cycles only below this depth, which most values never reach.
-_UNCHECKED_LEVELS: Final = 3
+_LEVELS_WITHOUT_CYCLE_CHECK: Final = 3
+
+
+# -- with the receiver's type ------------------------------------------------------------------------------------------
 
 
 def with_class_names(kind: Type, value: Any) -> Any:
@@ -112,6 +116,321 @@ def _prepare_subclass_instance(declared: Record, value: Any) -> Any:
 
 def _undeclared_marks(declared: Any, data: dict[Any, Any]) -> list[str]:
     return [f"{UNDECLARED}{key}" for key in data if key not in declared.keys and key != CLASS_KEY]
+
+
+# -- members of unions -------------------------------------------------------------------------------------------------
+
+
+def _prepare_union_value(union: Alternatives, value: Any) -> Any:
+    """Prepare a value of a union. Its member is named only if a *rival*, another member, could take its data.
+
+    These examples show the possible results:
+
+        the union               the value   is sent
+        Cat | None              Cat("Tom")  as it is, because only ``Cat`` takes a map
+        Cat | Dog               Dog("Rex")  with its class name, if a ``Cat`` could have the same fields
+        str | Path              "a"         as it is, because the receiver prefers not to convert
+        list[int] | set[int]    {1}         tagged, because it would arrive as a list
+    """
+    member = member_to_encode(union, value)
+    if member is None:
+        return _prepare_mismatched(union, value)
+    converted = with_class_names(member, value)
+    core = member.core
+    rivals = [leaf.core for leaf in union.leaves if leaf is not member and leaf.shapes & member.shapes]
+    if not rivals or union.is_discriminated:
+        return converted
+    is_already_named = type(converted) is dict and classes.names_in(converted)
+    if is_already_named:
+        return converted
+
+    # The receiver prefers a member that takes plain data as it is.
+    if isinstance(core, Scalar) and type(value) in (type(None), bool, int, float, str, bytes):
+        return converted
+
+    # Only an instance that is encoded as a map has room for its class name.
+    if not isinstance(core, Record) or core.flavor is Flavor.TYPED_DICT or core.is_array or core.is_root:
+        return _tagged_if_needed(union, member, value, converted)
+
+    fitting_rivals = [rival for rival in rivals if _may_be_taken_for(core, rival)]
+    if not fitting_rivals:
+        return converted
+
+    # If the class forbids or keeps unknown fields, an older node would refuse the name or store it as a field.
+    name_would_harm = core.forbids_unknown or core.keeps_unknown
+    if name_would_harm and _wins_without_name(union, member, fitting_rivals):
+        return converted
+
+    # The name decides, unless a rival has the same one, as in ``Box[int] | Box[str]``.
+    named = _add_class_name(value, converted)
+    name = core.cls.__name__
+    has_namesake = any(isinstance(rival, Record) and rival.cls.__name__ == name for rival in fitting_rivals)
+    if type(named) is dict and not has_namesake:
+        return named
+    return _tagged_if_needed(union, member, value, named)
+
+
+def _wins_without_name(union: Alternatives, member: Type, rivals: list[Type]) -> bool:
+    """Whether a receiver chooses ``member`` for an unnamed map. In a tie, a dict wins, and then the first class."""
+    first = next(leaf for leaf in union.leaves if leaf.core is member.core or leaf.core in rivals)
+    return member is first and all(map(_is_class, rivals))
+
+
+def _is_class(kind: Type) -> bool:
+    return isinstance(kind, Record) and kind.flavor is not Flavor.TYPED_DICT
+
+
+def _may_be_taken_for(own: Record, other: Type) -> bool:
+    """Whether another member of a union might fit the map of an instance as well as its own class does."""
+    if not isinstance(other, Record) or other.is_root:
+        return not isinstance(other, Array)
+    if own.contradicts(other):
+        return False
+    # A class that keeps unknown fields can have any keys.
+    if own.keeps_unknown:
+        return True
+    lacks_required_key = any(field.is_required and field.key not in own.keys for field in other.fields)
+    if lacks_required_key:
+        return False
+    # The map may omit optional fields. The other class is a rival if it accepts all keys that are always present.
+    always_present = {field.key for field in own.fields if field.is_required}
+    return other.keeps_unknown or always_present <= other.keys
+
+
+def _tagged_if_needed(union: Alternatives, member: Type, value: Any, converted: Any) -> Any:
+    """Decode the value as the receiver will, and name its member if it would arrive as another one.
+
+    The untagged form is tried first, and then the tagged one. Raises ``Mismatch`` if neither arrives correctly.
+    """
+    arrived = None
+    tagged = {CLASS_KEY: member_name(member), VALUE_KEY: converted}
+    for data in (converted, tagged):
+        try:
+            decoded = wire.Decoded(wire.write(data), is_json=False)
+            chosen, arrived = Loader(decoded).choose(union, decoded.value)
+        except (Mismatch, msgspec.DecodeError, TypeError):
+            # It is left to the receiver to convert or refuse the value.
+            return converted
+        # A value that does not quite fit its member has to be converted anyway. It need only keep its outer class.
+        is_conversion = isinstance(value, type(arrived)) and not is_instance(member, value)
+        if chosen is member or is_conversion or _has_same_classes(value, arrived):
+            return data
+
+    # Even the tagged form has arrived as something else.
+    change = f"as a `{type(arrived).__name__}`" if type(arrived) is not type(value) else "with other contents"
+    raise Mismatch(
+        "",
+        f"a `{type(value).__name__}` would arrive {change}, because members of {name_of(union.annotation)} are "
+        "encoded alike: convert it, or use one of them in the annotation",
+    )
+
+
+def _has_same_classes(sent: Any, arrived: Any) -> bool:
+    """Whether a value and its decoded copy have the same classes, down through built-in containers."""
+    if isinstance(sent, dict) and type(arrived) is dict:
+        # This finds the arrived key for a sent one. Equal keys can differ in their class, as 1 and True do.
+        keys = {key: key for key in arrived}
+        if keys.keys() != sent.keys():
+            return False
+        return all(_has_same_classes((key, sent[key]), (keys[key], arrived[key])) for key in sent)
+    if type(sent) is not type(arrived):
+        return False
+    if isinstance(sent, set | frozenset):
+        return bool(sent == arrived)
+    if isinstance(sent, list | tuple):
+        return len(sent) == len(arrived) and all(map(_has_same_classes, sent, arrived))
+    return True
+
+
+# -- without the receiver's type ---------------------------------------------------------------------------------------
+
+
+class _Naming(NamedTuple):
+    """How the instances of a class are sent to a receiver whose type is unknown."""
+
+    is_named: bool
+    # The fields that may contain other instances.
+    fields: tuple[str, ...]
+
+
+_NOTHING_TO_NAME: Final = _Naming(is_named=False, fields=())
+
+
+def write_with_class_names(value: Any) -> bytes:
+    """Encode a value with the class name of every instance, for a receiver that asks for that. Raises ``Mismatch``.
+
+    Unlike ``with_class_names``, this knows no declared type, and so cannot leave out unnecessary names.
+    """
+    return _write_with_names(value, names_all=True)
+
+
+def write_with_likely_names(value: Any) -> bytes:
+    """Encode a value, and name only the classes that a receiver could mistake. Raises ``Mismatch``."""
+    return _write_with_names(value, names_all=False)
+
+
+def with_likely_names(value: Any) -> Any:
+    """Add the same names as ``write_with_likely_names``, but return the value without encoding it."""
+    # If naming fails, return the original value. When the caller encodes that value, the encoder either reports the
+    # same error, or succeeds because it omits the offending field.
+    with suppress(Mismatch, *wire.UNWRITABLE):
+        named = _with_names(value, names_all=False)
+        if named is not value:
+            # Check that the value can still be encoded.
+            wire.write_in_utc(named)
+        return named
+    return value
+
+
+def accepts_class_names(schema: Schema) -> bool:
+    """Whether class names may be sent to a receiver with this schema.
+
+    A receiver may ask for names explicitly. A worker of version 0.4.0 does not understand them, so they are safe only
+    if every map in its schema is a class that ignores unknown keys.
+    """
+    if schema.get(wire.NAMES_CLASSES):
+        return True
+    parts = list(subschemas(schema))
+    is_typed = all(part.keys() & {"type", "anyOf", "oneOf", "enum", "const", "$ref"} for part in parts)
+    maps = [part for part in parts if part.get("type") == "object"]
+    if not is_typed or not maps:
+        return False
+    return all("properties" in part and "additionalProperties" not in part for part in maps)
+
+
+def has_instances(values: list[Any]) -> bool:
+    """Whether any value is or contains an instance of a class with fields."""
+    return _needs_names(values, names_all=True)
+
+
+def _write_with_names(value: Any, names_all: bool) -> bytes:
+    # Encode first, because that gives a clear error for a value that contains itself.
+    data = wire.write(value)
+    if type(value) in _PLAIN:
+        if _is_plain(value):
+            return data
+    elif _naming_of(type(value), names_all) == _NOTHING_TO_NAME:
+        return data
+    try:
+        named = _with_names(value, names_all)
+        return data if named is value else wire.write(named)
+    except (Mismatch, RecursionError) as error:
+        warn_once(f"the instances in a `{type(value).__name__}` arrive as their declared classes: {error}")
+        return data
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether a built-in value without cycles has only built-in parts.
+
+    This shortcut halves the cost of packing a small dict. ``gc.get_referents`` returns the items of any number of
+    lists, tuples and dicts in one call, so each level of nesting needs no Python loop.
+    """
+    level = gc.get_referents(value)
+    while not wire.ATOMS.issuperset(map(type, level)):
+        if not _PLAIN.issuperset(map(type, level)):
+            return False
+        level = gc.get_referents(*level)
+    return True
+
+
+def _naming_of(cls: Any, names_all: bool) -> _Naming | None:
+    """Decide how the instances of a class are sent. Return None for a class without fields.
+
+    An import may add another class with the same fields, so the number of modules is part of the cache key.
+    """
+    return _cached_naming(cls, names_all, len(sys.modules))
+
+
+@lru_cache(CACHED_TYPES)
+def _cached_naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | None:
+    field_names = wire.field_names(cls)
+    if field_names is None:
+        return None
+    record = classes.record_of(cls)
+    is_named = _gets_name(cls, record, names_all)
+    if record is not None:
+        field_names = [field.name for field in record.fields if field.type.traits & {graph.CLASSES, graph.UNTYPED}]
+    custom = custom_fields(cls) if wire.is_model(cls) else ()
+    return _Naming(is_named, tuple(name for name in field_names if name not in custom))
+
+
+def _gets_name(cls: Any, record: Record | None, names_all: bool) -> bool:
+    """Whether instances are sent with their class name. ``record`` is None if the class could not be resolved."""
+    is_subclass = len(classes.lineage(cls)) > 1
+    if record is None:
+        return names_all or is_subclass
+    # A subclass that forbids unknown fields is not named, because version 0.4.0 would refuse the name as such a field.
+    # No field is lost silently, because the base class refuses the subclass's added fields.
+    is_nameable_subclass = is_subclass and not record.forbids_unknown
+    wants_name = names_all or is_nameable_subclass or classes.has_twin(record)
+    is_map = not (record.is_array or record.is_root)
+    return wants_name and is_map
+
+
+def _with_names(value: Any, names_all: bool) -> Any:
+    """Name all instances within a value, or only those that a receiver could mistake."""
+    if type(value) in wire.ATOMS or not _needs_names([value], names_all):
+        return value
+    naming = _naming_of(type(value), names_all)
+    if naming is None:
+        # The value has no fields but contains an instance, so it is a mapping or a collection.
+        if isinstance(value, Mapping):
+            return {key: _with_names(part, names_all) for key, part in value.items()}
+        return [_with_names(item, names_all) for item in value]
+    changed = {}
+    for name in naming.fields:
+        part = getattr(value, name, None)
+        converted = _with_names(part, names_all)
+        if converted is not part:
+            changed[name] = converted
+    data = as_data(value, changed)
+    return _add_class_name(value, data) if naming.is_named else data
+
+
+def _needs_names(values: list[Any], names_all: bool) -> bool:
+    """Whether any value is or contains an instance that gets a name.
+
+    The search is breadth-first. It handles all values of one class together, so that the inner loops run in C. For
+    a list of 1,000 orders, the levels are the list, the orders, and those of their fields that may hold instances.
+    """
+    level = values
+    seen: set[int] = set()
+    depth = 0
+    while True:
+        level_classes = set(map(type, level))
+        if level_classes <= wire.ATOMS:
+            return False
+
+        depth += 1
+        if depth > _LEVELS_WITHOUT_CYCLE_CHECK:
+            new = {id(item): item for item in level if type(item) not in wire.ATOMS and id(item) not in seen}
+            seen.update(new)
+            level = list(new.values())
+        if level_classes <= _PLAIN:
+            # This single call returns the items of all lists, tuples and dicts.
+            level = gc.get_referents(*level)
+            continue
+
+        below: list[Any] = []
+        for cls in level_classes - wire.ATOMS:
+            naming = _naming_of(cls, names_all)
+            if naming is not None and naming.is_named:
+                return True
+            alike = level if len(level_classes) == 1 else [item for item in level if type(item) is cls]
+            below += _parts_of(cls, naming, alike)
+        level = below
+
+
+def _parts_of(cls: type, naming: _Naming | None, alike: list[Any]) -> Iterable[Any]:
+    """Return the direct parts of the values in ``alike``, which all have the class ``cls``."""
+    if naming is not None:
+        return chain.from_iterable(map(getattr, alike, repeat(name), repeat(None)) for name in naming.fields)
+    if issubclass(cls, Mapping):
+        return chain.from_iterable(item.values() for item in alike)
+    return chain.from_iterable(alike) if issubclass(cls, COLLECTIONS) else ()
+
+
+# -- instances as plain data -------------------------------------------------------------------------------------------
 
 
 def with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> Any:
@@ -217,303 +536,3 @@ def _add_class_name(value: Any, converted: Any) -> Any:
     classes.warn_of_undeclared_attributes(value)
     data = as_data(value, {}) if converted is value else converted
     return data | {CLASS_KEY: [cls.__name__, *classes.lineage(cls)]} if type(data) is dict else data
-
-
-# -- members of unions -------------------------------------------------------------------------------------------------
-
-
-def _prepare_union_value(union: Alternatives, value: Any) -> Any:
-    """Prepare a value of a union. Its member is named only if a *rival*, another member, could take its data.
-
-    These examples show the possible results:
-
-        the union               the value   is sent
-        Cat | None              Cat("Tom")  as it is, because only ``Cat`` takes a map
-        Cat | Dog               Dog("Rex")  with its class name, if a ``Cat`` could have the same fields
-        str | Path              "a"         as it is, because the receiver prefers not to convert
-        list[int] | set[int]    {1}         tagged, because it would arrive as a list
-    """
-    member = member_to_encode(union, value)
-    if member is None:
-        return _prepare_mismatched(union, value)
-    converted = with_class_names(member, value)
-    core = member.core
-    rivals = [leaf.core for leaf in union.leaves if leaf is not member and leaf.shapes & member.shapes]
-    if not rivals or union.is_discriminated:
-        return converted
-    is_already_named = type(converted) is dict and classes.names_in(converted)
-    if is_already_named:
-        return converted
-
-    # An instance that is encoded as a map has room for its class name. Anything else can only be tagged.
-    if isinstance(core, Record) and core.flavor is not Flavor.TYPED_DICT and not (core.is_array or core.is_root):
-        rivals = [rival for rival in rivals if _may_be_taken_for(core, rival)]
-        if not rivals:
-            return converted
-
-        # If the class forbids or keeps unknown fields, an older node would refuse the name or store it as a field.
-        name_would_harm = core.forbids_unknown or core.keeps_unknown
-        if name_would_harm and _wins_without_name(union, member, rivals):
-            return converted
-
-        # The name decides, unless a rival has the same one, as in ``Box[int] | Box[str]``.
-        converted = _add_class_name(value, converted)
-        has_namesake = any(isinstance(rival, Record) and rival.cls.__name__ == core.cls.__name__ for rival in rivals)
-        if type(converted) is dict and not has_namesake:
-            return converted
-    elif isinstance(core, Scalar) and type(value) in (type(None), bool, int, float, str, bytes):
-        # The receiver prefers a member that takes plain data as it is, so no name is needed.
-        return converted
-    return _tagged_if_needed(union, member, value, converted)
-
-
-def _wins_without_name(union: Alternatives, member: Type, rivals: list[Type]) -> bool:
-    """Whether a receiver chooses ``member`` for an unnamed map. In a tie, a dict wins, and then the first class."""
-    first = next(leaf for leaf in union.leaves if leaf.core is member.core or leaf.core in rivals)
-    return member is first and all(map(_is_class, rivals))
-
-
-def _is_class(kind: Type) -> bool:
-    return isinstance(kind, Record) and kind.flavor is not Flavor.TYPED_DICT
-
-
-def _may_be_taken_for(own: Record, other: Type) -> bool:
-    """Whether another member of a union might fit the map of an instance as well as its own class does."""
-    if not isinstance(other, Record) or other.is_root:
-        return not isinstance(other, Array)
-    if own.contradicts(other):
-        return False
-    # A class that keeps unknown fields can have any keys.
-    if own.keeps_unknown:
-        return True
-    lacks_required_key = any(field.is_required and field.key not in own.keys for field in other.fields)
-    if lacks_required_key:
-        return False
-    # The map may omit optional fields. The other class is a rival if it accepts all keys that are always present.
-    always_present = {field.key for field in own.fields if field.is_required}
-    return other.keeps_unknown or always_present <= other.keys
-
-
-def _tagged_if_needed(union: Alternatives, member: Type, value: Any, converted: Any) -> Any:
-    """Decode the value as the receiver will, and name its member if it would arrive as another one.
-
-    The untagged form is tried first, and then the tagged one. Raises ``Mismatch`` if neither arrives correctly.
-    """
-    arrived = None
-    tagged = {CLASS_KEY: member_name(member), VALUE_KEY: converted}
-    for data in (converted, tagged):
-        try:
-            decoded = wire.Decoded(wire.write(data), is_json=False)
-            chosen, arrived = Loader(decoded).choose(union, decoded.value)
-        except (Mismatch, msgspec.DecodeError, TypeError):
-            # It is left to the receiver to convert or refuse the value.
-            return converted
-        # A value that does not quite fit its member has to be converted anyway. It need only keep its outer class.
-        is_conversion = isinstance(value, type(arrived)) and not is_instance(member, value)
-        if chosen is member or is_conversion or _has_same_classes(value, arrived):
-            return data
-
-    # Even the tagged form has arrived as something else.
-    change = f"as a `{type(arrived).__name__}`" if type(arrived) is not type(value) else "with other contents"
-    raise Mismatch(
-        "",
-        f"a `{type(value).__name__}` would arrive {change}, because members of {name_of(union.annotation)} are "
-        "encoded alike: convert it, or use one of them in the annotation",
-    )
-
-
-def _has_same_classes(sent: Any, arrived: Any) -> bool:
-    """Whether a value and its decoded copy have the same classes, down through built-in containers."""
-    if isinstance(sent, dict) and type(arrived) is dict:
-        # This finds the arrived key for a sent one. Equal keys can differ in their class, as 1 and True do.
-        keys = {key: key for key in arrived}
-        if keys.keys() != sent.keys():
-            return False
-        return all(_has_same_classes((key, sent[key]), (keys[key], arrived[key])) for key in sent)
-    if type(sent) is not type(arrived):
-        return False
-    if isinstance(sent, set | frozenset):
-        return bool(sent == arrived)
-    if isinstance(sent, list | tuple):
-        return len(sent) == len(arrived) and all(map(_has_same_classes, sent, arrived))
-    return True
-
-
-# -- without the receiver's type ---------------------------------------------------------------------------------------
-
-
-class _Naming(NamedTuple):
-    """How the instances of a class are sent to a receiver whose type is unknown."""
-
-    is_named: bool
-    # The fields that may contain other instances.
-    fields: tuple[str, ...]
-
-
-_NOTHING_TO_NAME: Final = _Naming(is_named=False, fields=())
-
-
-def write_with_class_names(value: Any) -> bytes:
-    """Encode a value with the class name of every instance, for a receiver that asks for that. Raises ``Mismatch``.
-
-    Unlike ``with_class_names``, this knows no declared type, and so cannot leave out unnecessary names.
-    """
-    return _write_named(value, names_all=True)
-
-
-def write_with_likely_names(value: Any) -> bytes:
-    """Encode a value, and name only the classes that a receiver could mistake. Raises ``Mismatch``."""
-    return _write_named(value, names_all=False)
-
-
-def with_likely_names(value: Any) -> Any:
-    """Add the same names as ``write_with_likely_names``, but return the value without encoding it."""
-    # If naming fails, return the original value. When the caller encodes that value, the encoder either reports the
-    # same error, or succeeds because it omits the offending field.
-    with suppress(Mismatch, *wire.UNWRITABLE):
-        named = _with_names(value, names_all=False)
-        if named is not value:
-            # Check that the value can still be encoded.
-            wire.write_in_utc(named)
-        return named
-    return value
-
-
-def accepts_class_names(schema: Schema) -> bool:
-    """Whether class names may be sent to a receiver with this schema.
-
-    A receiver may ask for names explicitly. A worker of version 0.4.0 does not understand them, so they are safe only
-    if every map in its schema is a class that ignores unknown keys.
-    """
-    if schema.get(wire.NAMES_CLASSES):
-        return True
-    parts = list(subschemas(schema))
-    is_typed = all(part.keys() & {"type", "anyOf", "oneOf", "enum", "const", "$ref"} for part in parts)
-    maps = [part for part in parts if part.get("type") == "object"]
-    if not is_typed or not maps:
-        return False
-    return all("properties" in part and "additionalProperties" not in part for part in maps)
-
-
-def has_instances(values: list[Any]) -> bool:
-    """Whether any value is or contains an instance of a class with fields."""
-    return _needs_names(values, names_all=True)
-
-
-def _write_named(value: Any, names_all: bool) -> bytes:
-    # Encode first, because that gives a clear error for a value that contains itself.
-    data = wire.write(value)
-    if type(value) in _PLAIN:
-        if _is_plain(value):
-            return data
-    elif _naming_of(type(value), names_all) == _NOTHING_TO_NAME:
-        return data
-    try:
-        named = _with_names(value, names_all)
-        return data if named is value else wire.write(named)
-    except (Mismatch, RecursionError) as error:
-        warn_once(f"the instances in a `{type(value).__name__}` arrive as their declared classes: {error}")
-        return data
-
-
-def _is_plain(value: Any) -> bool:
-    """Whether a built-in value without cycles has only built-in parts.
-
-    This shortcut halves the cost of packing a small dict. ``gc.get_referents`` returns the items of any number of
-    lists, tuples and dicts in one call, so each level of nesting needs no Python loop.
-    """
-    level = gc.get_referents(value)
-    while not wire.ATOMS.issuperset(map(type, level)):
-        if not _PLAIN.issuperset(map(type, level)):
-            return False
-        level = gc.get_referents(*level)
-    return True
-
-
-def _naming_of(cls: Any, names_all: bool) -> _Naming | None:
-    """Decide how the instances of a class are sent. Return None for a class without fields.
-
-    An import may add another class with the same fields, so the number of modules is part of the cache key.
-    """
-    return _cached_naming(cls, names_all, len(sys.modules))
-
-
-@lru_cache(CACHED_TYPES)
-def _cached_naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | None:
-    field_names = wire.field_names(cls)
-    if field_names is None:
-        return None
-    record = classes.record_of(cls)
-    is_subclass = len(classes.lineage(cls)) > 1
-    if record is None:
-        is_named = names_all or is_subclass
-    else:
-        field_names = [field.name for field in record.fields if field.type.traits & {graph.CLASSES, graph.UNTYPED}]
-        # A subclass that forbids unknown fields is not named, because version 0.4.0 would refuse the name as such a
-        # field. No field is lost silently, because the base class refuses the subclass's added fields.
-        is_nameable_subclass = is_subclass and not record.forbids_unknown
-        wants_name = names_all or is_nameable_subclass or classes.has_twin(record)
-        is_map = not (record.is_array or record.is_root)
-        is_named = wants_name and is_map
-    custom = custom_fields(cls) if wire.is_model(cls) else ()
-    return _Naming(is_named, tuple(name for name in field_names if name not in custom))
-
-
-def _with_names(value: Any, names_all: bool) -> Any:
-    """Name all instances within a value, or only those that a receiver could mistake."""
-    if type(value) in wire.ATOMS or not _needs_names([value], names_all):
-        return value
-    naming = _naming_of(type(value), names_all)
-    if naming is None and isinstance(value, Mapping):
-        return {key: _with_names(part, names_all) for key, part in value.items()}
-    if naming is None:
-        return [_with_names(item, names_all) for item in value]
-    changed = {}
-    for name in naming.fields:
-        part = getattr(value, name, None)
-        converted = _with_names(part, names_all)
-        if converted is not part:
-            changed[name] = converted
-    data = as_data(value, changed)
-    return _add_class_name(value, data) if naming.is_named else data
-
-
-def _needs_names(level: list[Any], names_all: bool) -> bool:
-    """Whether any value in ``level`` is or contains an instance that gets a name.
-
-    The search is breadth-first. It handles all values of one class together, so that the inner loops run in C.
-    """
-    seen: set[int] = set()
-    depth = 0
-    while True:
-        found = set(map(type, level))
-        if found <= wire.ATOMS:
-            return False
-
-        depth += 1
-        if depth > _UNCHECKED_LEVELS:
-            new = {id(item): item for item in level if type(item) not in wire.ATOMS and id(item) not in seen}
-            seen.update(new)
-            level = list(new.values())
-        if found <= _PLAIN:
-            # This single call returns the items of all lists, tuples and dicts.
-            level = gc.get_referents(*level)
-            continue
-
-        below: list[Any] = []
-        for cls in found - wire.ATOMS:
-            naming = _naming_of(cls, names_all)
-            if naming is not None and naming.is_named:
-                return True
-            alike = level if len(found) == 1 else [item for item in level if type(item) is cls]
-            below += _parts_of(cls, naming, alike)
-        level = below
-
-
-def _parts_of(cls: type, naming: _Naming | None, alike: list[Any]) -> Iterable[Any]:
-    """Return the direct parts of the values in ``alike``, which all have the class ``cls``."""
-    if naming is not None:
-        return chain.from_iterable(map(getattr, alike, repeat(name), repeat(None)) for name in naming.fields)
-    if issubclass(cls, Mapping):
-        return chain.from_iterable(item.values() for item in alike)
-    return chain.from_iterable(alike) if issubclass(cls, COLLECTIONS) else ()

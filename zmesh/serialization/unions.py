@@ -42,8 +42,6 @@ from zmesh.serialization.wire import CLASS_KEY
 
 # This matches the modules and enclosing scopes in a type's name, such as "pathlib." in ``set[pathlib.Path]``.
 _QUALIFIER: Final = re.compile(r"(?:\w+|<locals>)\.(?=[\w<])")
-# The result of ``_rank_for_map`` for a type that cannot fit.
-_CANNOT_FIT: Final = (-1, False, False)
 # The results of ``_conversion_cost``. Paths and bytes are the last resort, because nearly any string would fit them.
 _UNCHANGED: Final = 0
 _CONVERTED: Final = 1
@@ -63,7 +61,7 @@ def members_to_try(union: Alternatives, value: Any, *, is_json: bool) -> list[Ty
         shapes.add("bytes")
     members = [member for member in union.leaves if shapes & member.shapes]
     if len(members) > 1 and type(value) is dict:
-        members = _members_for_map(members, value, breaks_ties=not is_json)
+        members = _members_for_map(members, value, is_json=is_json)
     elif len(members) > 1:
         members.sort(key=lambda member: _conversion_cost(member.core, value))
     # Only pydantic knows what a validator or a coercion makes of other shapes.
@@ -84,7 +82,9 @@ def _may_accept_other_shapes(node: Type) -> bool:
     """Whether pydantic may accept data of another shape for this type, by coercion or through a validator."""
     while isinstance(node, Wrapper):
         if isinstance(node, Delegated):
-            return not node.is_model or bool(node.inner.cls.__pydantic_decorators__.model_validators)  # type: ignore[attr-defined]  # a record
+            if not node.is_model:
+                return True
+            return bool(node.inner.cls.__pydantic_decorators__.model_validators)  # type: ignore[attr-defined]  # a record
         node = node.inner
     return False
 
@@ -108,12 +108,16 @@ def _conversion_cost(node: Type, value: object) -> int:
 def member_to_encode(union: Alternatives, value: Any) -> Type | None:
     """Return the member of which a value to be encoded is an instance, or None.
 
-    For a dict, that is the member that uses most of its keys.
+    For a dict, that is the member that uses most of its keys. If a class such as ``Dog`` fits the dict best, the result
+    is None: the dict is no ``Dog``, and the receiver will convert it.
     """
     members = members_for(union.leaves, value)
-    if members and isinstance(value, dict):
-        # A caller may pass a dict in place of an instance, so the union's classes compete too. If one of them fits
-        # best, the result is None, because the dict is not an instance of it.
+    if not members:
+        return None
+    best = members[0]
+    if isinstance(value, dict):
+        # A caller may pass a dict in place of an instance. So the union's classes compete with its TypedDicts, unless
+        # a plain dict is a member.
         if not any(isinstance(member.core, Dictionary) for member in members):
             members += [member for member in union.leaves if isinstance(member.core, Record) and member not in members]
         possible = [
@@ -121,8 +125,8 @@ def member_to_encode(union: Alternatives, value: Any) -> Type | None:
         ]
         if possible:
             with suppress(Mismatch):
-                members = _members_for_map(possible, value, breaks_ties=True)
-    return members[0] if members and members[0].is_class_of(value) else None
+                best = _members_for_map(possible, value, is_json=False)[0]
+    return best if best.is_class_of(value) else None
 
 
 def _has_required_keys(node: Type, value: dict[Any, Any]) -> bool:
@@ -140,7 +144,7 @@ def member_name(member: Type) -> str:
 # -- choosing among the members that accept a map ----------------------------------------------------------------------
 
 
-def _members_for_map(members: list[Type], value: dict[Any, Any], *, breaks_ties: bool) -> list[Type]:
+def _members_for_map(members: list[Type], value: dict[Any, Any], *, is_json: bool) -> list[Type]:
     """Return the members that a map names, or else those whose constants it has, by how many keys they use."""
     records = {member: member.core for member in members if isinstance(member.core, Record)}
     if CLASS_KEY in value:
@@ -155,21 +159,33 @@ def _members_for_map(members: list[Type], value: dict[Any, Any], *, breaks_ties:
     if is_packed_array(value):
         return [member for member in members if isinstance(member.core, Array)] or members
 
-    ranks = {member: _rank_for_map(member.core, value, breaks_ties) for member in members}
-    possible = [member for member in members if ranks[member] != _CANNOT_FIT]
-    if not possible and len(records) == len(members):
+    ranks = {}
+    for member in members:
+        rank = _rank_for_map(member.core, value, is_json)
+        if rank is not None:
+            ranks[member] = rank
+    possible = [member for member in members if member in ranks]
+    if possible:
+        return sorted(possible, key=ranks.__getitem__, reverse=True)
+
+    # The map contradicts every member. Unless one key is to blame, the loader finds the error.
+    if len(records) == len(members):
         _raise_for_wrong_constant(list(records.values()), value)
-    return sorted(possible or members, key=ranks.__getitem__, reverse=True)
+    return list(members)
 
 
 def _named_members(members: list[Type], value: dict[Any, Any]) -> list[Type]:
-    """The members with the class that a map names, or else with its nearest base class."""
+    """The members with the class that a map names, or else with its nearest base class.
+
+    For ``["Dog", "zoo:Dog", "zoo:Animal"]``, the order is ``zoo.Dog``, a ``Dog`` of another module, ``zoo.Animal``, and
+    an ``Animal`` of another module.
+    """
     classes = [(member, cls) for member in members for cls in _classes_of(member.core)]
     names = names_in(value)
     for name in names:
         named = [(member, cls) for member, cls in classes if full_name(cls) == name]
         if not named:
-            # The sender may have the class in another module.
+            # The sender may have the class in another module. A base with the same short name waits for its own turn.
             named = [(member, cls) for member, cls in classes if has_name(cls, name) and full_name(cls) not in names]
         if named:
             # Full names lack type arguments. So prefer the class whose short name, such as ``Page[int]``, is the first
@@ -186,29 +202,29 @@ def _classes_of(node: Type) -> list[type]:
     return [node.cls] if isinstance(node, Record) else []
 
 
-def _rank_for_map(node: Type, value: dict[Any, Any], breaks_ties: bool) -> tuple[int, bool, bool]:
-    """Rank a type for a map. The result is (number of keys used, is a dict, has exactly these keys).
+def _rank_for_map(node: Type, value: dict[Any, Any], is_json: bool) -> tuple[int, ...] | None:
+    """Return a rank that is higher for a better fit, or None if the map contradicts the constants of a ``Record``.
 
-    A higher rank is a better fit.
-
-    The last two items are set only with ``breaks_ties``, which suits MessagePack. A MessagePack sender names any
-    instance that could be mistaken for a dict, so an unnamed map is more likely a dict. It also writes all fields of an
-    unnamed instance, so a class with exactly these keys is the next best match.
+    For ``{"name": "Rex", "breed": "pug"}``, ``Dog(name, breed)`` uses two keys, and so beats ``Cat(name)``.
     """
-    # A type without fixed keys, such as a dict or pydantic's ``RootModel``, uses all keys of the map.
-    if not isinstance(node, Record) or node.is_root:
-        if not breaks_ties:
-            return len(value), False, False
-        return len(value), isinstance(node, Dictionary), True
-    if node.tag_field and node.tag_field not in value:
-        return _CANNOT_FIT
-    if any(key in value and value[key] not in choices for key, choices in node.constants.items()):
-        return _CANNOT_FIT
-    is_dict = node.flavor is Flavor.TYPED_DICT
-    is_complete = is_dict or node.written_keys == value.keys()
-    used_keys = sum(key in value for key in node.keys)
-    if not breaks_ties:
-        return used_keys, False, False
+    if isinstance(node, Record) and not node.is_root:
+        if node.tag_field and node.tag_field not in value:
+            return None
+        if any(key in value and value[key] not in choices for key, choices in node.constants.items()):
+            return None
+        is_dict = node.flavor is Flavor.TYPED_DICT
+        is_complete = is_dict or node.written_keys == value.keys()
+        used_keys = sum(key in value for key in node.keys)
+    else:
+        # A type without fixed keys, such as a dict or pydantic's ``RootModel``, uses all keys of the map.
+        is_dict = isinstance(node, Dictionary)
+        is_complete = True
+        used_keys = len(value)
+
+    if is_json:
+        return (used_keys,)
+    # A MessagePack sender names any instance that could be mistaken for a dict, so a dict wins a tie. It also writes
+    # all fields of an unnamed instance, so a class with exactly these keys is the next best match.
     return used_keys, is_dict, is_complete
 
 

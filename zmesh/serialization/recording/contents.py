@@ -17,7 +17,7 @@ from collections.abc import Callable, Container, Iterable
 from copy import copy
 from functools import cached_property, lru_cache  # noqa: TID251  # to recognize those of users
 from types import MemberDescriptorType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -200,20 +200,12 @@ class ContentsCheckpoint:
     """The contents that some values, and the data within them, had at one time.
 
     Instead of a deep copy, the checkpoint keeps a shallow copy of each mutable object. So it can tell which objects
-    have changed, restore them in place, or build a copy of a value as it was. ``only`` limits it to the objects with
-    these ids.
-
-    A job may call a step, and change the arguments before the step starts. The step then gets copies from
-    ``as_it_was``, and ``merge_copies`` later applies the step's own changes to the originals.
+    have changed, and restore them in place. ``only`` limits it to the objects with these ids.
     """
 
     def __init__(self, values: Iterable[Any], only: set[int] | None = None) -> None:
         # Each object with its saved contents, by the object's id.
         self._saved: dict[int, tuple[Any, Contents]] = {}
-        # The results of ``as_it_was``, by the id of the original.
-        self._earlier: dict[int, Any] = {}
-        # Each copy that ``as_it_was`` has made, with its original and the copy's initial contents.
-        self._copies: list[tuple[Any, Any, Contents]] = []
         pending = [value for value in values if only is None or id(value) in only]
         # The list grows while it is traversed.
         for value in pending:
@@ -222,15 +214,41 @@ class ContentsCheckpoint:
                 self._saved[id(value)] = value, contents
                 pending += [part for _, part in objects_in(contents, only)]
 
-    def has_changed(self, *, ignore: Callable[[object], bool]) -> bool:
-        """Whether any object differs from its saved contents. The ignored objects are dropped for good."""
-        self._saved = {key: (value, saved) for key, (value, saved) in self._saved.items() if not ignore(value)}
-        return not all(is_same(saved, contents_of(value)) for value, saved in self._saved.values())
+    def copies_if_changed(self, *, ignore: Callable[[object], bool]) -> ArgumentCopies | None:
+        """Return a source of copies with the saved contents, or None if at most the ignored objects have changed."""
+        compared = {key: (value, saved) for key, (value, saved) in self._saved.items() if not ignore(value)}
+        if all(is_same(saved, contents_of(value)) for value, saved in compared.values()):
+            return None
+        return ArgumentCopies(compared)
 
     def roll_back(self, *, ignore: Callable[[object], bool]) -> None:
         for value, saved in self._saved.values():
             if not (ignore(value) or is_same(saved, contents_of(value))):
                 set_contents(value, saved)
+
+
+class _MutableCopy(NamedTuple):
+    duplicate: Any
+    original: Any
+    initial_contents: Contents
+
+
+class ArgumentCopies:
+    """Gives a step its arguments as they were at the call, although the job has changed them before the step starts.
+
+    For example:
+
+    1. The job calls a step with ``items = [1]``, and a ``ContentsCheckpoint`` saves those contents.
+    2. The job appends 2 before the step starts. So the step gets ``as_it_was(items)``, which is a new list ``[1]``.
+    3. The step appends 3 to that copy. ``merge_copies`` repeats this on ``items``, which becomes ``[1, 2, 3]``.
+    """
+
+    def __init__(self, saved: dict[int, tuple[Any, Contents]]) -> None:
+        # Each original with its contents at the call, by its id.
+        self._saved = saved
+        # The results of ``as_it_was``, by the id of the original, so that a shared object is copied only once.
+        self._earlier: dict[int, Any] = {}
+        self._unmerged: list[_MutableCopy] = []
 
     def as_it_was(self, value: Any) -> Any:
         """The value itself if nothing in it has changed. Otherwise a copy, which shares the unchanged objects."""
@@ -252,7 +270,7 @@ class ContentsCheckpoint:
             return tuple.__new__(type(value), contents)
         duplicate = copy(value)
         set_contents(duplicate, contents)
-        self._copies.append((duplicate, value, contents_of(duplicate)))
+        self._unmerged.append(_MutableCopy(duplicate, value, contents_of(duplicate)))
         return duplicate
 
     def merge_copies(self, step_name: str) -> None:
@@ -260,8 +278,8 @@ class ContentsCheckpoint:
 
         Raises ``UsageError`` if the job has changed the same part of an original.
         """
-        while self._copies:
-            duplicate, original, before = self._copies.pop()
+        while self._unmerged:
+            duplicate, original, before = self._unmerged.pop()
             after = contents_of(duplicate)
             if not is_same(before, after):
                 _, saved = self._saved[id(original)]
@@ -283,14 +301,19 @@ def _merged(before: Any, after: Any, saved: Any, current: Any) -> Any:
     if isinstance(before, list):
         # Only items that were appended can be merged.
         return current + after[len(before) :] if is_same(before, after[: len(before)]) else None
+
+    # A key that the step has deleted is merged as a change to ``ABSENT``.
+    merged = dict(current)
     for key in before | after:
         part = after.get(key, ABSENT)
-        if token_of(part) != token_of(before.get(key, ABSENT)):
-            current_token = token_of(current.get(key, ABSENT))
-            job_has_changed = current_token != token_of(saved.get(key, ABSENT))
-            # If both have written the same value, there is no conflict, unless the value is a number. Each of them may
-            # have incremented that number, and one increment would be lost.
-            if job_has_changed and (type(part) in (int, float) or current_token != token_of(part)):
-                return None
-            current[key] = part
-    return {key: part for key, part in current.items() if part is not ABSENT}
+        step_has_changed = token_of(part) != token_of(before.get(key, ABSENT))
+        if not step_has_changed:
+            continue
+        current_token = token_of(current.get(key, ABSENT))
+        job_has_changed = current_token != token_of(saved.get(key, ABSENT))
+        # Equal numbers are no agreement: each side may have incremented the number, and one increment would be lost.
+        both_agree = type(part) not in (int, float) and current_token == token_of(part)
+        if job_has_changed and not both_agree:
+            return None
+        merged[key] = part
+    return {key: part for key, part in merged.items() if part is not ABSENT}

@@ -58,7 +58,7 @@ _TEXTS: Final[dict[str, Any]] = {
 }
 # This prefix marks the names of base classes in an instance's ``notes`` (see ``_instance_form``). They share that list
 # with field names, so that version 0.5.0 can still read the form.
-_BASE: Final = "$zmesh_base "
+_BASE_PREFIX: Final = "$zmesh_base "
 # A ``defaultdict`` is restored only with one of these factories.
 _FACTORIES: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, set, dict, int, float, str)}
 
@@ -74,23 +74,8 @@ class Snapshots:
         self._keeps_classes = keeps_classes or is_exact
         self._is_exact = is_exact
         self._kinds = kinds
-        self._by_subclass: dict[type, Snapshots] = {}
-
-        # Collect the classes that the declared types name.
-        nodes = [node for kind in kinds for node in all_types(kind)]
-        self._records = [node for node in nodes if isinstance(node, Record) and node.flavor is not Flavor.TYPED_DICT]
-        record_classes = [cls for record in self._records for cls in (record.cls, generic_origin(record.cls))]
-        self._classes = tuple(dict.fromkeys(record_classes))
-
-        # An enum is named by its class, or by one of its members in a ``Literal``.
-        scalars = [node for node in nodes if isinstance(node, Scalar)]
-        choices = [choice for scalar in scalars for choice in scalar.choices]
-        self._enums = [scalar.cls for scalar in scalars if issubclass(scalar.cls, enum.Enum)]
-        self._enums += [type(choice) for choice in choices if isinstance(choice, enum.Enum)]
-
-        self._declared = {(cls.__module__, cls.__qualname__): cls for cls in (*self._classes, *self._enums)}
-        # Only pydantic can build these classes, such as URLs. Each maps to its annotation.
-        self._opaque = {node.cls: node.annotation for node in nodes if isinstance(node, Opaque)}
+        self._extended_by_class: dict[type, Snapshots] = {}
+        self._declared = _DeclaredClasses(kinds)
 
     def write(self, value: object) -> bytes:
         """Encode a value. Equal values of the same classes have the same snapshot."""
@@ -111,41 +96,6 @@ class Snapshots:
             raise Mismatch("", "nested too deeply") from None
         except (msgspec.DecodeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError) as error:
             raise Mismatch("", f"the recorded value cannot be restored: {error}") from None
-
-    def _extended_for_class(self, cls: type) -> Snapshots:
-        """Return a ``Snapshots`` in which the annotations of ``cls`` count as declared too.
-
-        For example, if only ``Animal`` is declared, its subclass ``Dog`` may add a field of the class ``Collar``.
-        """
-        if cls in self._classes:
-            return self
-        if cls not in self._by_subclass:
-            kind = classes.type_of(cls)
-            options = {"is_exact": self._is_exact, "keeps_classes": self._keeps_classes}
-            self._by_subclass[cls] = self if kind is None else Snapshots(*self._kinds, kind, **options)
-        return self._by_subclass[cls]
-
-    def _for_field(self, cls: Any, name: str) -> Snapshots:
-        """Return the ``Snapshots`` for one field.
-
-        A field such as ``parsed: T`` of a generic model needs ``keeps_classes``, because no annotation names its class.
-        """
-        if self._keeps_classes or not wire.is_model(cls):
-            return self
-        origin: Any = generic_origin(cls)
-        hint = getattr(origin.model_fields.get(name), "annotation", None)
-        type_variables = (hint,) if isinstance(hint, TypeVar) else getattr(hint, "__parameters__", ())
-        return self._variant_that_keeps_classes if type_variables else self
-
-    @cached_property
-    def _variant_that_keeps_classes(self) -> Snapshots:
-        return Snapshots(*self._kinds, keeps_classes=True)
-
-    def _may_record_undeclared_class(self, cls: Any) -> bool:
-        """Whether an instance is recorded with its class, although no annotation names that class."""
-        if not (self._keeps_classes and _has_fields(cls)):
-            return False
-        return self._is_exact or (self._can_find(cls) and classes.type_of(cls) is not None)
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -189,41 +139,55 @@ class Snapshots:
         if cls is collections.defaultdict and value.default_factory in _FACTORIES.values():
             return ["defaultdict", value.default_factory.__name__, *self._pairs(value)]
         is_named_tuple = isinstance(value, tuple) and hasattr(cls, "_fields")
-        if isinstance(value, self._classes) or self._may_record_undeclared_class(cls):
+        if isinstance(value, self._declared.classes) or self._may_record_undeclared_class(cls):
             fields = value._asdict() if is_named_tuple else fields_of(value)
             return self._instance_form(value, fields or {})
-        if isinstance(value, enum.Enum) and self._can_find(cls):
+        if isinstance(value, enum.Enum) and self._declared.can_find(cls):
             return ["enum", cls.__module__, cls.__qualname__, self._form(value.value)]
-        if is_named_tuple and self._can_find(cls):
+        if is_named_tuple and self._declared.can_find(cls):
             return ["namedtuple", cls.__module__, cls.__qualname__, *self._pairs(value._asdict())]
-        for known in self._opaque:
+        for known in self._declared.opaque:
             if known is cls or (isinstance(known, type) and known in cls.__mro__):
                 return ["pydantic", known.__name__, wire.write(value)]
         return self._form(self._plain_substitute(value))
 
+    def _may_record_undeclared_class(self, cls: Any) -> bool:
+        """Whether an instance is recorded with its class, although no annotation names that class."""
+        if not (self._keeps_classes and _has_fields(cls)):
+            return False
+        if self._is_exact:
+            # No dict may stand in. If the class cannot be found, ``_instance_form`` raises an error that says so.
+            return True
+        return self._declared.can_find(cls) and classes.type_of(cls) is not None
+
     def _instance_form(self, value: Any, fields: dict[str, Any]) -> list[Any]:
         """Return the form ``["instance", module, qualified name, fields, notes]``.
 
-        ``notes`` lists the fields that were set explicitly on a model, and then the full names of a subclass's bases.
+        ``notes`` lists the fields that were set explicitly on a model. For a class that is not declared, the full names
+        of the class and its bases follow, so that ``_instance_or_base`` can fall back on a base:
+
+            ["instance", "zoo", "Dog", {"name": "Rex"}, ["$zmesh_base zoo:Dog", "$zmesh_base zoo:Animal"]]
         """
         cls: Any = type(value)
         notes = sorted(value.model_fields_set) if wire.is_model(cls) else []
-        if cls not in self._classes:
+        if cls not in self._declared.classes:
             classes.warn_of_undeclared_attributes(value)
-            notes += [_BASE + name for name in classes.lineage(cls)]
+            notes += [_BASE_PREFIX + name for name in classes.lineage(cls)]
 
-        declared = next((record for base in cls.__mro__ for record in self._records if record.cls is base), None)
-        inner = self._extended_for_class(cls)
+        records = self._declared.records
+        nearest = next((record for base in cls.__mro__ for record in records if record.cls is base), None)
+        extended = self._extended_for_class(cls)
         forms = {}
         for name, part in fields.items():
             try:
-                forms[name] = inner._for_field(cls, name)._form(part)
+                forms[name] = extended._for_field(cls, name)._form(part)
             except TypeError as error:
-                is_added_by_subclass = declared is not None and all(field.name != name for field in declared.fields)
+                # A field may be left out only if the nearest declared class does not promise it.
+                is_added_by_subclass = nearest is not None and all(field.name != name for field in nearest.fields)
                 if self._is_exact or not is_added_by_subclass:
                     raise
                 warn_once(f"an instance of {classes.full_name(cls)!r} is recorded without its field {name!r}: {error}")
-        return ["instance", *self._reference(cls), forms, notes]
+        return ["instance", *self._declared.reference(cls), forms, notes]
 
     def _plain_substitute(self, value: Any) -> Any:
         """Return a plain substitute for a value whose class cannot be restored. An instance becomes a dict."""
@@ -247,51 +211,7 @@ class Snapshots:
         """Return the forms of a mapping as one flat list: key, value, key, value, and so on."""
         return [self._form(part) for pair in mapping.items() for part in pair]
 
-    def _can_find(self, cls: type) -> bool:
-        found = self._find_class(cls.__module__, cls.__qualname__)
-        return found is not None and generic_origin(found) is generic_origin(cls)
-
-    def _reference(self, cls: type) -> tuple[str, str]:
-        if not self._can_find(cls):
-            raise TypeError(
-                f"the class `{cls.__name__}` could not be found on replay: define it at module level, or name it in "
-                "the return annotation"
-            )
-        return cls.__module__, cls.__qualname__
-
     # -- reading -------------------------------------------------------------------------------------------------------
-
-    def _find_class(self, module: str, qualified_name: str) -> Any:
-        """Find a recorded class among the loaded ones, or return None.
-
-        A class of the annotation, or a subclass of one, is found even if it has moved to another module.
-        """
-        if (module, qualified_name) in self._declared:
-            return self._declared[module, qualified_name]
-
-        # The candidates are the declared classes and subclasses with this name, in any module. The newest comes first,
-        # because ``dataclass(slots=True)`` leaves an earlier class of the same name behind.
-        subclasses = [cls for base in self._classes for cls in reversed(classes.family(base))]
-        namesakes = [cls for cls in (*subclasses, *self._enums) if cls.__qualname__ == qualified_name]
-
-        # The class at the recorded place wins if it is a candidate, or if there are no candidates.
-        at_recorded_place: Any = sys.modules.get(module)
-        for name in qualified_name.split("."):
-            at_recorded_place = getattr(at_recorded_place, "__dict__", {}).get(name)
-        if at_recorded_place in namesakes or (isinstance(at_recorded_place, type) and not namesakes):
-            return at_recorded_place
-
-        # pydantic creates a class such as ``Parsed[str]`` on first use, so a new worker may have only ``Parsed``.
-        if not namesakes and "[" in qualified_name:
-            return self._find_class(module, qualified_name.partition("[")[0])
-        # The class has moved, or is defined in a function. Prefer a candidate from the recorded module.
-        return min(namesakes, key=lambda cls: cls.__module__ != module, default=None)
-
-    def _require_class(self, module: str, qualified_name: str, base: Any) -> Any:
-        cls = self._find_class(module, qualified_name)
-        if cls is None or not issubclass(cls, base):
-            raise Mismatch("", f"the class {module}.{qualified_name} of the recorded value is not loaded")
-        return cls
 
     def _value(self, form: Any) -> Any:
         if type(form) is not list:
@@ -314,15 +234,17 @@ class Snapshots:
             case ["defaultdict", factory, *pairs]:
                 return collections.defaultdict(_FACTORIES[factory], self._dict(pairs))
             case ["enum", module, qualified_name, value]:
-                return self._require_class(module, qualified_name, enum.Enum)(self._value(value))
+                return self._declared.require(module, qualified_name, enum.Enum)(self._value(value))
             case ["namedtuple", module, qualified_name, *pairs]:
-                cls = self._require_class(module, qualified_name, tuple)
+                cls = self._declared.require(module, qualified_name, tuple)
                 values = cls._field_defaults | self._dict(pairs)
                 return cls._make(values[field] for field in cls._fields)
             case ["instance", module, qualified_name, fields, notes]:
                 return self._instance_or_base(module, qualified_name, fields, notes)
             case ["pydantic", class_name, data]:
-                (annotation,) = (self._opaque[cls] for cls in self._opaque if cls.__name__ == class_name)
+                (annotation,) = (
+                    self._declared.opaque[cls] for cls in self._declared.opaque if cls.__name__ == class_name
+                )
                 decoded = wire.Decoded(data, is_json=False)
                 return Loader(decoded).load_whole(resolve(annotation), decoded.value)
         raise ValueError(f"unknown form {form[0]!r:.60}")
@@ -333,41 +255,39 @@ class Snapshots:
         return dict(zip(values, values, strict=True))
 
     def _instance_or_base(self, module: str, qualified_name: str, fields: dict[str, Any], notes: list[str]) -> Any:
-        """An instance of the recorded class, or else of its nearest base class that can be built."""
-        explicitly_set = [note for note in notes if not note.startswith(_BASE)]
-        bases = [note.removeprefix(_BASE).partition(":") for note in notes if note.startswith(_BASE)]
-        cls = self._find_class(module, qualified_name)
+        """An instance of the recorded class, or else of its nearest base class that still exists."""
+        explicitly_set = [note for note in notes if not note.startswith(_BASE_PREFIX)]
+        base_names = [note.removeprefix(_BASE_PREFIX) for note in notes if note.startswith(_BASE_PREFIX)]
+        cls = self._declared.find(module, qualified_name)
         try:
             may_be_undeclared = self._keeps_classes and _has_fields(cls)
             if not may_be_undeclared:
-                cls = self._require_class(module, qualified_name, self._classes)
+                cls = self._declared.require(module, qualified_name, self._declared.classes)
             return self._instance(cls, fields, explicitly_set)
         except Mismatch as error:
             if self._is_exact:
                 raise
-            # A deploy may have removed the class, or added a required field. Try its bases, the nearest first.
-            for base_module, _, base_name in bases:
-                base = self._find_class(base_module, base_name)
-                if base is None or base is cls or not issubclass(base, self._classes):
-                    continue
-                instance = self._instance(base, fields, explicitly_set)
-                dropped = [name for name in fields if not hasattr(instance, name)]
-                reason = None if cls is None else str(error)
-                warn_once(classes.describe_loss(f"{module}:{qualified_name}", base, dropped, reason))
-                return instance
-            raise
+            # A deploy may have removed the class, or added a required field.
+            base = self._declared.nearest_base(base_names, other_than=cls)
+            if base is None:
+                raise
+            instance = self._instance(base, fields, explicitly_set)
+            dropped = [name for name in fields if not hasattr(instance, name)]
+            reason = None if cls is None else str(error)
+            warn_once(classes.describe_loss(f"{module}:{qualified_name}", base, dropped, reason))
+            return instance
 
     def _instance(self, cls: Any, fields: dict[str, Any], explicitly_set: list[str]) -> Any:
         """Build an instance with exactly the recorded values. ``explicitly_set`` is a model's ``model_fields_set``.
 
         Validators and ``__post_init__`` have changed the values before they were recorded, and must not do so again.
         """
-        inner = self._extended_for_class(cls)
-        record = next((node for node in inner._records if node.cls is cls), None) or resolve(cls).core
+        extended = self._extended_for_class(cls)
+        record = next((node for node in extended._declared.records if node.cls is cls), None) or resolve(cls).core
         assert isinstance(record, Record)  # noqa: S101  # for the type checker
         names = {field.name for field in record.fields}
         known = [name for name in fields if name in names or record.keeps_unknown]
-        values = {name: inner._for_field(cls, name)._value(fields[name]) for name in known}
+        values = {name: extended._for_field(cls, name)._value(fields[name]) for name in known}
 
         if record.flavor is Flavor.MODEL:
             for field in record.fields:
@@ -385,6 +305,114 @@ class Snapshots:
             for name, value in values.items():
                 assign(instance, name, value)
         return instance
+
+    # -- the fields of an instance may declare further classes ---------------------------------------------------------
+
+    def _extended_for_class(self, cls: type) -> Snapshots:
+        """Return a ``Snapshots`` in which the annotations of ``cls`` count as declared too.
+
+        For example, if only ``Animal`` is declared, its subclass ``Dog`` may add a field of the class ``Collar``.
+        """
+        if cls in self._declared.classes:
+            return self
+        if cls not in self._extended_by_class:
+            kind = classes.type_of(cls)
+            options = {"is_exact": self._is_exact, "keeps_classes": self._keeps_classes}
+            self._extended_by_class[cls] = self if kind is None else Snapshots(*self._kinds, kind, **options)
+        return self._extended_by_class[cls]
+
+    def _for_field(self, cls: Any, name: str) -> Snapshots:
+        """Return the ``Snapshots`` for one field.
+
+        A field such as ``parsed: T`` of a generic model needs ``keeps_classes``, because no annotation names its class.
+        """
+        if self._keeps_classes or not wire.is_model(cls):
+            return self
+        origin: Any = generic_origin(cls)
+        hint = getattr(origin.model_fields.get(name), "annotation", None)
+        type_variables = (hint,) if isinstance(hint, TypeVar) else getattr(hint, "__parameters__", ())
+        return self._variant_that_keeps_classes if type_variables else self
+
+    @cached_property
+    def _variant_that_keeps_classes(self) -> Snapshots:
+        return Snapshots(*self._kinds, keeps_classes=True)
+
+
+class _DeclaredClasses:
+    """The classes that some annotations name, and the search for a class by its recorded name.
+
+    Writing and reading use the same search, so a name is recorded only if ``find`` leads back to its class.
+    """
+
+    def __init__(self, kinds: Iterable[Type]) -> None:
+        nodes = [node for kind in kinds for node in all_types(kind)]
+        self.records = [node for node in nodes if isinstance(node, Record) and node.flavor is not Flavor.TYPED_DICT]
+        # These are the classes with fields. A generic model counts both as ``Page[int]`` and as ``Page``.
+        record_classes = [cls for record in self.records for cls in (record.cls, generic_origin(record.cls))]
+        self.classes = tuple(dict.fromkeys(record_classes))
+
+        # An enum is named by its class, or by one of its members in a ``Literal``.
+        scalars = [node for node in nodes if isinstance(node, Scalar)]
+        choices = [choice for scalar in scalars for choice in scalar.choices]
+        self._enums = [scalar.cls for scalar in scalars if issubclass(scalar.cls, enum.Enum)]
+        self._enums += [type(choice) for choice in choices if isinstance(choice, enum.Enum)]
+
+        self._by_name = {(cls.__module__, cls.__qualname__): cls for cls in (*self.classes, *self._enums)}
+        # Only pydantic can build these classes, such as URLs. Each maps to its annotation.
+        self.opaque = {node.cls: node.annotation for node in nodes if isinstance(node, Opaque)}
+
+    def find(self, module: str, qualified_name: str) -> Any:
+        """Find a recorded class among the loaded ones, or return None.
+
+        A class of the annotation, or a subclass of one, is found even if it has moved to another module.
+        """
+        if (module, qualified_name) in self._by_name:
+            return self._by_name[module, qualified_name]
+
+        # The candidates are the declared classes and subclasses with this name, in any module. The newest comes first,
+        # because ``dataclass(slots=True)`` leaves an earlier class of the same name behind.
+        subclasses = [cls for base in self.classes for cls in reversed(classes.family(base))]
+        namesakes = [cls for cls in (*subclasses, *self._enums) if cls.__qualname__ == qualified_name]
+
+        # The class at the recorded place wins if it is a candidate, or if there are no candidates.
+        at_recorded_place: Any = sys.modules.get(module)
+        for name in qualified_name.split("."):
+            at_recorded_place = getattr(at_recorded_place, "__dict__", {}).get(name)
+        if at_recorded_place in namesakes or (isinstance(at_recorded_place, type) and not namesakes):
+            return at_recorded_place
+
+        # pydantic creates a class such as ``Parsed[str]`` on first use, so a new worker may have only ``Parsed``.
+        if not namesakes and "[" in qualified_name:
+            return self.find(module, qualified_name.partition("[")[0])
+        # The class has moved, or is defined in a function. Prefer a candidate from the recorded module.
+        return min(namesakes, key=lambda cls: cls.__module__ != module, default=None)
+
+    def require(self, module: str, qualified_name: str, base: Any) -> Any:
+        cls = self.find(module, qualified_name)
+        if cls is None or not issubclass(cls, base):
+            raise Mismatch("", f"the class {module}.{qualified_name} of the recorded value is not loaded")
+        return cls
+
+    def nearest_base(self, full_names: list[str], *, other_than: Any) -> Any:
+        """Return the first of the named classes that is a declared class or a subclass of one, or None."""
+        for full_name in full_names:
+            module, _, qualified_name = full_name.partition(":")
+            base = self.find(module, qualified_name)
+            if base is not None and base is not other_than and issubclass(base, self.classes):
+                return base
+        return None
+
+    def can_find(self, cls: type) -> bool:
+        found = self.find(cls.__module__, cls.__qualname__)
+        return found is not None and generic_origin(found) is generic_origin(cls)
+
+    def reference(self, cls: type) -> tuple[str, str]:
+        if not self.can_find(cls):
+            raise TypeError(
+                f"the class `{cls.__name__}` could not be found on replay: define it at module level, or name it in "
+                "the return annotation"
+            )
+        return cls.__module__, cls.__qualname__
 
 
 def _has_fields(cls: Any) -> bool:
