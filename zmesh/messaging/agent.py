@@ -8,13 +8,14 @@ waits for credit. ``Agent.publish`` and ``AgentManager.publish`` divide their wo
 
 An outbox (``outbox.py``) is the send buffer for one node, and its ``budget`` is how many bytes it accepts right now. It
 is normally flushed once per iteration of the event loop, so that a burst of messages shares a frame. An occasional
-message is flushed at once instead. The *pacer* (``pacing.py``) decides whether such a flush ``is_due``, in a line that
+message is flushed at once instead. The *pacer* (``pacing.py``) decides which applies, in a line that
 recurs below::
 
-    is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+    should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
 
-During a burst, ``batching_thread`` is the id of the event loop's thread, so ``is_due`` is false without a call to the
+During a burst, ``batching_thread`` is the id of the event loop's thread, so the result is false without a call to the
 pacer. Otherwise, ``take_token`` rejects a caller in the wrong thread, and returns whether to flush at once.
+``pacer.flush(receipt)`` flushes, and returns its argument.
 """
 
 from __future__ import annotations
@@ -156,7 +157,7 @@ class Agent:
         self._inline_bytes = self.route_cache.max_bytes
         self._by_agent = self.route_cache.by_agent
         self._by_capability = self.route_cache.by_capability
-        self._options = DEFAULT_OPTIONS  # The last options are kept, so that they need not be validated again.
+        self._last_options = DEFAULT_OPTIONS  # Repeated options need not be validated again.
         self._requester = messenger.requester_of(self)
         self._timeout_s = messenger.request_timeout_s
         self._max_bytes = messenger.max_message_bytes
@@ -208,11 +209,10 @@ class Agent:
             JournalError: A durable message could not be stored.
             UsageError: An argument is invalid, or the receiver's version of zmesh cannot decrypt sealed messages.
         """
-        is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+        should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         is_traced = self._tracing.is_on and self._tracing.applies()
 
         # Step 1: an ordinary message to an agent id goes straight into the outbox of its cached route.
-        capability_route = None
         if not (sealed or durable or is_traced):
             try:
                 route = self._by_agent.get(to)
@@ -240,11 +240,12 @@ class Agent:
                     # This hot path inlines ``Outbox.append``, because a call would double the cost. Assign
                     # ``outbox.budget`` first, because ``open_record_group`` may reduce it further.
                     outbox.budget -= size + RECORD_OVERHEAD_BYTES
+                    # ``route.payloads`` is the outbox's own list for this route's open record group, if there is one.
                     payloads = route.payloads or outbox.open_record_group(route)
                     payloads.append(payload)
                     number = outbox.next_record
                     outbox.next_record = number + 1
-                    if is_due:
+                    if should_flush:
                         return await self._pacer.flush(Receipt(outbox, number))
                     return Receipt(outbox, number)
 
@@ -252,13 +253,12 @@ class Agent:
                 may_bundle = size <= self._max_bytes and to not in outbox.full_mailboxes
                 number = outbox.add_to_bundle(route, payload) if may_bundle else 0
                 if number:
-                    if is_due:
+                    if should_flush:
                         return await self._pacer.flush(Receipt(outbox, number))
                     return Receipt(outbox, number)
-            capability_route = self._by_capability.get(to)
 
         # Step 2: validate the options by creating ``SendOptions``, unless they are the same as last time.
-        options = self._options
+        options = self._last_options
         if not (
             priority is options.priority
             and ttl_ms is options.ttl_ms
@@ -267,28 +267,31 @@ class Agent:
             and sealed is options.is_sealed
             and durable is options.is_durable
         ):
-            options = self._options = SendOptions(message_type, priority, ttl_ms, encoding, sealed, durable)
+            options = self._last_options = SendOptions(message_type, priority, ttl_ms, encoding, sealed, durable)
 
         # Step 3: try the fast path for this kind of message. Each returns None if it cannot take the message.
-        if capability_route is not None:
-            receipt = capability_route.send(payload, options, None)
-        elif is_traced:
-            receipt = None
+        receipt = None
+        if is_traced:
+            pass  # Only the slow path adds trace headers.
         elif durable:
-            receipt = None
-            if not self._mailbox.closed and (durable_outbox := self._durable.outbox) is not None:
+            # This outbox is the node's store on disk. It is None until it has been opened.
+            durable_outbox = None if self._mailbox.closed else self._durable.outbox
+            if durable_outbox is not None:
                 storing = durable_outbox.append(self.agent_id, to, payload, options)
                 if storing is not None:
                     receipt = await storing
         elif sealed:
             receipt = self.route_cache.send_sealed(to, payload, options)
+        elif (capability_route := self._by_capability.get(to)) is not None:
+            receipt = capability_route.send(payload, options, None)
         else:
+            # Unlike step 1, this is not inlined, and is not limited to the options of ``_by_agent[to]``.
             receipt = self.route_cache.try_send(self.agent_id, to, payload, options)
 
         # Step 4: the slow path finds the route, and waits for credit.
         if receipt is None:
             receipt = await self._manager.send(self, to, payload, options)
-        return await self._pacer.flush(receipt) if is_due else receipt
+        return await self._pacer.flush(receipt) if should_flush else receipt
 
     async def request(  # noqa: C901  # Splitting this hot path would add calls.
         self,
@@ -415,9 +418,9 @@ class Agent:
         Raises:
             UsageError: The message is neither a request nor durable, or is already answered.
         """
-        is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+        should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         await self._manager.reply(self, message, payload, encoding)
-        if is_due:
+        if should_flush:
             await self._pacer.flush(None)
 
     # -- groups and broadcasts -----------------------------------------------------------------------------------------
@@ -457,7 +460,7 @@ class Agent:
             UnknownAgent: A durable message has no receiver.
             JournalError: A durable message could not be stored.
         """
-        is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+        should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         # ``check_open`` raises the error for a closed agent. Testing the mailbox first saves a call for each message.
         if self._mailbox.closed:
             self._manager.check_open(self)
@@ -474,7 +477,7 @@ class Agent:
             if not is_plain or encoding is not _BYTES:
                 options = SendOptions(_BROADCAST, priority, 0, encoding, sealed, durable)
             receipt = await self._manager.publish(self.agent_id, group, payload, options, key or "")
-        return await self._pacer.flush(receipt) if is_due else receipt
+        return await self._pacer.flush(receipt) if should_flush else receipt
 
     def publish_at_once(self, group: str, payload: bytes, encoding: Encoding) -> Receipt | None:
         """Internal. Publish a message of a burst without a coroutine. Returns None if it needs ``publish``."""
@@ -497,16 +500,16 @@ class Agent:
         ``classes`` names the event's Python classes, and is sent in a header. ``event_id`` is set if a client has
         chosen the id of a durable event.
         """
-        is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+        should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
             self._manager.check_open(self)
         options = SendOptions(_BROADCAST, _NORMAL, 0, Encoding.PACKED, sealed, durable, classes, event_id)
         receipt = await self._manager.publish(self.agent_id, group, payload, options, key)
-        return await self._pacer.flush(receipt) if is_due else receipt
+        return await self._pacer.flush(receipt) if should_flush else receipt
 
     async def broadcast(self, payload: bytes, *, encoding: Encoding = _BYTES) -> Receipt:
         """Send to every other agent of the mesh, like ``publish``. Raises ``MessageTooLarge`` above 1 MiB."""
-        is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+        should_flush = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
             self._manager.check_open(self)
         is_traced = self._tracing.is_on and self._tracing.applies()
@@ -516,7 +519,7 @@ class Agent:
         if receipt is None:
             options = DEFAULT_OPTIONS if encoding is _BYTES else SendOptions(encoding=encoding)
             receipt = await self._manager.publish(self.agent_id, None, payload, options, "")
-        return await self._pacer.flush(receipt) if is_due else receipt
+        return await self._pacer.flush(receipt) if should_flush else receipt
 
     async def join_group(
         self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None, newest: bool = False
@@ -626,12 +629,12 @@ class Agent:
         self._thread.check()
         if self._tracing.is_on:
             # Asking for the next message ends the handling of the previous one.
-            self._tracing.switch_reader_to(None)
+            self._tracing.leave_reader_trace()
         message = await self._mailbox.reader.next_message()
         if message is None:
             raise StopAsyncIteration
         if self._tracing.is_on:
-            self._tracing.switch_reader_to(message)
+            self._tracing.enter_reader_trace(message)
         return message
 
     async def close(self) -> None:

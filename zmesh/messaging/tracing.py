@@ -103,11 +103,19 @@ class UnsampledTrace(dict[str, str]):
     __slots__ = ()
 
 
-class TraceContext(Struct):
-    """Caches an OpenTelemetry context with its headers, for all messages that are sent or handled in it."""
+class _SendingContext(Struct):
+    """What all messages that are sent in one OpenTelemetry context share."""
 
     otel_context: Context
-    headers: TraceHeaders | None
+    is_dropped: bool  # No span in this context would be recorded.
+    headers: TraceHeaders | None = None  # ``Tracing.headers`` fills this in on first use.
+
+
+class _ReceivingContext(Struct):
+    """What all messages that arrive with the same headers share."""
+
+    headers: TraceHeaders
+    otel_context: Context
     is_dropped: bool  # No span in this context would be recorded.
 
 
@@ -142,8 +150,7 @@ class Tracing:
         recording   ``detect_provider``   True    True        true
 
     Senders test ``is_on and applies()`` to learn whether a message needs tracing. They then get its span from ``begin``
-    or ``request``, and its trace headers from ``headers``. A mailbox runs a whole batch within ``shared_scope`` if no
-    spans are needed, and otherwise each message within ``handling``.
+    or ``request``, and its trace headers from ``headers``. The section "receiving" explains the other side.
 
     Most methods may only be called while ``is_on``. They use the modules that ``_import_api`` has imported.
     """
@@ -156,11 +163,11 @@ class Tracing:
         self._node_id = node_id
         self._is_api_missing = False  # OpenTelemetry's API is not installed.
         self._tracer: Tracer | None = None
-        self._follows_parents = False  # The sampler drops every span whose parent is not sampled.
+        self._sampler_follows_parents = False  # The sampler drops every span whose parent is not sampled.
         # These cache the contexts of the last message sent, and of the last one received.
-        self._last_sent: TraceContext | None = None
-        self._last_received: TraceContext | None = None
-        self._traces: OrderedDict[str, str] = OrderedDict()  # Maps a message's id to its trace's id.
+        self._last_sent: _SendingContext | None = None
+        self._last_received: _ReceivingContext | None = None
+        self._trace_id_by_message: OrderedDict[str, str] = OrderedDict()
 
     def detect_provider(self, _now: float = 0.0) -> None:
         """Check whether the program has set a tracer provider, and start tracing if so."""
@@ -169,7 +176,7 @@ class Tracing:
             provider = trace.get_tracer_provider()
             if not isinstance(provider, trace.ProxyTracerProvider | trace.NoOpTracerProvider):
                 self._tracer = trace.get_tracer("zmesh", __version__)
-                self._follows_parents = _follows_parents(getattr(provider, "sampler", None))
+                self._sampler_follows_parents = _follows_parents(getattr(provider, "sampler", None))
                 self._last_sent = self._last_received = None
                 self.is_on = self.has_spans = True
                 self.applies = lambda: True
@@ -186,7 +193,7 @@ class Tracing:
                 # The current context is empty, and therefore false, outside of any trace.
                 self.applies = _current_context
 
-    # -- sending -------------------------------------------------------------------------------------------------------
+    # -- the headers of outgoing messages ------------------------------------------------------------------------------
 
     def headers(self, span: Span | None = None) -> TraceHeaders | None:
         """The headers with which a message's receiver continues the current trace; None outside of any trace.
@@ -213,21 +220,22 @@ class Tracing:
             return headers
         return headers | {CLASSES_HEADER: classes} if headers else classes_header(classes)
 
-    def _context_for_sending(self, otel_context: Context) -> TraceContext:
-        """Return the ``TraceContext`` for messages sent in this context. The last one is cached."""
+    def _context_for_sending(self, otel_context: Context) -> _SendingContext:
+        """Return what messages sent in this context share. The last result is cached."""
         cached = self._last_sent
         if cached is None or cached.otel_context is not otel_context:
-            cached = self._last_sent = TraceContext(
-                otel_context, None, self._is_dropped(trace.get_current_span(otel_context))
-            )
+            is_dropped = self._is_dropped(trace.get_current_span(otel_context))
+            cached = self._last_sent = _SendingContext(otel_context, is_dropped)
         return cached
 
     def _is_dropped(self, parent: Span) -> bool:
         """Whether the sampler is certain to drop every child span of ``parent``."""
-        if not self._follows_parents or parent.is_recording():
+        if not self._sampler_follows_parents or parent.is_recording():
             return False
         span_context = parent.get_span_context()
         return span_context.is_valid and not span_context.trace_flags & SAMPLED
+
+    # -- the spans of outgoing messages --------------------------------------------------------------------------------
 
     def begin(self, operation: str, to: Destination, from_agent: int, payload: object) -> Span | None:
         """The span of something that is sent now, if it needs one. The caller must end it."""
@@ -238,7 +246,7 @@ class Tracing:
             return None
         # By OpenTelemetry's conventions, a client waits for an answer, and a producer does not.
         kind = _CLIENT if operation in ("request", "stream") else _PRODUCER
-        return self._start(operation, "send", to, kind, payload, otel_context, from_agent)
+        return self._start_span(operation, "send", to, kind, payload, otel_context, from_agent)
 
     async def send_in(self, span: Span | None, sending: Coroutine[Any, Any, ReceiptT]) -> ReceiptT:
         """Run a send in the span that ``begin`` has returned for its message, and end the span."""
@@ -277,17 +285,20 @@ class Tracing:
         """Record the id of the request, or the request for a stream, that the current span is about."""
         self._set_message_id(trace.get_current_span(), message_id)
 
-    def _set_message_id(self, span: Span, message_id: str) -> None:
-        span.set_attribute("messaging.message.id", message_id)
-        self._remember(message_id, span)
-
     # -- receiving -----------------------------------------------------------------------------------------------------
+    #
+    # A handler runs in its message's trace. The mailbox uses the cheapest way that records every span:
+    #
+    #     the messages of a batch                     once per batch                  for each message
+    #     share their headers, and need no spans      ``shared_scope(headers)``       nothing
+    #     have own unsampled traces, and need none    ``shared_scope(OWN_TRACES)``    ``switch_to_trace_of``
+    #     need spans                                  ``shared_scope`` returns None   ``handling``
 
     def shared_scope(self, headers: TraceHeaders) -> TraceScope | None:
         """The scope in which all messages with these headers are handled; None if each needs a span."""
         if headers is OWN_TRACES:
             # These traces are unsampled. They need spans only if the sampler may record a child of an unsampled span.
-            return TraceScope(context.Context()) if self._follows_parents or self._tracer is None else None
+            return TraceScope(context.Context()) if self._sampler_follows_parents or self._tracer is None else None
         known = self._context_for_receiving(headers)
         return TraceScope(known.otel_context) if known.is_dropped or self._tracer is None else None
 
@@ -306,17 +317,11 @@ class Tracing:
             return TraceScope(parent.otel_context)
         return TraceScope(_with_span(span, parent.otel_context), span)
 
-    def switch_reader_to(self, message: AgentMessage | None) -> None:
-        """Put the current task into the trace of the message that it has read, until it reads another one.
+    def enter_reader_trace(self, message: AgentMessage) -> None:
+        """Put the current task into the trace of the message that it has read, until ``leave_reader_trace``.
 
-        This serves ``async for message in agent``, where no ``with`` block can surround the handling. Pass None before
-        the next read, to restore the task's own context.
+        This serves ``async for message in agent``, where no ``with`` block can surround the handling.
         """
-        if message is None:
-            if (before := _BEFORE_READING.get()) is not None:
-                context.attach(before)
-                _BEFORE_READING.set(None)
-            return
         headers = message.trace_headers
         if not (headers or self.applies()):
             return
@@ -329,8 +334,15 @@ class Tracing:
         else:
             context.attach(parent.otel_context)
 
-    def _context_for_receiving(self, headers: TraceHeaders) -> TraceContext:
-        """Return the ``TraceContext`` for messages that arrive with these headers. The last one is cached."""
+    def leave_reader_trace(self) -> None:
+        """Restore the context that the current task had before ``enter_reader_trace``, if it has entered a trace."""
+        before = _BEFORE_READING.get()
+        if before is not None:
+            context.attach(before)
+            _BEFORE_READING.set(None)
+
+    def _context_for_receiving(self, headers: TraceHeaders) -> _ReceivingContext:
+        """Return what messages with these headers share. The last result is cached."""
         cached = self._last_received
         if cached is None or cached.headers != headers:
             found = _parse_sole_traceparent(headers)
@@ -342,8 +354,8 @@ class Tracing:
                 # For a lone ``traceparent``, only the flags are needed now.
                 otel_context = context.Context({_SPAN_KEY: _lazy_parent_span(headers)})
                 _, _, flags = found.groups()
-                is_dropped = self._follows_parents and not int(flags, 16) & SAMPLED
-            cached = self._last_received = TraceContext(otel_context, headers, is_dropped)
+                is_dropped = self._sampler_follows_parents and not int(flags, 16) & SAMPLED
+            cached = self._last_received = _ReceivingContext(headers, otel_context, is_dropped)
         return cached
 
     def failed(self, error: BaseException) -> None:
@@ -392,32 +404,36 @@ class Tracing:
 
     def trace_of(self, message_id: str) -> str:
         """The id of a message's trace, if it was recorded and is one of the last; else an empty string."""
-        return self._traces.get(message_id, "")
+        return self._trace_id_by_message.get(message_id, "")
 
-    def _remember(self, message_id: str, span: Span) -> None:
+    def _set_message_id(self, span: Span, message_id: str) -> None:
+        """Name the message in its span, and remember the span's trace for ``trace_of``."""
+        span.set_attribute("messaging.message.id", message_id)
         span_context = span.get_span_context()
         if span_context.is_valid and span_context.trace_flags.sampled:
-            self._traces[message_id] = trace.format_trace_id(span_context.trace_id)
-            if len(self._traces) > MAX_REMEMBERED:
-                self._traces.popitem(last=False)
+            self._trace_id_by_message[message_id] = trace.format_trace_id(span_context.trace_id)
+            if len(self._trace_id_by_message) > MAX_REMEMBERED:
+                self._trace_id_by_message.popitem(last=False)
 
     # -- spans ---------------------------------------------------------------------------------------------------------
 
     def _start_receiving_span(
-        self, operation: str, message: AgentMessage, parent: TraceContext, *, is_request: bool
+        self, operation: str, message: AgentMessage, parent: _ReceivingContext, *, is_request: bool
     ) -> Span | None:
         if self._tracer is None or parent.is_dropped:
             return None
         to = message.group if message.group is not None else message.to_agent
         kind = _SERVER if is_request else _CONSUMER
         # The operation, "process" or "receive", is also OpenTelemetry's name for its type.
-        span = self._start(operation, operation, to, kind, message.payload, parent.otel_context, message.from_agent)
+        span = self._start_span(
+            operation, operation, to, kind, message.payload, parent.otel_context, message.from_agent
+        )
         if span is not None and span.is_recording():
             span.set_attribute("zmesh.from_node", message.sender_node or self._node_id)
             self._set_message_id(span, message.message_id)
         return span
 
-    def _start(
+    def _start_span(
         self,
         operation: str,
         operation_type: str,
@@ -458,80 +474,6 @@ def _description(
     }
 
 
-def limited(headers: Mapping[str, str]) -> TraceHeaders:
-    """As many headers as a message may have. ``traceparent`` is short, and comes first."""
-    short = {name: text for name, text in headers.items() if len(name) + len(text) <= MAX_TRACE_CHARS}
-    return dict(list(short.items())[:MAX_TRACE_HEADERS])
-
-
-def _normalized(headers: Mapping[str, str]) -> TraceHeaders:
-    """Headers of HTTP as propagators read them: with names in lower case, and the lines of one name joined."""
-    joined: TraceHeaders = {}
-    for given, text in headers.items():
-        name = given.lower()
-        joined[name] = f"{joined[name]},{text}" if name in joined else text
-    return joined
-
-
-def _is_in_other_trace(headers: TraceHeaders) -> bool:
-    """Whether the current trace takes precedence over ``headers``.
-
-    A span that this program has started always does. A remote caller's span does only if the headers have no
-    ``traceparent``.
-    """
-    current = trace.get_current_span().get_span_context()
-    return current.is_valid and not (current.is_remote and "traceparent" in headers)
-
-
-# -- importing OpenTelemetry -------------------------------------------------------------------------------------------
-
-
-def _import_api() -> None:
-    """Import what this module uses of OpenTelemetry. Raises ``ImportError``."""
-    global context, propagate, trace
-    from opentelemetry import context, propagate, trace
-
-    _bind_api_names()
-
-
-@cache
-def _bind_api_names() -> None:
-    """Look up once what each message needs."""
-    # These globals take the place of imports.
-    global _current_context, _lazy_parent_span, _SPAN_KEY, _CLIENT, _SERVER, _PRODUCER, _CONSUMER
-    # OpenTelemetry keeps its context variable private, but the token of ``attach`` refers to it.
-    token = context.attach(context.get_current())
-    context.detach(token)
-    variable = getattr(token, "var", None)
-    # ``get_current`` only reads this context variable, but its two Python calls would make each message 10 % slower.
-    _current_context = variable.get if isinstance(variable, ContextVar) else context.get_current
-    # The key is private too. It is the only key of an empty context to which a span was added.
-    (_SPAN_KEY,) = trace.set_span_in_context(trace.INVALID_SPAN, context.Context())
-    kinds = trace.SpanKind
-    _CLIENT = kinds.CLIENT
-    _SERVER = kinds.SERVER
-    _PRODUCER = kinds.PRODUCER
-    _CONSUMER = kinds.CONSUMER
-
-    class LazyParentSpan(trace.NonRecordingSpan):
-        """The parent span that trace headers describe. They are parsed on first use, which few handlers need."""
-
-        def __init__(self, headers: TraceHeaders) -> None:
-            self._headers = headers
-
-        @cached_property
-        def _span_context(self) -> SpanContext:
-            return trace.get_current_span(_context_of(self._headers)).get_span_context()
-
-        def get_span_context(self) -> SpanContext:
-            return self._span_context
-
-        def __repr__(self) -> str:
-            return f"NonRecordingSpan({self._span_context!r})"
-
-    _lazy_parent_span = LazyParentSpan
-
-
 def _follows_parents(sampler: Any) -> bool:
     """Whether a sampler is known to drop every span whose parent is not sampled, as the SDK's default does."""
     is_of_sdk = type(sampler).__module__.startswith("opentelemetry.sdk.")
@@ -540,6 +482,17 @@ def _follows_parents(sampler: Any) -> bool:
 
 def _with_span(span: Span, otel_context: Context) -> Context:
     return context.Context({**otel_context, _SPAN_KEY: span})
+
+
+def _record_error(span: Span, error: BaseException) -> None:
+    if isinstance(error, CancelledError):
+        # The caller has given up the request, which is no error.
+        span.add_event("cancelled")
+    elif not isinstance(error, GeneratorExit | StopAsyncIteration) and span.is_recording():
+        kind = type(error).__name__
+        span.set_attribute("error.type", kind)
+        span.record_exception(error)
+        span.set_status(trace.Status(trace.StatusCode.ERROR, f"{kind}: {error}"))
 
 
 # -- writing and reading headers ---------------------------------------------------------------------------------------
@@ -600,12 +553,84 @@ def _context_of(headers: Mapping[str, str]) -> Context:
     return context.Context({_SPAN_KEY: trace.NonRecordingSpan(parent)})
 
 
-def _record_error(span: Span, error: BaseException) -> None:
-    if isinstance(error, CancelledError):
-        # The caller has given up the request, which is no error.
-        span.add_event("cancelled")
-    elif not isinstance(error, GeneratorExit | StopAsyncIteration) and span.is_recording():
-        kind = type(error).__name__
-        span.set_attribute("error.type", kind)
-        span.record_exception(error)
-        span.set_status(trace.Status(trace.StatusCode.ERROR, f"{kind}: {error}"))
+def limited(headers: Mapping[str, str]) -> TraceHeaders:
+    """As many headers as a message may have. ``traceparent`` is short, and comes first."""
+    short = {name: text for name, text in headers.items() if len(name) + len(text) <= MAX_TRACE_CHARS}
+    return dict(list(short.items())[:MAX_TRACE_HEADERS])
+
+
+def _normalized(headers: Mapping[str, str]) -> TraceHeaders:
+    """Headers of HTTP as propagators read them: with names in lower case, and the lines of one name joined."""
+    joined: TraceHeaders = {}
+    for given, text in headers.items():
+        name = given.lower()
+        joined[name] = f"{joined[name]},{text}" if name in joined else text
+    return joined
+
+
+def _is_in_other_trace(headers: TraceHeaders) -> bool:
+    """Whether the current trace takes precedence over ``headers``.
+
+    A span that this program has started always does. A remote caller's span does only if the headers have no
+    ``traceparent``.
+    """
+    current = trace.get_current_span().get_span_context()
+    return current.is_valid and not (current.is_remote and "traceparent" in headers)
+
+
+# -- importing OpenTelemetry -------------------------------------------------------------------------------------------
+
+
+def _import_api() -> None:
+    """Import what this module uses of OpenTelemetry. Raises ``ImportError``."""
+    global context, propagate, trace
+    from opentelemetry import context, propagate, trace
+
+    _bind_api_names()
+
+
+@cache
+def _bind_api_names() -> None:
+    """Look up once what each message needs."""
+    # These globals take the place of imports.
+    global _current_context, _lazy_parent_span, _SPAN_KEY, _CLIENT, _SERVER, _PRODUCER, _CONSUMER
+    _current_context = _fastest_context_getter()
+    # OpenTelemetry keeps the key private. It is the only key of an empty context to which a span was added.
+    (_SPAN_KEY,) = trace.set_span_in_context(trace.INVALID_SPAN, context.Context())
+    kinds = trace.SpanKind
+    _CLIENT = kinds.CLIENT
+    _SERVER = kinds.SERVER
+    _PRODUCER = kinds.PRODUCER
+    _CONSUMER = kinds.CONSUMER
+    _lazy_parent_span = _define_lazy_parent_span()
+
+
+def _fastest_context_getter() -> Callable[[], Context]:
+    """Return an equivalent of ``context.get_current``, whose two Python calls would make each message 10 % slower."""
+    # ``get_current`` only reads a context variable. The variable is private, but the token of ``attach`` refers to it.
+    token = context.attach(context.get_current())
+    context.detach(token)
+    variable = getattr(token, "var", None)
+    return variable.get if isinstance(variable, ContextVar) else context.get_current
+
+
+def _define_lazy_parent_span() -> Callable[[TraceHeaders], Span]:
+    """Define the class only now, because its base class comes from OpenTelemetry."""
+
+    class LazyParentSpan(trace.NonRecordingSpan):
+        """The parent span that trace headers describe. They are parsed on first use, which few handlers need."""
+
+        def __init__(self, headers: TraceHeaders) -> None:
+            self._headers = headers
+
+        @cached_property
+        def _span_context(self) -> SpanContext:
+            return trace.get_current_span(_context_of(self._headers)).get_span_context()
+
+        def get_span_context(self) -> SpanContext:
+            return self._span_context
+
+        def __repr__(self) -> str:
+            return f"NonRecordingSpan({self._span_context!r})"
+
+    return LazyParentSpan

@@ -38,13 +38,13 @@ UNLIMITED_STREAK: Final = 1 << 30
 class MessageRoutes:
     """The cached routes of one agent, or of ``AgentNetwork.send_message``. They are valid until the mesh changes."""
 
-    __slots__ = ("_traced", "by_agent", "by_capability", "max_bytes", "sealed")
+    __slots__ = ("_traced_by_agent", "by_agent", "by_capability", "max_bytes", "sealed")
 
     def __init__(self, max_message_bytes: int) -> None:
         self.max_bytes = min(max_message_bytes, INLINE_BYTES)  # Larger messages take the slow path.
         # ``Agent.send`` uses these routes unchecked, so none of them may have a trace.
         self.by_agent: dict[object, Route] = {}
-        self._traced: dict[object, Route] = {}
+        self._traced_by_agent: dict[object, Route] = {}
         self.by_capability: dict[object, CapabilityRoute] = {}
         # This holds the route and the session key of the last sealed message to each agent.
         self.sealed: dict[int, tuple[Route, SessionKey]] = {}
@@ -67,21 +67,24 @@ class MessageRoutes:
             check_destination(to)
             capability_route = self.by_capability.get(to)
             return None if capability_route is None else capability_route.send(payload, options, trace)
+
+        # A cached route to the agent supplies the outbox. The route itself is reused only if its header fits too.
         route = self.by_agent.get(to) if trace is None else None
         if route is None:
-            # Even for an untraced message, such a route supplies the right outbox. It is replaced below.
-            route = self._traced.get(to)
+            route = self._traced_by_agent.get(to)
         if route is None or type(payload) is not bytes or len(payload) > self.max_bytes:
             return None
         outbox = route.outbox
-        if route.options != options or route.trace is not trace or route.from_agent != from_agent:
+        has_other_header = route.options != options or route.trace is not trace or route.from_agent != from_agent
+        if has_other_header:
             route = message_route(outbox, from_agent, to, options, trace)
-        if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
+        may_lack_room = outbox.budget <= 0 or outbox.full_mailboxes
+        if may_lack_room and not take_room(route):
             return None
         if trace is None:
             self.by_agent[to] = route
         else:
-            self._traced[to] = route
+            self._traced_by_agent[to] = route
         if label is None:
             return Receipt(outbox, outbox.append(route, payload))
         message_id, _ = label
@@ -104,7 +107,7 @@ class MessageRoutes:
         if route.trace is None:
             self.by_agent[route.to_agent] = route
         else:
-            self._traced[route.to_agent] = route
+            self._traced_by_agent[route.to_agent] = route
 
     def remember_capability(self, router: Router, from_agent: int, to: Capability) -> None:
         """Create the cached route to a capability, unless it exists."""
@@ -116,13 +119,13 @@ class MessageRoutes:
 
     def clear(self) -> None:
         self.by_agent.clear()
-        self._traced.clear()
+        self._traced_by_agent.clear()
         self.sealed.clear()
         self.by_capability.clear()
 
 
 def take_room(route: Route) -> bool:
-    """Return whether a message can be sent now.
+    """Claim room for one message, and flush the outbox if that may make some. Returns False if the sender must wait.
 
     A receiver whose mailbox has filled up grants a quota of messages. A result of True has used up one of them.
     """
@@ -145,17 +148,17 @@ class CapabilityRoute:
 
     __slots__ = (
         "_capability",
-        "_chosen_at",
-        "_destination",
         "_from_agent",
         "_is_counted",
         "_left_in_streak",
         "_max_bytes",
-        "_route",
+        "_route_by_destination",
         "_router",
-        "_routes",
         "_sent_since_pause",
+        "_streak_began_at",
+        "_streak_destination",
         "_streak_length",
+        "_streak_route",
     )
 
     def __init__(self, router: Router, from_agent: int, capability: Capability, max_bytes: int) -> None:
@@ -165,14 +168,17 @@ class CapabilityRoute:
         self._capability = capability
         # The strategies in ``COUNTED`` choose an agent by its number of unacknowledged messages.
         self._is_counted = capability.choice in COUNTED
-        self._routes: dict[Destination, Route] = {}
-        self._destination: Destination | None = None
-        self._route: Route | None = None
+        self._route_by_destination: dict[Destination, Route] = {}
+
+        # These four describe the current streak.
+        self._streak_destination: Destination | None = None
+        self._streak_route: Route | None = None
         self._streak_length = 0
         self._left_in_streak = 0
-        # The current streak is added to this count only when it ends.
+
+        # These two determine the length of the next streak. The count leaves out the current one.
         self._sent_since_pause = 0
-        self._chosen_at = 0.0
+        self._streak_began_at = 0.0
 
     def send(self, payload: bytes, options: SendOptions, trace: TraceHeaders | None) -> Receipt | None:
         """Append a message for the chosen agent. Returns None if the message is large, or has to wait."""
@@ -181,7 +187,7 @@ class CapabilityRoute:
         size = len(payload)
         if size > self._max_bytes:
             return None
-        route = self._route
+        route = self._streak_route
         if (
             route is None
             or not self._left_in_streak
@@ -189,9 +195,11 @@ class CapabilityRoute:
             or route.options != options
             or route.trace is not trace
         ):
-            route = self._choose(options, trace)
+            self._end_streak()
+            route = self._begin_streak(options, trace)
         outbox = route.outbox
-        if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
+        may_lack_room = outbox.budget <= 0 or outbox.full_mailboxes
+        if may_lack_room and not take_room(route):
             return None
         self._left_in_streak -= 1
         # The rest inlines ``Outbox.append``, to save a call for each message.
@@ -204,36 +212,35 @@ class CapabilityRoute:
         outbox.next_record = number + 1
         return Receipt(outbox, number)
 
-    def _choose(self, options: SendOptions, trace: TraceHeaders | None) -> Route:
-        """End the current streak, and choose the agent and the length of the next one. Returns its route."""
-        self._end_streak()
+    def _begin_streak(self, options: SendOptions, trace: TraceHeaders | None) -> Route:
+        """Choose the agent and the length of the next streak. Returns its route."""
         destination, outbox = self._router.choose_with_room(self._capability, self._from_agent)
-        route = self._routes.get(destination)
+        route = self._route_by_destination.get(destination)
         if route is None or route.outbox is not outbox or route.options != options or route.trace is not trace:
             route = message_route(outbox, self._from_agent, destination.agent_id, options, trace)
         if self._is_counted:
             # The next choice depends on how many messages are still unacknowledged.
             outbox.want_ack()
-        self._destination = destination
-        self._route = route
-        self._routes[destination] = route
+        self._streak_destination = destination
+        self._streak_route = route
+        self._route_by_destination[destination] = route
         if self._capability.choice in KEYED:
             # These strategies always choose the same agent for the same routing key.
             self._streak_length = UNLIMITED_STREAK
         else:
             now = self._router.clock()
-            if now - self._chosen_at > PAUSE_S:
+            if now - self._streak_began_at > PAUSE_S:
                 self._sent_since_pause = 0
-            self._chosen_at = now
-            sent_per_agent = self._sent_since_pause // len(self._routes)
+            self._streak_began_at = now
+            sent_per_agent = self._sent_since_pause // len(self._route_by_destination)
             self._streak_length = min(1 + sent_per_agent // EVENNESS, MAX_STREAK)
         self._left_in_streak = self._streak_length
         return route
 
     def _end_streak(self) -> None:
-        """Count what was sent since the last choice as outstanding, until it is acknowledged."""
-        destination = self._destination
-        route = self._route
+        """Count the streak's messages, and report them to the router if the strategy chooses by unacknowledged ones."""
+        destination = self._streak_destination
+        route = self._streak_route
         count = self._streak_length - self._left_in_streak
         self._sent_since_pause += count
         if self._is_counted and count and destination is not None and route is not None:

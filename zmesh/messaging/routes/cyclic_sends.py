@@ -28,8 +28,7 @@ class CyclicSender:
 
     def __init__(self, plane: DataPlane, router: Router, limiter: CycleLimiter) -> None:
         self._plane = plane
-        # Messages to agents of this node pass through this outbox.
-        self._local = plane.local
+        self._local_outbox = plane.local
         self._mailboxes = plane.mailboxes
         self._router = router
         self._limiter = limiter
@@ -44,11 +43,14 @@ class CyclicSender:
         return None
 
     async def would_block_agent(self, sender: Mailbox) -> bool:
-        """Whether the agent could handle no message while the caller waits."""
+        """Whether the agent could handle no message while the caller waits.
+
+        With ``concurrency=1``, that is true if the caller is the handler, or a task that the handler awaits. It is
+        false for a background task that the handler has only started: the handler can return and free its slot.
+        """
         if sender.has_spare_slot:
             return False
-        # All concurrency slots are taken, so the agent is blocked if a handler waits for the calling task. The graph
-        # can tell that only from tasks, and a handler gets its task when it first suspends. So suspend once.
+        # The graph sees only tasks, and a handler gets its task when it first suspends. So suspend once.
         await asyncio.sleep(0)
         return self._limiter.graph.is_caller_awaited()
 
@@ -58,44 +60,50 @@ class CyclicSender:
         ``label`` has the id and the timestamp that the user gave the message, if any.
         """
         receiver = self._mailboxes[route.to_agent]
-        backlog_bytes = partial(self._unfinished_bytes, receiver)
-        await self._limiter.admit(sender, f"agent {route.to_agent}", backlog_bytes, partial(_receivers_of, route))
-        self._local.check_open()
+        # The limiter may wait, so it gets functions with which it can check again.
+        measure_backlog = partial(self._unfinished_bytes, receiver)
+        list_receivers = partial(_receivers_of, route)
+        await self._limiter.admit(sender, f"agent {route.to_agent}", measure_backlog, list_receivers)
+        self._local_outbox.check_open()
         if label is not None:
-            return self._local.append_labelled(route, payload, label)
-        return self._local.append(route, payload)
+            return self._local_outbox.append_labelled(route, payload, label)
+        return self._local_outbox.append(route, payload)
 
     def _unfinished_bytes(self, mailbox: Mailbox) -> int:
         """Estimate the memory of an agent's unfinished messages, including those that are not delivered yet."""
-        size = mailbox.backlog.queued_bytes + mailbox.running_bytes + self._local.pending_bytes
-        message_count = mailbox.backlog.load + self._local.unacknowledged
+        size = mailbox.backlog.queued_bytes + mailbox.running_bytes + self._local_outbox.pending_bytes
+        message_count = mailbox.backlog.load + self._local_outbox.unacknowledged
         return size + message_count * MESSAGE_OVERHEAD_BYTES
 
     async def send_to_sibling(self, sender: Mailbox, to: Capability, route: Route, payload: bytes) -> int:
         """Append a message for another agent of the sender's capability. Raises ``MailboxFull`` or ``PeerLost``."""
-        if route.outbox is self._local:
+        if route.outbox is self._local_outbox:
             return await self.send_locally(sender, route, payload)
         with self._limiter.graph.waiting(sender.agent_id, partial(_receivers_of, route)):
-            return await self._plane.requests.unless_dead(route.outbox, self._send_to_peer(sender, to, route, payload))
+            sending = self._send_to_peer(sender, to, route, payload)
+            return await self._plane.requests.unless_dead(route.outbox, sending)
 
     async def _send_to_peer(self, sender: Mailbox, to: Capability, route: Route, payload: bytes) -> int:
-        """Send to a sibling on another node. Raises ``MailboxFull`` if the wait for credit is a deadlock."""
+        """Send to a sibling on another node. Raises ``MailboxFull`` if the wait for credit is a deadlock.
+
+        For example, the handlers of A and B send to each other, and both mailboxes are full. A waits for room in B's
+        mailbox, as any sender does. Once A sees that its own mailbox holds back a sender, which may be B, it stops
+        waiting and overfills B's mailbox. The link's credit cannot be bypassed, so a deadlock there is an error.
+        """
         outbox = route.outbox
         clock = self._plane.runtime.clock
         began_at = clock()
 
-        def has_blocked_senders() -> bool:
+        def is_holding_back_senders() -> bool:
             return bool(sender.backlog.held_senders)
 
         def is_deadlocked() -> bool:
             return self._limiter.graph.is_deadlocked(sender.agent_id, clock() - began_at)
 
-        # First wait for room in the sibling's mailbox, as any sender does. But stop waiting as soon as others are
-        # waiting for room in this agent's mailbox: the sibling may be one of them, and neither would ever continue.
-        if not has_blocked_senders():
-            entering = self._plane.dispatcher.full_mailboxes.enter(outbox, route.to_agent, route.priority)
-            await wait_unless(entering, has_blocked_senders)
-        # Then wait for the link's credit. ``wait_unless`` gives up, and returns None, once its condition is true.
+        # ``wait_unless`` gives up, and returns None, once its condition is true.
+        if not is_holding_back_senders():
+            mailbox_room = self._plane.dispatcher.full_mailboxes.enter(outbox, route.to_agent, route.priority)
+            await wait_unless(mailbox_room, is_holding_back_senders)
         number = await wait_unless(outbox.append_with_credit(route, payload), is_deadlocked)
         if number is None:
             problem = f"the buffers of node {outbox.origin.node_id} are full"

@@ -70,7 +70,7 @@ class RouteInfo(msgspec.Struct, frozen=True):
 class Destination(Target):
     """An agent that can be chosen, and the link to it."""
 
-    __slots__ = ("incarnation", "limit", "loaded_at", "outbox", "report", "sent")
+    __slots__ = ("incarnation", "limit", "loaded_at", "outbox", "report", "unacknowledged")
 
     def __init__(self, agent_id: int, node_id: str, incarnation: int) -> None:
         super().__init__(agent_id, node_id)
@@ -80,16 +80,75 @@ class Destination(Target):
         self.report: Loads = ()  # This load report of the agent's node was read last.
         self.outbox: Outbox | None = None  # The link is cached until the mesh changes.
         # Each unacknowledged batch has an entry: (outbox, number of its last record, count of messages).
-        self.sent: deque[tuple[Outbox, int, int]] = deque()
+        self.unacknowledged: deque[tuple[Outbox, int, int]] = deque()
 
     def settle(self) -> None:
         """Subtract the messages that are acknowledged by now from the outstanding ones."""
-        while self.sent:
-            outbox, last, count = self.sent[0]
+        while self.unacknowledged:
+            outbox, last, count = self.unacknowledged[0]
             if not outbox.is_acknowledged(last) and outbox.closed is None:
                 return
-            self.sent.popleft()
+            self.unacknowledged.popleft()
             self.outstanding -= count
+
+
+class KnownDestinations:
+    """The agents that have been candidates, with their loads.
+
+    An agent keeps one ``Destination`` for all its capabilities, and across changes of the mesh, so that its circuit
+    breaker and its counts survive. A restart of its node gives it a new one.
+    """
+
+    def __init__(self, runtime: NodeRuntime, registry: Registry, loads: LoadReports) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self._loads = loads
+        self.by_location: dict[tuple[int, str], Destination] = {}  # The key is (agent id, node).
+        self.loads_due_at = -inf  # From this time on, the loads are stale until ``read_loads`` is called.
+
+    def add_or_update(self, listed: Iterable[tuple[int, str, int]]) -> list[Destination]:
+        """Return the ``Destination`` of each (agent id, node, weight) from the registry, with its fields updated."""
+        found = []
+        for agent_id, node_id, weight in listed:
+            incarnation = self._registry.incarnation_of(node_id)
+            destination = self.by_location.get((agent_id, node_id))
+            if destination is None or destination.incarnation != incarnation:
+                destination = self.by_location[agent_id, node_id] = Destination(agent_id, node_id, incarnation)
+                self.loads_due_at = -inf
+            destination.weight = weight
+            destination.distance = self._registry.distance_to(node_id)
+            limit = self._registry.agents_of(node_id)[agent_id].metadata.get(CONCURRENCY_KEY, "")
+            # The string comes from another node, so its length is limited before it is parsed.
+            destination.limit = int(limit[:9]) if limit.isdecimal() else 0
+            found.append(destination)
+        return found
+
+    def read_loads(self, now: float) -> None:
+        """Refresh all loads. They are read on demand, because a heartbeat does not wake an idle event loop."""
+        self.loads_due_at = now + LOADS_INTERVAL_S
+        for destination in self.by_location.values():
+            agent_id = destination.agent_id
+            node_id = destination.node_id
+            report = self._loads.report_of(node_id)
+            if node_id == self._runtime.node_id:
+                destination.load = self._loads.load_of(agent_id, node_id)
+            elif report is not destination.report:
+                # Apply each report only once, because a reply may have brought a newer load since.
+                destination.report = report
+                destination.loaded_at = now
+                destination.load = self._loads.load_of(agent_id, node_id)
+            elif now - destination.loaded_at > LOAD_EXPIRY_INTERVALS * self._runtime.timers.idle_interval_s:
+                destination.load = 0
+
+    def prune(self) -> list[Destination]:
+        """Forget all cached links, and the agents that are gone. Returns those agents."""
+        departed = []
+        for (agent_id, node_id), destination in list(self.by_location.items()):
+            destination.outbox = None
+            if not self._registry.is_there(agent_id, node_id, destination.incarnation):
+                del self.by_location[agent_id, node_id]
+                departed.append(destination)
+        return departed
 
 
 class _Pool:
@@ -104,6 +163,92 @@ class _Pool:
         self.admitted: Sequence[Destination] = ()
         self.punctual: Sequence[Destination] = ()
         self.chooser: Chooser[Destination] = Chooser(rng)
+
+
+class CandidatePools:
+    """Caches which agents the registry lists, and the policy allows, for each capability and queue group.
+
+    A pool outlives its candidates, so that its ``Chooser`` keeps its state when the mesh changes. To save a call per
+    message, the router reads ``mesh_wide`` directly, and calls a method only if that has no valid candidates.
+    """
+
+    def __init__(self, runtime: NodeRuntime, registry: Registry, destinations: KnownDestinations, rng: Random) -> None:
+        self._access = runtime.access
+        self._registry = registry
+        self._destinations = destinations
+        self._rng = rng
+        # The key is a capability, or (group, queue).
+        self.mesh_wide: dict[str | tuple[str, str], _Pool] = {}
+        # The key is (capability, name of a node or machine).
+        self.on_named_node: dict[tuple[str, str], _Pool] = {}
+
+    def look_up(self, capability: str, node: str | None) -> tuple[_Pool, Sequence[Destination]]:
+        """Return the pool and the candidates of a capability, on the node or machine ``node`` if that is given.
+
+        This is the slow path, for when the cached candidates of the whole mesh are outdated or do not apply.
+        """
+        if node is not None:
+            return self._named_pool(capability, node)
+        capable = self._registry.capable(checked_capability(capability))
+        found = self._destinations.add_or_update(self._allowed_by_policy(capability, capable))
+        # Create the pool only now, so that an unknown capability, which has raised above, leaves none behind.
+        pool = self._get_or_create(capability)
+        pool.candidates = found
+        return pool, found
+
+    def _named_pool(self, capability: str, node: str) -> tuple[_Pool, Sequence[Destination]]:
+        """The pool of a capability on one node or machine, and its candidates."""
+        check_node_name(node)
+        pool = self.on_named_node.get((capability, node)) or _Pool(self._rng)
+        if pool.candidates is None:
+            capable = named_nodes.capable(self._registry, capability, node)
+            agents = (self._registry.agents_of(node_id)[agent_id] for agent_id, node_id, _ in capable)
+            if any(ACTOR_KEY in agent.metadata for agent in agents):
+                raise UsageError(f"{capability} belongs to an actor, whose key decides where it runs: name no node")
+            pool.candidates = self._destinations.add_or_update(self._allowed_by_policy(capability, capable))
+            self.on_named_node[capability, node] = pool
+        return pool, pool.candidates
+
+    def refill_queue(self, queue: tuple[str, str]) -> tuple[_Pool, Sequence[Destination]]:
+        """Return the pool of a queue (group, name), and the members that the policy allows to subscribe."""
+        group, _ = queue
+        pool = self._get_or_create(queue)
+        pool.candidates = self._destinations.add_or_update(
+            (agent_id, node_id, weight)
+            for agent_id, node_id, weight in self._registry.members(queue)
+            if self._access.may(node_id, Act.SUBSCRIBE, group, agent_id)
+        )
+        return pool, pool.candidates
+
+    def invalidate(self) -> None:
+        """Drop the pools that nobody serves any more, and the candidates of the others."""
+        self.mesh_wide = {name: pool for name, pool in self.mesh_wide.items() if self._registry.is_offered(name)}
+        for capability, node in list(self.on_named_node):
+            if not (self._registry.is_offered(capability) and self._registry.table.nodes_named(node)):
+                del self.on_named_node[capability, node]
+        for pool in (*self.mesh_wide.values(), *self.on_named_node.values()):
+            pool.candidates = None
+
+    def _get_or_create(self, name: str | tuple[str, str]) -> _Pool:
+        pool = self.mesh_wide.get(name)
+        if pool is None:
+            pool = self.mesh_wide[name] = _Pool(self._rng)
+        return pool
+
+    def _allowed_by_policy(self, capability: str, found: list[tuple[int, str, int]]) -> list[tuple[int, str, int]]:
+        """Keep each (agent id, node, weight) whose node may offer the capability. Raises ``UnknownAgent``."""
+        offered = [
+            (agent_id, node_id, weight)
+            for agent_id, node_id, weight in found
+            if self._access.may_offer(node_id, capability)
+        ]
+        if not offered:
+            _, first_node, _ = found[0]
+            raise UnknownAgent(
+                f"no active agent has the capability {capability!r} on a node that the policy allows to serve it: "
+                + self._access.explain(first_node, Act.OFFER, capability)
+            )
+        return offered
 
 
 class Router:
@@ -123,17 +268,13 @@ class Router:
         self._registry = registry
         self._local = local
         self._loads = loads
-        self._loads_due = -inf
         self.clock = runtime.clock
         self._statistics = runtime.statistics
         self._access = runtime.access
         # The seed differs for each start of a node, but is the same when a simulation is repeated.
         self._rng = Random(f"{runtime.node_id} {runtime.incarnation}")
-        # The key is a capability, or (group, queue).
-        self._pools: dict[str | tuple[str, str], _Pool] = {}
-        # The key is (capability, name of a node or machine).
-        self._named_pools: dict[tuple[str, str], _Pool] = {}
-        self._destinations: dict[tuple[int, str], Destination] = {}
+        self._destinations = KnownDestinations(runtime, registry, loads)
+        self._pools = CandidatePools(runtime, registry, self._destinations, self._rng)
         self._awaiting_acks: dict[Destination, None] = {}
         self._open_breakers: dict[Destination, None] = {}  # The circuit breakers of these are open or half-open.
         self.slow_peers = SlowPeerDetector(runtime, links)
@@ -142,20 +283,32 @@ class Router:
         runtime.timers.add(self._check_slow_peers)
 
     def _check_slow_peers(self, now: float) -> float:
-        return self.slow_peers.check(now) if self._destinations or self.slow_peers.nodes else inf
+        return self.slow_peers.check(now) if self._destinations.by_location or self.slow_peers.nodes else inf
+
+    def mesh_changed(self) -> None:
+        """Invalidate all candidates, and forget agents that are gone."""
+        self._pools.invalidate()
+        for departed in self._destinations.prune():
+            self._open_breakers.pop(departed, None)
+            self._awaiting_acks.pop(departed, None)
 
     # -- choosing ------------------------------------------------------------------------------------------------------
 
     def choose(self, capability: Capability, from_agent: int, excluding: Collection[Destination] = ()) -> Destination:
-        """An active agent with the capability. Raises ``UnknownAgent``, ``UsageError``, ``Refused``."""
+        """Choose an active agent with the capability. Raises ``UnknownAgent``, ``UsageError``, ``Refused``.
+
+        ``excluding`` has the agents that were tried already. Only they are ruled out strictly: the filters for open
+        circuit breakers and late nodes always leave a candidate.
+        """
         if self._access.enforced_or_observed is not None:
             self._access.check_ask(capability.name, from_agent)
         choice = capability.choice
-        pool = self._pools.get(capability.name)
+        pool = self._pools.mesh_wide.get(capability.name)
         if pool is None or pool.candidates is None or capability.node is not None:
-            pool, candidates = self._look_up(capability.name, capability.node)
+            pool, candidates = self._pools.look_up(capability.name, capability.node)
         else:
             candidates = pool.candidates
+
         if self._open_breakers:
             candidates = self._without_open_breakers(pool, candidates)
         if excluding:
@@ -171,6 +324,7 @@ class Router:
             # A retry after a late node must not change which agent the key sticks to.
             if choice == Choice.STICKY and any(tried.node_id in self.slow_peers.nodes for tried in excluding):
                 choice = Choice.LEAST_OUTSTANDING
+
         if not self._timers.woken & TimerGroup.MESSAGES:
             self._timers.wake(TimerGroup.MESSAGES)
         if choice in LOAD_AWARE:
@@ -182,39 +336,33 @@ class Router:
 
     def candidates(self, capability: str, node: str | None = None) -> Sequence[Destination]:
         """The agents that ``choose`` chooses among. Raises ``UnknownAgent``."""
-        pool = self._pools.get(capability)
+        pool = self._pools.mesh_wide.get(capability)
         if pool is None or pool.candidates is None or node is not None:
-            pool, found = self._look_up(capability, node)
+            pool, found = self._pools.look_up(capability, node)
         else:
             found = pool.candidates
         return self._without_open_breakers(pool, found) if self._open_breakers else found
 
-    def _look_up(self, capability: str, node: str | None) -> tuple[_Pool, Sequence[Destination]]:
-        """Return the pool and the candidates of a capability, on the node or machine ``node`` if that is given.
+    def _without_open_breakers(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
+        """The candidates whose breaker is not open. If all are open, the one that may be tried soonest."""
+        now = self.clock()
+        admitted = [candidate for candidate in candidates if candidate.breaker.admits(now)]
+        if len(admitted) == len(candidates):
+            return candidates
+        if not admitted:
+            admitted = [min(candidates, key=lambda candidate: candidate.breaker.retry_at)]
+        if admitted != pool.admitted:
+            pool.admitted = admitted
+        return pool.admitted
 
-        This is the slow path, for when the cached candidates of the whole mesh are outdated or do not apply.
-        """
-        if node is not None:
-            return self._named_pool(capability, node)
-        capable = self._registry.capable(checked_capability(capability))
-        found = self._destinations_of(self._allowed_by_policy(capability, capable))
-        # Create the pool only now, so that an unknown capability, which has raised above, leaves none behind.
-        pool = self._pool(capability)
-        pool.candidates = found
-        return pool, found
-
-    def _named_pool(self, capability: str, node: str) -> tuple[_Pool, Sequence[Destination]]:
-        """The pool of a capability on one node or machine, and its candidates."""
-        check_node_name(node)
-        pool = self._named_pools.get((capability, node)) or _Pool(self._rng)
-        if pool.candidates is None:
-            capable = named_nodes.capable(self._registry, capability, node)
-            agents = (self._registry.agents_of(node_id)[agent_id] for agent_id, node_id, _ in capable)
-            if any(ACTOR_KEY in agent.metadata for agent in agents):
-                raise UsageError(f"{capability} belongs to an actor, whose key decides where it runs: name no node")
-            pool.candidates = self._destinations_of(self._allowed_by_policy(capability, capable))
-            self._named_pools[capability, node] = pool
-        return pool, pool.candidates
+    def _without_late_nodes(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
+        """Return the candidates whose node is not late, or all candidates if every node is late."""
+        punctual = [candidate for candidate in candidates if candidate.node_id not in self.slow_peers.nodes]
+        if not punctual:
+            return candidates
+        if punctual != pool.punctual:
+            pool.punctual = punctual
+        return pool.punctual
 
     def choose_punctual(self, capability: Capability, from_agent: int) -> int | None:
         """An agent with the capability whose node is not late; None if there is none."""
@@ -226,7 +374,9 @@ class Router:
 
     def on_nodes(self, nodes: Collection[str]) -> list[Destination]:
         """The known agents of these nodes."""
-        return [known for known in self._destinations.values() if known.node_id in nodes]
+        return [known for known in self._destinations.by_location.values() if known.node_id in nodes]
+
+    # -- queue groups --------------------------------------------------------------------------------------------------
 
     def choose_member(
         self, queue: tuple[str, str], from_agent: int, excluding: Collection[Destination] = ()
@@ -236,19 +386,16 @@ class Router:
             self._timers.wake(TimerGroup.MESSAGES)
         if self._awaiting_acks:
             self.settle()
-        group, queue_name = queue
-        pool = self._pools.get(queue) or self._pool(queue)
-        if pool.candidates is None:
-            pool.candidates = self._destinations_of(
-                (agent_id, node_id, weight)
-                for agent_id, node_id, weight in self._registry.members(queue)
-                if self._access.may(node_id, Act.SUBSCRIBE, group, agent_id)
-            )
-        members = pool.candidates
-        publisher = self._destinations.get((from_agent, self._runtime.node_id))
+        pool = self._pools.mesh_wide.get(queue)
+        if pool is None or pool.candidates is None:
+            pool, members = self._pools.refill_queue(queue)
+        else:
+            members = pool.candidates
+        publisher = self._destinations.by_location.get((from_agent, self._runtime.node_id))
         if excluding or (publisher is not None and publisher in members):
             members = [member for member in members if member not in excluding and member is not publisher]
         if not members:
+            group, queue_name = queue
             raise UnknownAgent(f"the queue group {queue_name!r} of group {group!r} has no subscribers left")
         if self.slow_peers.nodes:
             members = self._without_late_nodes(pool, members)
@@ -256,27 +403,14 @@ class Router:
 
     def outstanding_in(self, queue: tuple[str, str]) -> int:
         """Count this node's unfinished messages at the members that the last ``choose_member`` has considered."""
-        pool = self._pools.get(queue)
+        pool = self._pools.mesh_wide.get(queue)
         return 0 if pool is None else sum(member.outstanding for member in pool.candidates or ())
 
     def has_choice(self, queue: tuple[str, str]) -> bool:
         """Whether the last ``choose_member`` had several candidates."""
-        return len(self._pools[queue].candidates or ()) > 1
+        return len(self._pools.mesh_wide[queue].candidates or ()) > 1
 
-    def _allowed_by_policy(self, capability: str, found: list[tuple[int, str, int]]) -> list[tuple[int, str, int]]:
-        """Keep each (agent id, node, weight) whose node may offer the capability. Raises ``UnknownAgent``."""
-        offered = [
-            (agent_id, node_id, weight)
-            for agent_id, node_id, weight in found
-            if self._access.may_offer(node_id, capability)
-        ]
-        if not offered:
-            _, first_node, _ = found[0]
-            raise UnknownAgent(
-                f"no active agent has the capability {capability!r} on a node that the policy allows to serve it: "
-                + self._access.explain(first_node, Act.OFFER, capability)
-            )
-        return offered
+    # -- backpressure --------------------------------------------------------------------------------------------------
 
     def choose_with_room(self, capability: Capability, from_agent: int) -> tuple[Destination, Outbox]:
         """Choose an agent for a message. Unless a key decides, prefer an agent whose link and mailbox have room."""
@@ -301,9 +435,9 @@ class Router:
         candidates: Sequence[Destination] = (self.choose(capability, from_agent),)
         if capability.choice not in KEYED:
             if capability.node is None:
-                pool = self._pools[capability.name]
+                pool = self._pools.mesh_wide[capability.name]
             else:
-                pool = self._named_pools[capability.name, capability.node]
+                pool = self._pools.on_named_node[capability.name, capability.node]
             candidates = (pool.candidates or candidates)[:MAX_AWAITED_LINKS]
         paths = [(self.outbox_to(candidate), candidate.agent_id) for candidate in candidates]
         outboxes = dict.fromkeys(outbox for outbox, agent_id in paths if agent_id not in outbox.full_mailboxes)
@@ -327,51 +461,7 @@ class Router:
             destination.outbox = outbox
         return outbox
 
-    def _pool(self, name: str | tuple[str, str]) -> _Pool:
-        pool = self._pools.get(name)
-        if pool is None:
-            pool = self._pools[name] = _Pool(self._rng)
-        return pool
-
-    def _destinations_of(self, listed: Iterable[tuple[int, str, int]]) -> list[Destination]:
-        """Return the ``Destination`` of each (agent id, node, weight) from the registry, with its fields updated."""
-        found = []
-        for agent_id, node_id, weight in listed:
-            incarnation = self._registry.incarnation_of(node_id)
-            destination = self._destinations.get((agent_id, node_id))
-            if destination is None or destination.incarnation != incarnation:
-                destination = self._destinations[agent_id, node_id] = Destination(agent_id, node_id, incarnation)
-                self._loads_due = -inf
-            destination.weight = weight
-            destination.distance = self._registry.distance_to(node_id)
-            limit = self._registry.agents_of(node_id)[agent_id].metadata.get(CONCURRENCY_KEY, "")
-            # The string comes from another node, so its length is limited before it is parsed.
-            destination.limit = int(limit[:9]) if limit.isdecimal() else 0
-            found.append(destination)
-        return found
-
-    def _without_open_breakers(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
-        """The candidates whose breaker is not open. If all are open, the one that may be tried soonest."""
-        now = self.clock()
-        admitted = [candidate for candidate in candidates if candidate.breaker.admits(now)]
-        if len(admitted) == len(candidates):
-            return candidates
-        if not admitted:
-            admitted = [min(candidates, key=lambda candidate: candidate.breaker.retry_at)]
-        if admitted != pool.admitted:
-            pool.admitted = admitted
-        return pool.admitted
-
-    def _without_late_nodes(self, pool: _Pool, candidates: Sequence[Destination]) -> Sequence[Destination]:
-        """Return the candidates whose node is not late, or all candidates if every node is late."""
-        punctual = [candidate for candidate in candidates if candidate.node_id not in self.slow_peers.nodes]
-        if not punctual:
-            return candidates
-        if punctual != pool.punctual:
-            pool.punctual = punctual
-        return pool.punctual
-
-    # -- load and circuit breakers -------------------------------------------------------------------------------------
+    # -- requests and circuit breakers ---------------------------------------------------------------------------------
 
     def begin(self, destination: Destination) -> bool:
         """Count a request to this agent. Returns whether the request is the probe of an open circuit breaker."""
@@ -404,59 +494,29 @@ class Router:
                 where,
             )
 
+    # -- loads and unacknowledged messages -----------------------------------------------------------------------------
+
     def _refresh_loads(self, choice: Choice) -> None:
         """Bring the numbers up to date by which a load-aware strategy chooses."""
         if self._awaiting_acks:
             self.settle()
         if choice == Choice.POWER_OF_TWO:
             now = self.clock()
-            if now >= self._loads_due:
-                self._read_loads(now)
-
-    def _read_loads(self, now: float) -> None:
-        """Refresh all loads. They are read on demand, because a heartbeat does not wake an idle event loop."""
-        self._loads_due = now + LOADS_INTERVAL_S
-        for destination in self._destinations.values():
-            agent_id = destination.agent_id
-            node_id = destination.node_id
-            report = self._loads.report_of(node_id)
-            if node_id == self._runtime.node_id:
-                destination.load = self._loads.load_of(agent_id, node_id)
-            elif report is not destination.report:
-                # Apply each report only once, because a reply may have brought a newer load since.
-                destination.report = report
-                destination.loaded_at = now
-                destination.load = self._loads.load_of(agent_id, node_id)
-            elif now - destination.loaded_at > LOAD_EXPIRY_INTERVALS * self._timers.idle_interval_s:
-                destination.load = 0
+            if now >= self._destinations.loads_due_at:
+                self._destinations.read_loads(now)
 
     def sent(self, destination: Destination, outbox: Outbox, last: int, count: int) -> None:
         """Count messages that were sent to this agent. The last of them has the number ``last``."""
         destination.outstanding += count
-        destination.sent.append((outbox, last, count))
+        destination.unacknowledged.append((outbox, last, count))
         self._awaiting_acks[destination] = None
 
     def settle(self) -> None:
         """Subtract the messages that are acknowledged by now from the outstanding ones."""
         for destination in list(self._awaiting_acks):
             destination.settle()
-            if not destination.sent:
+            if not destination.unacknowledged:
                 del self._awaiting_acks[destination]
-
-    def mesh_changed(self) -> None:
-        """Invalidate all candidates, and forget agents that are gone."""
-        self._pools = {name: pool for name, pool in self._pools.items() if self._registry.is_offered(name)}
-        for capability, node in list(self._named_pools):
-            if not (self._registry.is_offered(capability) and self._registry.table.nodes_named(node)):
-                del self._named_pools[capability, node]
-        for pool in (*self._pools.values(), *self._named_pools.values()):
-            pool.candidates = None
-        for (agent_id, node_id), destination in list(self._destinations.items()):
-            destination.outbox = None
-            if not self._registry.is_there(agent_id, node_id, destination.incarnation):
-                del self._destinations[agent_id, node_id]
-                self._open_breakers.pop(destination, None)
-                self._awaiting_acks.pop(destination, None)
 
     # -- views ---------------------------------------------------------------------------------------------------------
 
@@ -464,12 +524,14 @@ class Router:
         """Return the load and the circuit breaker of each agent, for ``AgentNetwork.routes``."""
         self.settle()
         now = self.clock()
-        self._read_loads(now)
+        self._destinations.read_loads(now)
         infos = []
         for agent in self._registry.agents(capability):
             agent_id = agent.agent_id
             node_id = agent.node_id
-            known = self._destinations.get((agent_id, node_id)) or Destination(agent_id, node_id, incarnation=0)
+            known = self._destinations.by_location.get((agent_id, node_id))
+            if known is None:
+                known = Destination(agent_id, node_id, incarnation=0)
             if known.incarnation == 0:  # This agent was never a candidate, so its load is not tracked.
                 known.load = self._loads.load_of(agent_id, node_id)
             breaker = known.breaker.state(now).value

@@ -50,7 +50,7 @@ NO_SLOT: Final = (
 )
 
 # A ``_SlotDemand`` is identified by (calling agent, worker's node, worker's agent).
-_Key = tuple[int, str, int]
+_DemandKey = tuple[int, str, int]
 
 
 class _Waiter(NamedTuple):
@@ -90,7 +90,7 @@ class _WaitQueue:
                 return True
         return False
 
-    def demand_for(self, destination: Destination, max_slots: int) -> tuple[int, int]:
+    def usable_slots(self, destination: Destination, max_slots: int) -> tuple[int, int]:
         """How many slots of an agent the queue can use, up to ``max_slots``, and the priority of the first."""
         slots = priority = 0
         for waiter in self.waiters:
@@ -103,16 +103,20 @@ class _WaitQueue:
 
 
 class _SlotDemand:
-    """The state of one wait queue's ``SlotRequest`` to one worker agent."""
+    """The state of one wait queue's ``SlotRequest`` to one worker agent.
 
-    __slots__ = ("destination", "priority", "queue", "sent_at", "slots", "unused")
+    A demand exists while the queue wants slots of that agent. ``_update_demand`` adds it to, and removes it from, two
+    indexes: the queue's ``demands``, and ``SlotRequester._demands``, in which an arriving grant is looked up.
+    """
+
+    __slots__ = ("destination", "owed_slots", "priority", "queue", "sent_at", "slots_to_return")
 
     def __init__(self, queue: _WaitQueue, destination: Destination) -> None:
         self.queue = queue
         self.destination = destination
-        self.slots = 0  # The agent still owes this many slots.
+        self.owed_slots = 0  # These were requested, and are not granted yet.
         self.priority = 0
-        self.unused = 0  # This many granted slots must be given back.
+        self.slots_to_return = 0  # These were granted, but no request has used them.
         self.sent_at = 0.0
 
 
@@ -123,6 +127,9 @@ class SlotRequester:
     the number of slots that it could use, and gives each ``SlotGrant`` to its first request. A grant that nobody needs
     any more is returned.
 
+    An event, such as a new request, a grant or a timeout, changes the queue and calls ``_reconcile_soon``. In the next
+    iteration of the event loop, ``_reconcile`` tells the workers what the queue wants after all those events.
+
     A ``Destination`` is one worker agent. Its ``limit`` is its number of slots, or 0 if requests to it need none.
     """
 
@@ -131,7 +138,7 @@ class SlotRequester:
         self._registry = registry
         self._router = router
         self._queues: dict[tuple[int, str], _WaitQueue] = {}
-        self._demands: dict[_Key, _SlotDemand] = {}
+        self._demands: dict[_DemandKey, _SlotDemand] = {}
         self._has_left = False
         self._numbers = count()
         # The first choice rotates, so that idle agents get requests in turn.
@@ -157,6 +164,7 @@ class SlotRequester:
         waiter = _Waiter(-int(priority), next(self._numbers), clock(), tuple(excluding), runtime.loop.create_future())
         insort(queue.waiters, waiter)
         self._reconcile_soon(queue)
+
         timer: asyncio.TimerHandle | None = None
         restarts_timeout = RESTARTS_TIMEOUT.get()
         # A request from inside a handler must not outlast the request that is being handled.
@@ -170,21 +178,22 @@ class SlotRequester:
                 deadline = min(deadline, inherited_deadline)
             return deadline - clock()
 
-        def check_time() -> None:
+        def expire_or_set_timer() -> None:
             """Fail the request if its time is up. Otherwise check again at its deadline, which may move."""
             nonlocal timer
             left_s = remaining_s()
             if left_s > 0:
-                timer = runtime.loop.call_later(left_s + TIMER_STEP_S, check_time) if left_s < inf else None
+                timer = runtime.loop.call_later(left_s + TIMER_STEP_S, expire_or_set_timer) if left_s < inf else None
             elif not waiter.grant.done():
                 runtime.statistics.requests_timed_out += 1
                 call_statistics.record_error(waiter.since)
                 waiter.grant.set_exception(_no_slot(timeout_s))
 
-        check_time()
+        expire_or_set_timer()
         call_statistics.add_queued(1)
         try:
-            return await waiter.grant, remaining_s()
+            destination = await waiter.grant
+            return destination, remaining_s()
         except BaseException:
             queue.remove(waiter)
             self._reconcile_soon(queue)
@@ -201,7 +210,7 @@ class SlotRequester:
         """Return a granted slot whose request is not sent."""
         demand = self._demands.get((from_agent, destination.node_id, destination.agent_id))
         if demand is not None:
-            demand.unused += 1
+            demand.slots_to_return += 1
             self._reconcile_soon(demand.queue)
         elif destination.limit:
             self._send(destination, SlotRequest(destination.agent_id, from_agent, slots=0, priority=0, unused=1))
@@ -224,12 +233,12 @@ class SlotRequester:
             self._runtime.loop.call_soon(self._handle_surplus_grant, outbox, control)
             return
         queue = demand.queue
-        demand.slots = max(0, demand.slots - 1)
+        demand.owed_slots = max(0, demand.owed_slots - 1)
         is_used = False
         if demand.destination in queue.candidates:
             is_used = queue.give(demand.destination, self._runtime.clock())
         if not is_used:
-            demand.unused += 1
+            demand.slots_to_return += 1
         self._reconcile_soon(queue)
 
     def _handle_surplus_grant(self, outbox: Outbox, control: SlotGrant) -> None:
@@ -257,7 +266,7 @@ class SlotRequester:
         """Update the number of slots that the queue requests from each agent."""
         queue.is_reconcile_scheduled = False
         now = self._runtime.clock()
-        candidates = self._candidates(queue) if queue.waiters else ()
+        candidates = self._find_candidates_or_fail(queue) if queue.waiters else ()
         queue.candidates = dict.fromkeys(candidates)  # The dict serves as an ordered set.
         is_overdue = False
         if queue.waiters:
@@ -266,24 +275,19 @@ class SlotRequester:
             waiting_since = min(queue.waiters[0].since, queue.waiters[-1].since)
             is_overdue = now - waiting_since >= ASK_ALL_S
         if is_overdue:
-            # Agents without a concurrency limit need no grant, so hand them the waiting requests in turn.
-            unlimited = [agent for agent in candidates if not agent.limit]
-            while unlimited:
-                chosen = unlimited[next(self._rotation) % len(unlimited)]
-                is_used = queue.give(chosen, now)
-                if not is_used:
-                    break
+            self._give_to_unlimited(queue, candidates, now)
+            quotas = {agent: agent.limit for agent in candidates if agent.limit}
+        else:
+            quotas = self._spread_requests([agent for agent in candidates if agent.limit], len(queue.waiters))
 
-        # An overdue queue asks every agent for as many slots as it can use. Otherwise, it asks for one per request.
-        requests = inf if is_overdue else len(queue.waiters)
-        quotas = self._quotas([agent for agent in candidates if agent.limit], requests)
+        # An agent that was asked before, and has no quota now, is told that no slots are wanted.
         for destination in dict.fromkeys((*queue.demands, *quotas)):
-            slots, priority = queue.demand_for(destination, quotas.get(destination, 0))
+            slots, priority = queue.usable_slots(destination, quotas.get(destination, 0))
             self._update_demand(queue, destination, slots, priority, now)
         if not queue.waiters and self._queues.get((queue.from_agent, queue.capability)) is queue:
             del self._queues[queue.from_agent, queue.capability]
 
-    def _candidates(self, queue: _WaitQueue) -> Sequence[Destination]:
+    def _find_candidates_or_fail(self, queue: _WaitQueue) -> Sequence[Destination]:
         """The agents that may get requests now. Fails the requests for which there is none, and will be none."""
         try:
             candidates = self._router.candidates(queue.capability)
@@ -304,14 +308,24 @@ class SlotRequester:
             )
         return candidates
 
-    def _quotas(self, candidates: list[Destination], requests: float) -> dict[Destination, int]:
+    def _give_to_unlimited(self, queue: _WaitQueue, candidates: Sequence[Destination], now: float) -> None:
+        """Hand the waiting requests in turn to the agents without a concurrency limit, which send no grants."""
+        unlimited = [agent for agent in candidates if not agent.limit]
+        if not unlimited:
+            return
+        while True:
+            chosen = unlimited[next(self._rotation) % len(unlimited)]
+            if not queue.give(chosen, now):
+                return
+
+    def _spread_requests(self, candidates: list[Destination], requests: int) -> dict[Destination, int]:
         """The most slots to ask of each agent, so that ``requests`` are spread over those that seem least busy."""
         if requests >= sum(agent.limit for agent in candidates):
             return {agent: agent.limit for agent in candidates}
         # Divide the requests evenly, and give the remainder to the least busy agents. The rotation breaks ties.
         first = next(self._rotation) % len(candidates)
         order = sorted(candidates[first:] + candidates[:first], key=lambda agent: agent.outstanding / agent.limit)
-        share, remainder = divmod(int(requests), len(order))
+        share, remainder = divmod(requests, len(order))
         quotas = {}
         for index, destination in enumerate(order):
             wanted = share + 1 if index < remainder else share
@@ -328,20 +342,21 @@ class SlotRequester:
             if not slots:
                 return
             demand = queue.demands[destination] = self._demands[key] = _SlotDemand(queue, destination)
-        # The agent must be told if more slots are wanted, none any more, or at another priority. A smaller number is
-        # not worth a message, because surplus grants are given back.
-        wants_more = slots > demand.slots
-        is_obsolete = demand.slots and (not slots or priority != demand.priority)
-        is_repeat_due = slots and now - demand.sent_at >= ASK_AGAIN_S
         if not slots:
             del queue.demands[destination]
             if self._demands.get(key) is demand:
                 del self._demands[key]
-        if wants_more or is_obsolete or demand.unused or is_repeat_due:
-            control = SlotRequest(destination.agent_id, queue.from_agent, slots, priority, demand.unused)
-            demand.slots = slots
+
+        # Wanting fewer slots, but still some, is not worth a message, because surplus grants are given back.
+        wants_more = slots > demand.owed_slots
+        is_withdrawn = demand.owed_slots > 0 and slots == 0
+        has_new_priority = demand.owed_slots > 0 and priority != demand.priority
+        is_repeat_due = slots > 0 and now - demand.sent_at >= ASK_AGAIN_S
+        if wants_more or is_withdrawn or has_new_priority or demand.slots_to_return or is_repeat_due:
+            control = SlotRequest(destination.agent_id, queue.from_agent, slots, priority, demand.slots_to_return)
+            demand.owed_slots = slots
             demand.priority = priority
-            demand.unused = 0
+            demand.slots_to_return = 0
             demand.sent_at = now
             self._send(destination, control)
 

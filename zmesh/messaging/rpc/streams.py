@@ -78,20 +78,21 @@ class Stream:
         self._to = to
         self._payload = payload
         self._settings = terms
-        # The handler may run ahead of the reader by ``ahead`` items, and by ``WINDOW_BYTES``.
-        sink = StreamSink(ahead, WINDOW_BYTES)
-        self._followed = FollowedRequest(requests.until(timeout_s), self._settings.idle_s, on_progress, sink, timeout_s)
         self._resume = resume
         self._tried: list[Destination] = []
-        # This is the stream's capability if another agent may be asked when a node is late, and otherwise None.
-        self._failover_capability = to if isinstance(to, Capability) and (resume or self._settings.idempotent) else None
-        # If set, this agent is asked next, because the node of the current agent is late.
-        self._next_agent: int | None = None
-        # The attempt on a late node stays open until the current agent has delivered an item.
-        self._earlier: _Attempt | None = None
-        # These two and ``_followed`` describe the current attempt, as in ``_Attempt``. The first read opens it.
+
+        # The handler may run ahead of the reader by ``ahead`` items, and by ``WINDOW_BYTES``.
+        sink = StreamSink(ahead, WINDOW_BYTES)
+        # These three are the current attempt, with the fields of ``_Attempt``. The first read opens it.
+        self._followed = FollowedRequest(requests.until(timeout_s), self._settings.idle_s, on_progress, sink, timeout_s)
         self._agent_id = 0
         self._opened: OpenRequest | None = None
+
+        # These three serve the section "a node that is late". Without a capability, the stream waits for such a node.
+        self._failover_capability = to if isinstance(to, Capability) and (resume or self._settings.idempotent) else None
+        self._proposed_agent: int | None = None
+        self._standby: _Attempt | None = None
+
         self._is_over = False
         # If the program uses tracing, one span covers all attempts.
         self._span: Span | None = None
@@ -139,11 +140,12 @@ class Stream:
         opened = self._opened
         if opened is None:
             # The first read sends the request.
-            self._opened = await self._open()
-        elif not opened.future.done() or self._earlier is not None:
+            self._opened = await self._open_in_span()
+        elif not opened.future.done() or self._standby is not None:
             # An attempt is still running, or two are competing.
             await self._wait()
-            await self._choose_between_attempts()
+            if self._proposed_agent is not None or self._standby is not None:
+                await self._choose_between_attempts()
         else:
             # The only attempt has ended, and all its items have been read.
             self._requests.unfollow(opened)
@@ -155,31 +157,40 @@ class Stream:
             self._opened = await self._recover_from(error)
 
     async def _wait(self) -> None:
-        """Wait until the current or the earlier attempt has an item or an outcome, or until the node is late."""
+        """Wait until the current or the standby has an item or an outcome, or until the node is late."""
         followed = self._followed
-        earlier = self._earlier
+        standby = self._standby
         if self._opened is not None and self._opened.future.done():
             return
         # The router calls its watchers while any node is late. That matters only if the stream can fail over.
         watchers = self._requester.router.slow_peers.watchers
         may_fail_over = self._failover_capability is not None
         followed.waiter = self._runtime.loop.create_future()
-        if earlier is not None:
-            earlier.followed.waiter = followed.waiter
+        if standby is not None:
+            standby.followed.waiter = followed.waiter
         if may_fail_over:
-            watchers[self._check_late] = None  # The dict serves as an ordered set.
+            watchers[self._propose_agent_if_late] = None  # The dict serves as an ordered set.
         try:
             await followed.waiter
         finally:
             if may_fail_over:
-                del watchers[self._check_late]
+                del watchers[self._propose_agent_if_late]
             followed.waiter = None
-            if earlier is not None:
-                earlier.followed.waiter = None
+            if standby is not None:
+                standby.followed.waiter = None
 
     # -- a node that is late -------------------------------------------------------------------------------------------
+    #
+    # At most two attempts compete: the current one, and the standby. Both continue from the same item, and the loser is
+    # cancelled before the reader takes another, so no item is read twice. For example, the reader waits for agent A:
+    #
+    # 1. A's node is late. ``_propose_agent_if_late`` proposes agent B, and wakes the reader.
+    # 2. The reader opens an attempt at B, which becomes the current one. A's attempt becomes the standby.
+    # 3. If B's node is late too, an attempt at C replaces B's. A's remains the standby.
+    # 4. If the current attempt delivers, the standby is cancelled. If the standby delivers, or the current attempt
+    #    fails, the standby becomes the current attempt again.
 
-    def _check_late(self) -> None:
+    def _propose_agent_if_late(self) -> None:
         """If the current agent's node is late, choose another agent, and wake the reader so that it asks that one."""
         opened = self._opened
         capability = self._failover_capability
@@ -187,39 +198,39 @@ class Stream:
             return
         # Once items have arrived, another agent can take over only if the stream is resumable.
         cannot_move = self._items_received and not self._resume
-        if cannot_move or self._next_agent is not None:
+        if cannot_move or self._proposed_agent is not None:
             return
         router = self._requester.router
         outbox = opened.route.outbox
         if router.slow_peers.is_late(outbox, outbox.ensure_numbered(opened)):
-            self._next_agent = router.choose_punctual(capability, self._requester.agent_id)
-            if self._next_agent is not None:
+            self._proposed_agent = router.choose_punctual(capability, self._requester.agent_id)
+            if self._proposed_agent is not None:
                 self._followed.wake()
 
     async def _choose_between_attempts(self) -> None:
-        """Ask another agent if this one's node is late, and keep whichever of the two delivers first."""
-        agent_id = self._next_agent
-        self._next_agent = None
+        """Keep the attempt that has delivered first. If none has, ask the proposed agent."""
+        proposed_agent = self._proposed_agent
+        self._proposed_agent = None
         opened = self._opened
-        earlier = self._earlier
-        if opened is None or (agent_id is None and earlier is None):
+        if opened is None:  # The stream was closed during the wait.
             return
         if self._followed.items or _has_succeeded(opened):
-            # The current attempt has delivered first.
-            self._drop_earlier()
-        elif earlier is not None and (earlier.followed.items or _has_succeeded(earlier.opened)):
-            # The late node has recovered, and has delivered first.
-            self._return_to_earlier(earlier)
-        elif earlier is not None and opened.future.done():
-            # The current agent has failed, perhaps because it cannot resume, so try no further ones.
+            self._cancel_standby()
+            return
+        standby = self._standby
+        if standby is not None and (standby.followed.items or _has_succeeded(standby.opened)):
+            self._return_to_standby(standby)
+            return
+        has_failed = opened.future.done()
+        if has_failed and standby is not None:
+            # Perhaps the agent cannot resume the stream, so try no further ones.
             self._failover_capability = None
-            self._return_to_earlier(earlier)
-        elif agent_id is not None and not opened.future.done():
-            # Nothing has arrived, and ``_check_late`` has found another agent.
-            await self._start_competing_attempt(agent_id, opened)
+            self._return_to_standby(standby)
+        elif not has_failed and proposed_agent is not None:
+            await self._start_competing_attempt(proposed_agent, opened)
 
     async def _start_competing_attempt(self, agent_id: int, opened: OpenRequest) -> None:
-        """Start an attempt at ``agent_id``. The first late attempt stays open as ``_earlier``."""
+        """Start an attempt at ``agent_id``. The first late attempt stays open as ``_standby``."""
         late = self._followed
         followed = FollowedRequest(late.until, late.idle_s, late.on_progress, copy(late.sink), late.timeout_s)
         try:
@@ -230,29 +241,29 @@ class Stream:
         if late.items or opened.future.done():
             self._requests.give_up(other)
             return
-        if self._earlier is None:
-            self._earlier = _Attempt(self._agent_id, opened, late)
+        if self._standby is None:
+            self._standby = _Attempt(self._agent_id, opened, late)
         else:
             self._requests.give_up(opened)
         self._agent_id = agent_id
         self._opened = other
         self._followed = followed
 
-    def _return_to_earlier(self, earlier: _Attempt) -> None:
-        """Cancel the current attempt, and continue with the earlier one."""
+    def _return_to_standby(self, standby: _Attempt) -> None:
+        """Cancel the current attempt, and continue with the standby."""
         if self._opened is not None:
             self._requests.give_up(self._opened)
-        self._agent_id, self._opened, self._followed = earlier
-        self._earlier = None
+        self._agent_id, self._opened, self._followed = standby
+        self._standby = None
 
-    def _drop_earlier(self) -> None:
-        if self._earlier is not None:
-            self._requests.give_up(self._earlier.opened)
-            self._earlier = None
+    def _cancel_standby(self) -> None:
+        if self._standby is not None:
+            self._requests.give_up(self._standby.opened)
+            self._standby = None
 
     # -- opening, and opening again ------------------------------------------------------------------------------------
 
-    async def _open(self) -> OpenRequest:
+    async def _open_in_span(self) -> OpenRequest:
         """Start an attempt, within the stream's tracing span if it has one."""
         tracing = self._runtime.tracing
         if tracing.is_on and self._span is None:
@@ -302,11 +313,9 @@ class Stream:
 
     async def _recover_from(self, error: BaseException) -> OpenRequest:
         """Continue with another agent, or with the same one once it is back. Raises the error if neither is allowed."""
-        # An agent that was closed before it got to the request has not begun it, so another agent may always have it.
-        may_move = isinstance(self._to, Capability) and (self._settings.idempotent or isinstance(error, UnknownAgent))
-        while may_move and not self._items_received and isinstance(error, PeerLost | UnknownAgent):
+        while self._may_start_over(error):
             try:
-                return await self._open()
+                return await self._open_in_span()
             except PeerLost:
                 continue
             except UnknownAgent:  # There is no other agent.
@@ -315,13 +324,22 @@ class Stream:
             return await self._resume_when_possible()
         raise self._error_for_reader(error) from None
 
+    def _may_start_over(self, error: BaseException) -> bool:
+        """Whether another agent may be asked for the whole stream, after an attempt has ended with this error."""
+        if not isinstance(self._to, Capability) or self._items_received:
+            return False
+        if isinstance(error, UnknownAgent):
+            # The agent was closed before it got to the request, so no handler has run.
+            return True
+        return isinstance(error, PeerLost) and self._settings.idempotent
+
     async def _resume_when_possible(self) -> OpenRequest:
         """Request the remaining items, and retry until an agent is available or the stream times out."""
         clock = self._runtime.clock
         deadline = self._followed.deadline(clock())
         while True:
             try:
-                return await self._open()
+                return await self._open_in_span()
             except (PeerLost, UnknownAgent) as error:
                 if clock() >= deadline:
                     lost = PeerLost(f"the stream's node was lost, and no other agent took over: {error}")
@@ -342,6 +360,8 @@ class Stream:
             return self._requests.timeout_error(self._agent_id, self._followed)
         return error
 
+    # -- closing -------------------------------------------------------------------------------------------------------
+
     async def aclose(self) -> None:
         """Take no more items. The handler is cancelled, if it still runs. A second call does nothing."""
         self._thread.check()
@@ -353,7 +373,7 @@ class Stream:
             self._runtime.tracing.end(self._span, error)
             self._span = None
         self._followed.items.clear()
-        self._drop_earlier()
+        self._cancel_standby()
         if self._opened is not None:
             self._requests.give_up(self._opened)
             self._opened = None

@@ -27,6 +27,7 @@ from zmesh.base.records import Name
 
 # A message has at most one position for each origin that a node may know, and one for the node itself.
 MAX_POSITIONS: Final = 20_001
+MAX_HOPS = 255  # Larger hop counts are capped at this.
 MAX_SENT_HOPS: Final = 1000  # A message with more hops is invalid. The receiver caps valid counts at ``MAX_HOPS``.
 
 _Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -68,12 +69,20 @@ class OriginPosition(Struct, array_like=True, frozen=True):
 
 
 class PositionsKind(enum.Enum):
-    """Why positions are sent."""
+    """Why positions are sent, and whether the sender is *new* (it has just started) or *established*.
 
-    HELLO = 0  # A new neighbour reports its positions, and asks for what it lacks.
-    ANSWER = 1  # The reply to a HELLO has the positions that the new neighbour lacks.
-    UPDATE = 2  # The sender has new frames that it does not push to the receiver.
-    STRANGER = 3  # A node that has just started, and has no positions yet, sends this instead of HELLO.
+    A new node skips what was broadcast before it joined. Only an established node can tell it how much that is.
+
+        purpose                         from an established node    from a new node
+        greeting on a new link          HELLO                       STRANGER
+        reply to a greeting             ANSWER                      UPDATE
+        announcement of more frames     UPDATE                      UPDATE
+    """
+
+    HELLO = 0
+    ANSWER = 1
+    UPDATE = 2
+    STRANGER = 3
 
 
 class Positions(Struct, array_like=True, frozen=True, tag=1):
@@ -109,6 +118,9 @@ class Gone(Struct, array_like=True, frozen=True, tag=4):
 TreeMessage = Gossip | Positions | Graft | Prune | Gone
 
 
+# -- effects -----------------------------------------------------------------------------------------------------------
+
+
 class SendTo(Struct, frozen=True):
     """Send a message to a neighbour."""
 
@@ -132,6 +144,33 @@ class LostBroadcasts(Struct, frozen=True):
 
 
 TreeEffect = SendTo | DeliverBroadcast | LostBroadcasts
+
+
+# -- what all trees share ----------------------------------------------------------------------------------------------
+
+
+class TreeSettings(Struct, frozen=True):
+    """Times and limits. Each node may choose its own."""
+
+    # New positions are collected for this long before they are announced.
+    announce_delay_s: float = 0.1
+    # An announced frame has this long to arrive through the tree before it is requested.
+    graft_wait_s: float = 0.2
+    # If that request has no answer after this time, another neighbour is asked.
+    graft_retry_s: float = 0.5
+    # A new node waits this long for the positions of a node that was in the mesh before it. If none arrive, it
+    # concludes that all nodes have just started.
+    settle_s: float = 2.0
+    # A neighbour replaces the parent only if that saves at least this many hops.
+    shortcut_hops: int = 2
+    # Frames are held for this long, so that a node that was disconnected can still request them.
+    hold_s: float = 60.0
+    origin_hold_bytes: int = 4 * 1024 * 1024
+    origin_hold_frames: int = 512
+    # The held frames of all origins together may have this size.
+    hold_bytes: int = 32 * 1024 * 1024
+    # The limit is twice the size of the largest mesh.
+    max_origins: int = 20_000
 
 
 class Neighbours:
@@ -298,66 +337,6 @@ class OriginTree:
         return [name for _, _, name in sorted(found)]
 
 
-class Announcer:
-    """Collects new positions for ``delay_s``, so that each neighbour gets them in one message."""
-
-    def __init__(self, neighbours: Neighbours, delay_s: float) -> None:
-        self._neighbours = neighbours
-        self._delay_s = delay_s
-        self._changed: dict[OriginTree, None] = {}
-
-    def schedule(self, now: float, tree: OriginTree) -> None:
-        """Record that a tree has a new position to announce."""
-        if tree.announce_at is None:
-            tree.announce_at = now + self._delay_s
-            self._changed[tree] = None
-
-    def handle_timeout(self, now: float) -> None:
-        """Announce new positions to neighbours that are not children and have not reported them themselves."""
-        due = [tree for tree in self._changed if tree.announce_at is None or tree.announce_at <= now]
-        for tree in due:
-            del self._changed[tree]
-        # A tree without ``announce_at`` belongs to an incarnation that has ended.
-        due = [tree for tree in due if tree.announce_at is not None]
-        for tree in due:
-            tree.announce_at = None
-        if due:
-            for neighbour in self._neighbours.names:
-                self.announce_to(neighbour, due)
-
-    def next_deadline(self) -> float | None:
-        return min((tree.announce_at for tree in self._changed if tree.announce_at is not None), default=None)
-
-    def announce_to(self, neighbour: str, due: list[OriginTree]) -> None:
-        changes = tuple(tree.position for tree in due if tree.is_behind(neighbour))
-        if changes:
-            self._neighbours.send(neighbour, Positions(PositionsKind.UPDATE, changes))
-
-
-class TreeSettings(Struct, frozen=True):
-    """Times and limits. Each node may choose its own."""
-
-    # New positions are collected for this long before they are announced.
-    announce_delay_s: float = 0.1
-    # An announced frame has this long to arrive through the tree before it is requested.
-    graft_wait_s: float = 0.2
-    # If that request has no answer after this time, another neighbour is asked.
-    graft_retry_s: float = 0.5
-    # A new node waits this long for the positions of a node that was in the mesh before it. If none arrive, it
-    # concludes that all nodes have just started.
-    settle_s: float = 2.0
-    # A neighbour replaces the parent only if that saves at least this many hops.
-    shortcut_hops: int = 2
-    # Frames are held for this long, so that a node that was disconnected can still request them.
-    hold_s: float = 60.0
-    origin_hold_bytes: int = 4 * 1024 * 1024
-    origin_hold_frames: int = 512
-    # The held frames of all origins together may have this size.
-    hold_bytes: int = 32 * 1024 * 1024
-    # The limit is twice the size of the largest mesh.
-    max_origins: int = 20_000
-
-
 # -- frames held for nodes that were cut off ---------------------------------------------------------------------------
 
 
@@ -416,11 +395,59 @@ class HeldFrames:
         self.held_bytes -= size
 
 
+# -- announcing and requesting missing frames --------------------------------------------------------------------------
+
+
+class Announcer:
+    """Collects new positions for ``delay_s``, so that each neighbour gets them in one message."""
+
+    def __init__(self, neighbours: Neighbours, delay_s: float) -> None:
+        self._neighbours = neighbours
+        self._delay_s = delay_s
+        self._changed: dict[OriginTree, None] = {}
+
+    def schedule(self, now: float, tree: OriginTree) -> None:
+        """Record that a tree has a new position to announce."""
+        if tree.announce_at is None:
+            tree.announce_at = now + self._delay_s
+            self._changed[tree] = None
+
+    def handle_timeout(self, now: float) -> None:
+        """Announce new positions to neighbours that are not children and have not reported them themselves."""
+        due = []
+        for tree in list(self._changed):
+            if tree.announce_at is None:
+                # The tree's incarnation has ended.
+                del self._changed[tree]
+            elif tree.announce_at <= now:
+                del self._changed[tree]
+                tree.announce_at = None
+                due.append(tree)
+        if due:
+            for neighbour in self._neighbours.names:
+                self.announce_to(neighbour, due)
+
+    def next_deadline(self) -> float | None:
+        return min((tree.announce_at for tree in self._changed if tree.announce_at is not None), default=None)
+
+    def announce_to(self, neighbour: str, due: list[OriginTree]) -> None:
+        changes = tuple(tree.position for tree in due if tree.is_behind(neighbour))
+        if changes:
+            self._neighbours.send(neighbour, Positions(PositionsKind.UPDATE, changes))
+
+
 class TreeRepair:
     """Builds and repairs the trees by Prune and Graft.
 
     A duplicate frame shows a redundant edge, which is pruned. An announced frame that does not arrive in time shows a
     missing edge: the announcer is grafted, becomes the parent, and sends the missing frames.
+
+    For example, this node expects message 5, and neighbour A announces position 9:
+
+    1. ``handle_announcement`` gives the parent ``graft_wait_s`` to push messages 5 to 8.
+    2. They do not arrive, so ``ask`` sends A ``Graft(5)``. Without an answer, it asks again after ``graft_retry_s``.
+    3. A answers ``Gone(7)``, so ``ask`` tries the other neighbours that are ahead.
+    4. If none holds anything older, ``give_up`` counts 5 and 6 as lost, and ``ask`` requests the rest by ``Graft(7)``.
     """
 
     def __init__(self, neighbours: Neighbours, hold: HeldFrames, announcer: Announcer, settings: TreeSettings) -> None:
@@ -482,10 +509,11 @@ class TreeRepair:
 
         The new one must be no further from the origin than this node, so that it is not a descendant.
         """
-        near = [(reported.hops, name) for name, reported in tree.reports.items() if reported.hops <= tree.hops]
         if tree.candidates():
             self.ask(now, tree)
-        elif near:
+            return
+        near = [(reported.hops, name) for name, reported in tree.reports.items() if reported.hops <= tree.hops]
+        if near:
             _, nearest = min(near)
             self.graft(now, tree, nearest)
 
@@ -493,6 +521,7 @@ class TreeRepair:
         """Request missing messages from the best neighbour. If none holds them any more, count them as lost."""
         candidates = tree.candidates()
         if not candidates and tree.known_end > tree.expected:
+            # Every neighbour that is ahead has answered ``Gone``. They may still hold later messages.
             self.give_up(now, tree)
             candidates = tree.candidates()
         if not candidates:
@@ -531,6 +560,9 @@ class TreeRepair:
         self._held_frames.clear(tree)
         tree.expected = oldest
         self._announcer.schedule(now, tree)
+
+
+# -- all origins -------------------------------------------------------------------------------------------------------
 
 
 class OriginTrees:
@@ -603,8 +635,6 @@ class OriginTrees:
 
 # -- the protocol ------------------------------------------------------------------------------------------------------
 
-MAX_HOPS = 255  # Larger hop counts are capped at this.
-
 
 class Plumtree:
     """The protocol of one node. Each input returns effects, to be carried out in order.
@@ -628,15 +658,15 @@ class Plumtree:
         self.own = OriginTree(node_id, incarnation, expected=1, children=())
         self.own.floods_next_frame = True
         self.dropped_duplicates = 0
-        # A new node skips what was broadcast before it joined. It is new until an older node has sent its positions, or
-        # until ``_new_until``.
+        # This node is new until an established one has sent its positions (see ``PositionsKind``), or until
+        # ``_new_until``, which the first message from a neighbour sets.
         self.is_new = True
+        self._new_until: float | None = None
         self.neighbours = Neighbours()
         self._held_frames = self.hold_class(self.settings)
         self.trees = OriginTrees(self.own, self._held_frames, self.settings.max_origins)
         self._announcer = self.announcer_class(self.neighbours, self.settings.announce_delay_s)
         self._repair = self.repair_class(self.neighbours, self._held_frames, self._announcer, self.settings)
-        self._new_until: float | None = None
 
     @property
     def held_bytes(self) -> int:
@@ -650,7 +680,7 @@ class Plumtree:
     # -- neighbours ----------------------------------------------------------------------------------------------------
 
     def add(self, now: float, neighbour: str, *, is_greeting: bool = True) -> list[TreeEffect]:
-        """Add a neighbour with a new link. With ``is_greeting`` it is sent a HELLO."""
+        """Add a neighbour with a new link. With ``is_greeting`` it is sent this node's positions."""
         self._drop(now, neighbour)
         self.neighbours.add(neighbour)
         kind = PositionsKind.STRANGER if self.is_new else PositionsKind.HELLO
@@ -679,8 +709,12 @@ class Plumtree:
 
     def _drop(self, now: float, neighbour: str) -> None:
         if self.neighbours.drop(neighbour):
-            for tree in self.trees.remove_neighbour(neighbour):
-                self._repair.replace_parent(now, tree)
+            orphans = self.trees.remove_neighbour(neighbour)
+            self._replace_parents(now, orphans)
+
+    def _replace_parents(self, now: float, orphans: list[OriginTree]) -> None:
+        for tree in orphans:
+            self._repair.replace_parent(now, tree)
 
     # -- origins -------------------------------------------------------------------------------------------------------
 
@@ -688,7 +722,7 @@ class Plumtree:
         """Forget an origin that is permanently gone."""
         tree = self.trees.of(origin)
         if tree is not None and tree is not self.own:
-            self._end(tree)
+            self._end_and_report_losses(tree)
         return self.neighbours.take_effects()
 
     def adopt(self, origin: str, incarnation: int, position: int) -> None:
@@ -700,12 +734,15 @@ class Plumtree:
         """Record that this node is not new: it skips no messages of the origins that it learns of."""
         self.is_new = False
 
-    def _tree_for(self, origin: str, incarnation: int, sender: str) -> OriginTree | None:
-        """The tree for a message of ``sender``; None for an earlier incarnation, or an origin beyond the limit."""
+    def _find_or_begin_tree(self, origin: str, incarnation: int, sender: str) -> OriginTree | None:
+        """Return the tree for a message of ``sender``; None for an earlier incarnation, or an origin beyond the limit.
+
+        A later incarnation ends the origin's tree, and begins one in which all other neighbours are children.
+        """
         if self.trees.is_newer(origin, incarnation):
             before = self.trees.of(origin)
             if before is not None:
-                self._end(before)
+                self._end_and_report_losses(before)
             others = (name for name in self.neighbours.names if name != sender)
             return self.trees.begin(origin, incarnation, position=1, children=others)
         tree = self.trees.known(origin, incarnation)
@@ -713,7 +750,7 @@ class Plumtree:
             self.trees.dropped_stale += 1
         return tree
 
-    def _end(self, tree: OriginTree) -> None:
+    def _end_and_report_losses(self, tree: OriginTree) -> None:
         """End an incarnation: its missing messages are lost."""
         missing = tree.known_end - tree.expected
         if missing > 0:
@@ -722,11 +759,8 @@ class Plumtree:
 
     def set_incarnation(self, incarnation: int) -> None:
         """Give this node a new incarnation. Other nodes see another origin, but the numbers continue."""
-        # Saving the position is only a precaution: neither call below changes it.
-        expected = self.own.expected
         self._held_frames.clear(self.own)
         self.own.restart(incarnation)
-        self.own.expected = expected
 
     # -- frames --------------------------------------------------------------------------------------------------------
 
@@ -749,7 +783,7 @@ class Plumtree:
         """Handle a pushed frame: prune the sender of a duplicate, repair a gap, or deliver and forward the frame."""
         frame = gossip.frame
         hops = min(gossip.hops, MAX_HOPS)
-        tree = self._tree_for(frame.origin, frame.incarnation, sender)
+        tree = self._find_or_begin_tree(frame.origin, frame.incarnation, sender)
         if tree is None or tree is self.own:
             return
         if frame.end > tree.reports.get(sender, _NOTHING_REPORTED).position:
@@ -818,42 +852,56 @@ class Plumtree:
     # -- positions -----------------------------------------------------------------------------------------------------
 
     def _receive_positions(self, now: float, sender: str, positions: Positions) -> None:
-        """Record a neighbour's positions, and answer a greeting with the positions that the neighbour lacks."""
-        kind = positions.kind
-        is_hello = kind in (PositionsKind.HELLO, PositionsKind.STRANGER)
-        # A node that greets has forgotten this node, so it is no longer a parent or a child.
-        orphans = self.trees.remove_neighbour(sender) if is_hello else []
-        is_from_older_node = kind in (PositionsKind.HELLO, PositionsKind.ANSWER)
-        for entry in positions.entries:
-            if is_from_older_node and self.is_new:
-                self._begin_at(now, entry)
-            self._receive_position(now, sender, entry)
-        for tree in orphans:
-            self._repair.replace_parent(now, tree)
-        if is_hello:
-            reported = {(entry.origin, entry.incarnation): entry.position for entry in positions.entries}
-            lacking = tuple(
-                own for own in self.trees.positions() if reported.get((own.origin, own.incarnation), 0) < own.position
-            )
-            # An ANSWER would tell the sender that this node is an older one.
-            reply_kind = PositionsKind.UPDATE if self.is_new else PositionsKind.ANSWER
-            self.neighbours.send(sender, Positions(reply_kind, lacking))
-        if is_from_older_node:
-            self.is_new = False
+        """Record a neighbour's positions. ``PositionsKind`` has the table of the cases.
 
-    def _begin_at(self, now: float, entry: OriginPosition) -> None:
-        """Begin at the position of an older node, because this node is new."""
-        if self.trees.is_newer(entry.origin, entry.incarnation):
-            begun = self.trees.begin(entry.origin, entry.incarnation, entry.position, children=())
-            if begun is not None:
-                self._announcer.schedule(now, begun)
+        A neighbour that greets has forgotten this node, so it is no longer a parent or a child. A lost parent is
+        replaced only after the greeting is recorded, so that the same neighbour can be chosen again.
+        """
+        entries = positions.entries
+        match positions.kind:
+            case PositionsKind.UPDATE:
+                for entry in entries:
+                    self._record_position(now, sender, entry)
+            case PositionsKind.STRANGER:
+                orphans = self.trees.remove_neighbour(sender)
+                for entry in entries:
+                    self._record_position(now, sender, entry)
+                self._replace_parents(now, orphans)
+                self._answer_greeting(sender, entries)
+            case PositionsKind.HELLO:
+                orphans = self.trees.remove_neighbour(sender)
+                self._learn_from_established(now, sender, entries)
+                self._replace_parents(now, orphans)
+                self._answer_greeting(sender, entries)
+                self.is_new = False
+            case PositionsKind.ANSWER:
+                self._learn_from_established(now, sender, entries)
+                self.is_new = False
 
-    def _receive_position(self, now: float, sender: str, entry: OriginPosition) -> None:
+    def _learn_from_established(self, now: float, sender: str, entries: Iterable[OriginPosition]) -> None:
+        """Record an established neighbour's positions. A new node begins there, and so skips earlier messages."""
+        for entry in entries:
+            if self.is_new and self.trees.is_newer(entry.origin, entry.incarnation):
+                tree = self.trees.begin(entry.origin, entry.incarnation, entry.position, children=())
+                if tree is not None:
+                    self._announcer.schedule(now, tree)
+            self._record_position(now, sender, entry)
+
+    def _answer_greeting(self, sender: str, entries: Iterable[OriginPosition]) -> None:
+        """Send a neighbour those of this node's positions that are ahead of the ones in its greeting."""
+        reported = {(entry.origin, entry.incarnation): entry.position for entry in entries}
+        ahead = tuple(
+            own for own in self.trees.positions() if reported.get((own.origin, own.incarnation), 0) < own.position
+        )
+        kind = PositionsKind.UPDATE if self.is_new else PositionsKind.ANSWER
+        self.neighbours.send(sender, Positions(kind, ahead))
+
+    def _record_position(self, now: float, sender: str, entry: OriginPosition) -> None:
         """Record a neighbour's position for one origin, which may reveal missing frames or a shorter path."""
         origin = entry.origin
         incarnation = entry.incarnation
         hops = min(entry.hops, MAX_HOPS)
-        tree = self._tree_for(origin, incarnation, sender)
+        tree = self._find_or_begin_tree(origin, incarnation, sender)
         if tree is None:
             return
         tree.reports[sender] = _Reported(entry.position, hops)
