@@ -76,6 +76,9 @@ class QuorumMonitor:
     3. If too many voters seem to be down, it sends a *check*, which is an empty read. The store counts as absent only
        if the check fails, because the list may be out of date, and the leader may reach voters that this node cannot.
 
+    For example, the voters are a, b and c, and the registry loses b and c. After ``GONE_S``, ``missing`` returns both,
+    and a check is sent. If a still leads and answers, calls continue. Otherwise they fail at once, naming b and c.
+
     The store is also absent if it has had no leader for long, or if its voters are up but cannot open their files.
     ``reconcile`` drives these steps, and ``absence`` has the result.
     """
@@ -108,17 +111,13 @@ class QuorumMonitor:
         # up. ``has_all_records``: no node at all is still awaited.
         self._initial_sync = peers
         self._clock = clock
-        self._memory = memory
-        self._tasks = tasks
         self._check = check
         self._is_leaderless = is_leaderless
         self._started_at = clock()
 
         # This is true while ``voters`` comes from an earlier process, or from a node that is no member.
         self._are_voters_unconfirmed = True
-        # The voters are saved in ``memory`` for this node's next start.
-        self._saved_voters: Sequence[str] = ()
-        self._saving: asyncio.Task[None] | None = None
+        self._saved = _SavedVoters(memory, tasks)
 
         # Each member that this node knows maps to the time when it was last up.
         self._seen_at: dict[str, float] = {}
@@ -139,8 +138,162 @@ class QuorumMonitor:
     def start(self) -> None:
         # Without the saved list, errors only name fewer machines until this node meets a member.
         with suppress(KeystoreError):
-            self.voters = tuple(self._memory.load())
-            self._saved_voters = self.voters
+            self.voters = self._saved.load()
+
+    async def close(self) -> None:
+        """Wait until the voters are on the disk."""
+        await self._saved.flush()
+
+    # -- updates -------------------------------------------------------------------------------------------------------
+
+    def reconcile(self, now: float, status: RaftStatus | None, member: str, *, is_opening: bool) -> bool:
+        """Update what is known after a change. ``status`` and ``member`` describe this node's replica, if it has one.
+
+        Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
+        """
+        placement = self._placement.current
+        records = placement.member_records()
+        members = [record.node_id for record in records]
+        previous_members = self._members_last_up
+        previous_voters = self.voters
+        self._record_members_up(now, members)
+        self._update_voters(records, status, member)
+        if members != previous_members or self.voters != previous_voters:
+            self._changed_at = now
+        voters = self.voters_or_members
+        if self._seen_at and not self._saved.matches(voters):
+            self._saved.save_unless_busy(voters)
+        self._remember_hosts(voters, placement.hosts)
+
+        has_leader = self._seems_to_have_leader(records, status, member)
+        if has_leader:
+            self._has_seen_leader = True
+        lacks_majority = bool(self.missing())
+        self._time_unopened_replicas(now, lacks_majority=lacks_majority, is_opening=is_opening)
+
+        if not members:
+            # A check would ask some node to create a new store, so the missing majority alone counts as its failure.
+            self._has_check_failed = lacks_majority
+            return bool(voters)
+        if not lacks_majority:
+            self._has_check_failed = False
+
+        is_check_due = now >= self._next_check_at
+        if status is not None:
+            # This node's replica hears from the leader itself.
+            doubts_leader = not has_leader and is_check_due
+        else:
+            doubts_leader = self._doubts_leader_by_records(
+                previous_members, has_leader=has_leader, is_check_due=is_check_due
+            )
+        if doubts_leader or (lacks_majority and is_check_due):
+            self._start_check()
+
+        is_settled = self._is_settled(now, voters)
+        may_be_absent = lacks_majority or self._is_checking or self._is_leaderless()
+        return may_be_absent or not has_leader or not is_settled
+
+    def _record_members_up(self, now: float, members: list[str]) -> None:
+        # The last call may be long ago, and the members that were up then have been up until now.
+        self._seen_at |= dict.fromkeys(self._members_last_up, now)
+        self._members_last_up = members
+        if members:
+            recently_seen = {name: at for name, at in self._seen_at.items() if now - at < FORGET_MEMBER_S}
+            self._seen_at = recently_seen | dict.fromkeys(members, now)
+
+    def _update_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None, member: str) -> None:
+        """Take the voters from the best available source."""
+        if status is not None and status.leader and status.configuration.voters:
+            # While the voters are being changed, the electorate has both the old and the new ones.
+            self.voters = status.configuration.electorate
+            self._are_voters_unconfirmed = False
+            return
+
+        # Only a leader lists the voters in its record.
+        leaders = [record for record in members if record.voters]
+        if leaders:
+            self.voters = leaders[0].voters
+            self._are_voters_unconfirmed = False
+        elif status is not None:
+            self.record_reported_voters(member, status.configuration.electorate)
+
+    def _remember_hosts(self, voters: Sequence[str], hosts: Mapping[str, tuple[str, ...]]) -> None:
+        self._last_hosts = {
+            name: hosts[name][-1] if name in hosts else self._last_hosts.get(name, "") for name in voters
+        }
+
+    def _seems_to_have_leader(self, members: Sequence[NodeRecord], status: RaftStatus | None, member: str) -> bool:
+        if status is not None and status.leader and status.configuration.voters:
+            return True
+        # A voter would have heard from the leader directly, so it does not rely on the records.
+        if status is not None and member in self.voters:
+            return False
+        leaders = [record for record in members if record.voters]
+        # A leader of an earlier version does not list the voters, so any member of such a version may lead.
+        return bool(leaders) or any(record.voter_preference == VoterPreference.UNKNOWN for record in members)
+
+    def _time_unopened_replicas(self, now: float, *, lacks_majority: bool, is_opening: bool) -> None:
+        """Start or reset the timer for voters that are up, but have not opened their replicas.
+
+        No time counts while this node ``is_opening`` one: checking or converting a large file exceeds ``OPENING_S``.
+        """
+        is_up_but_unopened = self._needs_unopened_replicas() and not lacks_majority and bool(self.voters_or_members)
+        if is_up_but_unopened and self._initial_sync.is_complete() and not is_opening:
+            self._unopened_since = min(self._unopened_since, now)
+        else:
+            self._unopened_since = inf
+
+    def _doubts_leader_by_records(self, previous_members: list[str], *, has_leader: bool, is_check_due: bool) -> bool:
+        """Whether a node without a replica, which sees only the members' records, should check for the leader now."""
+        placement = self._placement.current
+        # While records are still arriving, the leader's may be among them.
+        lacks_leader = not has_leader and self._initial_sync.has_all_records()
+        if not self._are_voters_unconfirmed and len(placement.up) > SHORTLIST_SIZE:
+            # A large mesh leaves this check to the members. Otherwise, all nodes would connect to the voters during
+            # each election, and that load might cause the next election.
+            return False
+        has_lost_member = not set(previous_members).issubset(self._members_last_up)
+        if has_lost_member and not placement.has_leader:
+            # No leader announces the voters, so only a check can show whether that member was needed.
+            return True
+        return lacks_leader and is_check_due
+
+    def _is_settled(self, now: float, voters: Sequence[str]) -> bool:
+        """Whether nothing has changed for a while, this node knows the mesh, and no list of voters waits for a save."""
+        is_quiet = now > self._changed_at + MEETING_S
+        return is_quiet and self._initial_sync.is_complete() and self._saved.matches(voters)
+
+    def _start_check(self) -> None:
+        if not self._is_checking and not self._is_leaderless():
+            self._is_checking = True
+            self._check().add_done_callback(self._handle_check_result)
+
+    def _handle_check_result(self, answer: asyncio.Future[bytes]) -> None:
+        self._is_checking = False
+        self._next_check_at = self._clock() + CHECK_S
+        self._has_check_failed = isinstance(answer.exception(), MinorityPartition)
+        if not self._has_check_failed and not self._placement.current.has_leader:
+            # The leader is of an earlier version, and may have changed the voters without announcing that.
+            self.voters = ()
+
+    def record_reported_voters(self, node_id: str, voters: Sequence[str]) -> None:
+        """Adopt the list of voters that a node reports, unless this node has a more reliable list.
+
+        A member that has lost its vote is less reliable, because it may not have heard of later changes.
+        """
+        if not voters:
+            return
+        if node_id not in self.members_up():
+            # The list of a node without a replica is only better than nothing.
+            if not self.voters_or_members:
+                self.voters = tuple(voters)
+        elif self._are_voters_unconfirmed or not self.voters or node_id in self.voters:
+            self.voters = tuple(voters)
+            self._are_voters_unconfirmed = False
+
+    def answered(self) -> None:
+        """Record that the leader has answered a request."""
+        self._has_check_failed = False
 
     # -- what is known -------------------------------------------------------------------------------------------------
 
@@ -165,11 +318,12 @@ class QuorumMonitor:
     def _awaited_voters(self) -> list[str]:
         """Return the voters that running nodes are about to take over, if the majority depends on them."""
         placement = self._placement.current
-        moving = [
-            name for name in self.voters_or_members if name not in placement.hosts and placement.has_possible_host(name)
-        ]
-        running = len(set(self.voters_or_members).intersection(self.members_up()))
-        majority = len(self.voters_or_members) // 2 + 1
+        voters = self.voters_or_members
+        moving = [name for name in voters if name not in placement.hosts and placement.has_possible_host(name)]
+        if not moving:
+            return []
+        running = len(set(voters).intersection(self.members_up()))
+        majority = len(voters) // 2 + 1
         if running < majority <= running + len(moving):
             return moving
         return []
@@ -198,10 +352,10 @@ class QuorumMonitor:
 
     # -- whether a majority is up --------------------------------------------------------------------------------------
 
-    def missing(self, voters: Sequence[str]) -> list[str]:
+    def missing(self, voters: Sequence[str] = ()) -> list[str]:
         """Return the voters whose absence costs the store its majority, or an empty list if it has a majority.
 
-        A caller passes the ``voters`` that a member has just named, or ``voters=()`` to use this node's own list.
+        A caller passes the ``voters`` that a member has just named. By default, this node's own list is used.
         A new node reports none as missing before it has met the other nodes.
         """
         if voters:
@@ -238,7 +392,7 @@ class QuorumMonitor:
         if self.voters and not self._are_voters_unconfirmed:
             if not self._initial_sync.are_met():
                 return None
-            return not self.missing(voters=())
+            return not self.missing()
 
         # The voters are unknown, so estimate from the members that this node has seen.
         member_count = len(self._seen_at)
@@ -285,7 +439,7 @@ class QuorumMonitor:
     def absence(self) -> str:
         """Why the store cannot be used now, or "". The absence ends as soon as enough voters are up again."""
         if self._has_check_failed:
-            missing = self.missing(voters=())
+            missing = self.missing()
             if missing:
                 return explain_missing(missing)
         if self._is_leaderless():
@@ -310,7 +464,7 @@ class QuorumMonitor:
 
     def explain(self) -> str:
         """Why the store has no leader, as far as this node knows."""
-        if missing := self.missing(voters=()):
+        if missing := self.missing():
             return explain_missing(missing)
         gone = [name for name in self.voters_or_members if not self.is_up(name)]
         advice = f"Restart {', '.join(gone)}, and run" if gone else "Run"
@@ -355,151 +509,36 @@ class QuorumMonitor:
         )
         return "" if awaits_other_machines else self.explain()
 
-    # -- updates -------------------------------------------------------------------------------------------------------
 
-    def record_reported_voters(self, node_id: str, voters: Sequence[str]) -> None:
-        """Adopt the list of voters that a node reports, unless this node has a more reliable list.
+class _SavedVoters:
+    """The list of voters on disk, with which this node's next process can name the machines that are down.
 
-        A member that has lost its vote is less reliable, because it may not have heard of later changes.
-        """
-        if not voters:
-            return
-        if node_id not in self.members_up():
-            # The list of a node without a replica is only better than nothing.
-            if not self.voters_or_members:
-                self.voters = tuple(voters)
-        elif self._are_voters_unconfirmed or not self.voters or node_id in self.voters:
-            self.voters = tuple(voters)
-            self._are_voters_unconfirmed = False
+    At most one write runs at a time. ``names`` is the list that was loaded, or whose write was started last.
+    """
 
-    def answered(self) -> None:
-        """Record that the leader has answered a request."""
-        self._has_check_failed = False
+    def __init__(self, memory: VoterMemory, tasks: Tasks) -> None:
+        self.names: tuple[str, ...] = ()
+        self._memory = memory
+        self._tasks = tasks
+        self._saving: asyncio.Task[None] | None = None
 
-    def reconcile(self, now: float, status: RaftStatus | None, member: str, *, is_opening: bool) -> bool:
-        """Update what is known after a change. ``status`` and ``member`` describe this node's replica, if it has one.
+    def load(self) -> tuple[str, ...]:
+        self.names = tuple(self._memory.load())
+        return self.names
 
-        Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
-        """
-        # Note which members are up.
-        records = self._placement.current.member_records()
-        members = [record.node_id for record in records]
-        previous_members = self._members_last_up
-        self._members_last_up = members
-        # The last call may be long ago, and the members that were up then have been up until now.
-        self._seen_at |= dict.fromkeys(previous_members, now)
-        if members:
-            recently_seen = {name: at for name, at in self._seen_at.items() if now - at < FORGET_MEMBER_S}
-            self._seen_at = recently_seen | dict.fromkeys(members, now)
+    def matches(self, voters: Sequence[str]) -> bool:
+        return self.names == tuple(sorted(voters))
 
-        # Update the voters, and remember where each of them runs.
-        previous_voters = self.voters
-        has_leader = self._update_voters(records, status, member)
-        if has_leader:
-            self._has_seen_leader = True
-        if members != previous_members or previous_voters != self.voters:
-            self._changed_at = now
-        self._save_voters_soon()
-        hosts = self._placement.current.hosts
-        self._last_hosts = {
-            name: hosts[name][-1] if name in hosts else self._last_hosts.get(name, "")
-            for name in self.voters_or_members
-        }
-
-        # Measure how long the voters have been up without opening their replicas. No time counts while this node
-        # is opening one, because checking or converting a large file takes longer than ``OPENING_S``.
-        lacks_majority = bool(self.missing(voters=()))
-        is_up_but_unopened = self._needs_unopened_replicas() and not lacks_majority and bool(self.voters_or_members)
-        if is_up_but_unopened and self._initial_sync.is_complete() and not is_opening:
-            self._unopened_since = min(self._unopened_since, now)
-        else:
-            self._unopened_since = inf
-
-        # Send a check if the leader or the majority seems to be gone. If no member is up, a check would ask
-        # some node to create a new store, so the missing majority alone counts as a failed check.
-        if not members:
-            self._has_check_failed = lacks_majority
-            return bool(self.voters_or_members)
-        if not lacks_majority:
-            self._has_check_failed = False
-        # A node with a replica hears from the leader itself. Any other node must judge by the members' records.
-        is_check_due = now >= self._next_check_at
-        has_replica = status is not None
-        if has_replica:
-            doubts_leader = not has_leader and is_check_due
-        else:
-            placement = self._placement.current
-            # If no leader announces the voters, only a check can show whether a member that has just gone was needed.
-            has_lost_member = not set(previous_members).issubset(members)
-            may_have_lost_voter = has_lost_member and not placement.has_leader
-            # While records are still arriving, the leader's may be among them.
-            lacks_leader = not has_leader and self._initial_sync.has_all_records()
-            doubts_leader = may_have_lost_voter or (lacks_leader and is_check_due)
-            # A large mesh leaves this check to the members. Otherwise, all nodes would connect to the voters
-            # during each election, and that load might cause the next election.
-            if not self._are_voters_unconfirmed and len(placement.up) > SHORTLIST_SIZE:
-                doubts_leader = False
-        if doubts_leader or (lacks_majority and is_check_due):
-            self._start_check()
-
-        # The store also stays in doubt for a while after each change, and until the voters are being saved.
-        is_settled = (
-            now > self._changed_at + MEETING_S
-            and self._initial_sync.is_complete()
-            and self._saved_voters == tuple(sorted(self.voters_or_members))
-        )
-        may_be_absent = lacks_majority or self._is_checking or self._is_leaderless()
-        return may_be_absent or not has_leader or not is_settled
-
-    def _update_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None, member: str) -> bool:
-        """Take the voters from the best available source. Returns whether the store seems to have a leader."""
-        if status is not None and status.leader and status.configuration.voters:
-            # While the voters are being changed, the electorate has both the old and the new ones.
-            self.voters = status.configuration.electorate
-            self._are_voters_unconfirmed = False
-            return True
-
-        # Only a leader lists the voters in its record.
-        leaders = [record for record in members if record.voters]
-        if leaders:
-            self.voters = leaders[0].voters
-            self._are_voters_unconfirmed = False
-        elif status is not None:
-            self.record_reported_voters(member, status.configuration.electorate)
-
-        # A voter would have heard from the leader directly, so it does not rely on the records.
-        if status is not None and member in self.voters:
-            return False
-        # A leader of an earlier version does not name the voters.
-        return bool(leaders) or any(record.voter_preference == VoterPreference.UNKNOWN for record in members)
-
-    def _start_check(self) -> None:
-        if not self._is_checking and not self._is_leaderless():
-            self._is_checking = True
-            self._check().add_done_callback(self._handle_check_result)
-
-    def _handle_check_result(self, answer: asyncio.Future[bytes]) -> None:
-        self._is_checking = False
-        self._next_check_at = self._clock() + CHECK_S
-        self._has_check_failed = isinstance(answer.exception(), MinorityPartition)
-        if not self._has_check_failed and not self._placement.current.has_leader:
-            # The leader is of an earlier version, and may have changed the voters without announcing that.
-            self.voters = ()
-
-    def _save_voters_soon(self) -> None:
-        known = tuple(sorted(self.voters_or_members))
-        if not self._seen_at or known == self._saved_voters:
-            return
+    def save_unless_busy(self, voters: Sequence[str]) -> None:
         if self._saving is None or self._saving.done():
-            self._saved_voters = known
-            self._saving = self._tasks.spawn(self._save(known), "saving the list of voters")
+            self.names = tuple(sorted(voters))
+            self._saving = self._tasks.spawn(self._save(self.names), "saving the list of voters")
 
     async def _save(self, voters: Sequence[str]) -> None:
         # A failure is ignored. If the disk is full, the components that store more important data report that.
         with suppress(KeystoreError):
             await self._memory.save(voters)
 
-    async def close(self) -> None:
-        """Wait until the voters are on the disk."""
+    async def flush(self) -> None:
         if self._saving is not None:
             await asyncio.wait([self._saving])

@@ -55,7 +55,7 @@ from zmesh.errors import (
     Refused,
 )
 from zmesh.state.api.timeouts import TIMEOUT_S
-from zmesh.state.budget import StoreUsage
+from zmesh.state.budget import StoreBudget, StoreUsage
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.chunks import owner_of
 from zmesh.state.protocol.kv_codec import DescribeGroup, NotLeader, decode_strong, encode_strong
@@ -210,9 +210,7 @@ class EtcdStore(StrongStore):
         self._opening = asyncio.Lock()
         # ``EtcdService`` resets this flag whenever it starts to measure etcd's size.
         self.has_written = False
-        self._has_warned = False
-        self._quota_bytes = 0
-        self._read_quota_at = 0.0
+        self._size_meter = _EtcdSizeMeter(self.gateway, clock)
         self._machines = ", ".join(address.endpoints)
         self._least_wait_s = least_wait_s
         self._absence = ""
@@ -224,47 +222,10 @@ class EtcdStore(StrongStore):
     async def measure_usage(self, timeout_s: float) -> None:
         """Update the budget. The last measurement stays if etcd does not report its size, as behind some proxies."""
         # Measuring takes up to two requests, and must leave time for a write that is waiting for it.
-        timeout_s = min(timeout_s / 4, max(MEASURE_S, self._least_wait_s))
-        if self.gateway.is_failing:
-            # Repeat the last measurement, so that it counts as fresh.
-            self.budget.update(self.budget.usage)
-            return
-        status = await self._read_status(timeout_s)
-        # The lower of the two limits applies. One that is None or 0 is not set, or not known.
-        limits = self.budget.configured_bytes, int(USABLE_QUOTA * self._quota_bytes)
-        limit_bytes = min(filter(None, limits), default=0)
-        if status is None:
-            self._warn_without_budget("its size at /v3/maintenance/status or /metrics: allow either for zmesh's user")
-            self.budget.update(self.budget.usage)
-            return
-        if not limit_bytes:
-            self._warn_without_budget("its quota at /metrics: allow that path, or set store_limit_bytes")
-        used_bytes = min(status.db_size, int(MAX_FRAGMENTATION * status.db_size_in_use))
-        # Until its alarm is disarmed, etcd is full whatever its size.
-        if any("NOSPACE" in error for error in status.errors):
-            limit_bytes = limit_bytes or used_bytes
-            used_bytes = max(used_bytes, limit_bytes)
-        self.budget.update(StoreUsage(used_bytes, limit_bytes))
-
-    async def _read_status(self, timeout_s: float) -> StatusResponse | None:
-        """Read etcd's size, and its quota if that is due. Returns None if etcd does not report its size."""
-        data = await self.gateway.ask_once("/v3/maintenance/status", timeout_s)
-        status = decode(data, StatusResponse) if b"dbSizeInUse" in data else None
-        if status is not None and self.clock() < self._read_quota_at:
-            return status
-        metrics = await self.gateway.ask_once("/metrics", timeout_s)
-        self._quota_bytes = _metric(metrics, QUOTA_METRIC) or self._quota_bytes
-        self._read_quota_at = self.clock() + QUOTA_INTERVAL_S
-        # Some releases of etcd, such as 3.5.28 and 3.6.0 to 3.6.11, show their status only to the user root.
-        if status is None and (size := _metric(metrics, SIZE_METRIC)):
-            return StatusResponse(size, _metric(metrics, SIZE_IN_USE_METRIC) or size)
-        return status
-
-    def _warn_without_budget(self, what: str) -> None:
-        """Warn once, unless an earlier measurement has succeeded, or etcd may only be down."""
-        if not (self._has_warned or self.budget.usage.limit_bytes or self.gateway.is_failing):
-            self._has_warned = True
-            logger.warning("zmesh cannot warn before etcd is full, because etcd has not reported %s", what)
+        request_timeout_s = min(timeout_s / 4, max(MEASURE_S, self._least_wait_s))
+        usage = await self._size_meter.measure(self.budget, request_timeout_s)
+        # Repeating the last measurement makes it count as fresh.
+        self.budget.update(self.budget.usage if usage is None else usage)
 
     # -- absence -------------------------------------------------------------------------------------------------------
 
@@ -329,6 +290,7 @@ class EtcdStore(StrongStore):
             done = await self._transact_in(session, txn, remaining_s)
             if done is not None:
                 return done
+            # The session had expired, and nothing was written. Retry in a new one.
             session.end()
 
     async def _transact_unguarded(self, txn: Txn, timeout_s: float) -> TxnDone:
@@ -336,7 +298,18 @@ class EtcdStore(StrongStore):
         return TxnDone(response.succeeded, response.header.revision, self._keys.answers(response.responses))
 
     async def _transact_in(self, session: EtcdSession, txn: Txn, remaining_s: Callable[[], float]) -> TxnDone | None:
-        """Run a transaction with a guard. Returns None if nothing happened, because the session's lease has ended."""
+        """Run a transaction with a guard. Returns None if nothing happened, because the session's lease has ended.
+
+        The HTTP client resends a request whose answer is lost. If the guard has the version 4, the request means:
+
+            if the guard's version is 4:
+                run ``txn``, and write the branch that it took into the guard, whose version becomes 5
+            else:
+                read the guard
+
+        So a second copy only finds version 5. The guard's value and revision then say which branch the first copy took,
+        and when. That is enough for ``_recover_result`` to read the lost answers from etcd's history.
+        """
         guard = session.take()
         try:
             response = await self._ask(guarded(txn, self._keys, guard, session.lease.lease_id), remaining_s())
@@ -435,29 +408,31 @@ class EtcdStore(StrongStore):
     # -- watches -------------------------------------------------------------------------------------------------------
 
     async def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+        next_revision = since
         first, end = self._keys.span(watched)
-        is_refused = False
+        has_renewed_token = False
         reasons = Reasons()  # This maps each endpoint of etcd to its latest error.
         while True:
             endpoint = self.gateway.endpoint
+            request = WatchCreateRequest(first, end, next_revision)
             try:
-                async with aclosing(self.gateway.changes(endpoint, WatchCreateRequest(first, end, since))) as changes:
+                async with aclosing(self.gateway.changes(endpoint, request)) as changes:
                     async for response in changes:
-                        is_refused = False
+                        has_renewed_token = False
                         reasons.clear()
                         if response.events:
-                            since = response.events[-1].kv.mod_revision + 1
+                            next_revision = response.events[-1].kv.mod_revision + 1
                             yield [_change(self._keys, event) for event in response.events]
                         # A response without events says that nothing has happened up to its revision.
                         elif not response.created:
-                            since = max(since, response.header.revision + 1)
+                            next_revision = max(next_revision, response.header.revision + 1)
             except RevisionGone:
                 raise ChangesGone from None
             except Refused:
-                if is_refused:
+                if has_renewed_token:
                     raise
                 # etcd gives the same answer here if the token has expired, so log in again and retry once.
-                is_refused = True
+                has_renewed_token = True
                 self.gateway.forget_token()
             except MemberUnavailable as error:
                 reasons[endpoint] = error
@@ -470,12 +445,6 @@ class EtcdStore(StrongStore):
         await self.gateway.close(error)
         await self.held_leases.close()
         await self.budget.close()
-
-
-def _metric(metrics: bytes, name: bytes) -> int:
-    """The value of a metric without labels in Prometheus's text format, or 0 if it is missing."""
-    found = re.search(rb"\n%s (\d+(?:\.\d+)?(?:e\+\d+)?)$" % name, b"\n" + metrics, re.MULTILINE)
-    return int(float(found[1])) if found else 0
 
 
 def _change(keys: KeySpace, event: EtcdEvent) -> KeyValue:
@@ -577,6 +546,8 @@ def history_of(operations: Sequence[Operation], keys: KeySpace, revision: int) -
 
     Raises ``MinorityPartition`` if the transaction read a range between two changes to it, since no revision shows
     that.
+
+    For example, ``Get(a), Put(a), Delete(b)`` at revision 9 becomes: read a at 8, read a at 9, and read b at 8.
     """
     reads = []
     for index, operation in enumerate(operations):
@@ -611,6 +582,69 @@ def _as_answered(operation: Operation, found: int | ReadResult) -> int | ReadRes
     if isinstance(operation, Read) or isinstance(found, int):
         return found
     return found.items[0].version if found.items else 0
+
+
+# -- size --------------------------------------------------------------------------------------------------------------
+
+
+class _EtcdSizeMeter:
+    """Finds out how full etcd is. Its size comes from its status or else its metrics, and its quota from the latter."""
+
+    def __init__(self, gateway: EtcdClient, clock: Callable[[], float]) -> None:
+        self._gateway = gateway
+        self._clock = clock
+        # The quota is 0 until etcd has reported it.
+        self._quota_bytes = 0
+        self._read_quota_at = 0.0
+        self._has_warned = False
+
+    async def measure(self, budget: StoreBudget, timeout_s: float) -> StoreUsage | None:
+        """Return etcd's size and limit, or None if it does not report its size. ``budget`` is only read."""
+        if self._gateway.is_failing:
+            return None
+        status = await self._read_status(timeout_s)
+        if status is None:
+            self._warn_without_budget(
+                budget, "its size at /v3/maintenance/status or /metrics: allow either for zmesh's user"
+            )
+            return None
+        # The lower of the two limits applies. One that is None or 0 is not set, or not known.
+        limits = budget.configured_bytes, int(USABLE_QUOTA * self._quota_bytes)
+        limit_bytes = min(filter(None, limits), default=0)
+        if not limit_bytes:
+            self._warn_without_budget(budget, "its quota at /metrics: allow that path, or set store_limit_bytes")
+        used_bytes = min(status.db_size, int(MAX_FRAGMENTATION * status.db_size_in_use))
+        # Until its alarm is disarmed, etcd is full whatever its size.
+        if any("NOSPACE" in error for error in status.errors):
+            limit_bytes = limit_bytes or used_bytes
+            used_bytes = max(used_bytes, limit_bytes)
+        return StoreUsage(used_bytes, limit_bytes)
+
+    async def _read_status(self, timeout_s: float) -> StatusResponse | None:
+        """Read etcd's size, and its quota if that is due. Returns None if etcd does not report its size."""
+        data = await self._gateway.ask_once("/v3/maintenance/status", timeout_s)
+        status = decode(data, StatusResponse) if b"dbSizeInUse" in data else None
+        if status is not None and self._clock() < self._read_quota_at:
+            return status
+        metrics = await self._gateway.ask_once("/metrics", timeout_s)
+        self._quota_bytes = _metric(metrics, QUOTA_METRIC) or self._quota_bytes
+        self._read_quota_at = self._clock() + QUOTA_INTERVAL_S
+        # Some releases of etcd, such as 3.5.28 and 3.6.0 to 3.6.11, show their status only to the user root.
+        if status is None and (size := _metric(metrics, SIZE_METRIC)):
+            return StatusResponse(size, _metric(metrics, SIZE_IN_USE_METRIC) or size)
+        return status
+
+    def _warn_without_budget(self, budget: StoreBudget, what: str) -> None:
+        """Warn once, unless an earlier measurement has succeeded, or etcd may only be down."""
+        if not (self._has_warned or budget.usage.limit_bytes or self._gateway.is_failing):
+            self._has_warned = True
+            logger.warning("zmesh cannot warn before etcd is full, because etcd has not reported %s", what)
+
+
+def _metric(metrics: bytes, name: bytes) -> int:
+    """The value of a metric without labels in Prometheus's text format, or 0 if it is missing."""
+    found = re.search(rb"\n%s (\d+(?:\.\d+)?(?:e\+\d+)?)$" % name, b"\n" + metrics, re.MULTILINE)
+    return int(float(found[1])) if found else 0
 
 
 # -- keys --------------------------------------------------------------------------------------------------------------

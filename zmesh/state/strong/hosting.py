@@ -70,6 +70,34 @@ class _Offer:
     offer_again_s: float = 0.0
 
 
+class _HomeScan:
+    """What this node last found in the home directory."""
+
+    def __init__(self) -> None:
+        # Every node that has a folder is listed, whether or not it is up.
+        self.storage_by_node: Mapping[str, ReplicaStorage] = {}
+        # The files of these replicas exist.
+        self.replicas: list[str] = []
+        self._scanned_for: object = None
+
+    def check_one_folder(self, node_id: str, storage: ReplicaStorage) -> None:
+        self.replicas = [node_id] if storage.exists() else []
+
+    def rescan_if_outdated(self, placement: ReplicaPlacement, own: NodeRecord, storage: ReplicaStorage) -> None:
+        """Reread all folders if a replica has moved, or a local node's membership record has changed."""
+        # A node may create a replica and release it between two scans. ``placement.hosts`` then looks unchanged, but
+        # ``record.version`` has increased.
+        local_nodes = [
+            (name, record.incarnation, record.version) for name, record in placement.on_machine_of(own).items()
+        ]
+        if (local_nodes, placement.hosts) != self._scanned_for:
+            # If the home directory is unreadable, keep the last scan. The code that writes there reports the error.
+            with suppress(KeystoreError):
+                self.storage_by_node = storage.of_all_nodes()
+                self.replicas = [name for name, files in self.storage_by_node.items() if files.exists()]
+                self._scanned_for = local_nodes, placement.hosts
+
+
 class HostedReplica:
     """A Raft replica that this node has locked. A node can lock a replica before it creates the replica's file."""
 
@@ -98,10 +126,13 @@ class ReplicaHost:
 
     ``reconcile`` drives a replica through these steps:
 
-    1. ``_scan_home`` finds its files.
+    1. ``_HomeScan`` finds its files.
     2. If it is needed and has no host, ``take`` locks it, and its ``ReplicaLifecycle`` opens the file.
     3. While it is in ``hosted``, ``send`` and ``receive`` carry its Raft messages.
     4. ``_release`` stops and unlocks it, if a better host has answered a ping, or this node must not run it any more.
+
+    For example, the node ``m/a`` creates the replica ``m/a``, and exits. The node ``m/b`` finds the files, locks them,
+    and announces that it hosts ``m/a``. The other members now send that replica's messages to ``m/b``.
 
     An older zmesh release may have left several voting replicas on one machine. One node then runs them all, until the
     Raft leader has removed the extra replicas.
@@ -154,11 +185,7 @@ class ReplicaHost:
         # This is a copy of ``placement.hosts`` from the last check, to detect replicas that have moved between nodes.
         self._hosts: Mapping[str, tuple[str, ...]] = {}
 
-        # The last ``_scan_home`` found these nodes in the home directory. Those in ``_stored`` have replica files.
-        self._storage_by_node: Mapping[str, ReplicaStorage] = {}
-        self._stored: list[str] = []
-        # The scan is repeated when the state of the mesh differs from this one.
-        self._scanned_for: object = None
+        self._home = _HomeScan()
 
         # This maps each replica that should run, but has no host, to the time when that was first noticed.
         self._unhosted_since: dict[str, float] = {}
@@ -227,12 +254,95 @@ class ReplicaHost:
         if self._settings.storage is not None and self._settings.storage.exists():
             self._resume(self._own)
 
+    def reconcile(self, now: float, candidates: Container[str]) -> None:
+        """Start the replicas that this node should run, and release the others.
+
+        Call this when the mesh changes, and about every 250 ms while ``is_waiting`` is true. ``candidates`` names the
+        replicas that are eligible for the Raft group, one per machine.
+        """
+        placement = self.placement
+        self._notify_of_moves(placement)
+        self._retire_superseded(placement)
+        for hosted in list(self.hosted.values()):
+            hosted.lifecycle.reconcile(now)
+
+        own = placement.nodes.get(self._own)
+        if own is None or self._settings.storage is None or self.is_leaving:
+            self.is_waiting = False
+            return
+        if not self._has_met_peers():
+            self.is_waiting = True
+            return
+
+        if may_take_over(own, self._own) or self.names:
+            self._home.rescan_if_outdated(placement, own, self._settings.storage)
+        else:
+            # A machine may have many workers, which never take over replicas. They do not read each other's folders.
+            self._home.check_one_folder(self._own, self._settings.storage)
+        has_leader = placement.has_leader
+        if not has_leader and self.hosted:
+            replica = self.replica
+            has_leader = replica is not None and bool(replica.status().leader)
+        self._leaderless_since = inf if has_leader else min(self._leaderless_since, now)
+        self._release_or_offer(now, own, candidates)
+        self._reopen(now)
+
+        free = [name for name in self._home.replicas if self._is_unhosted(name) and self._may_host(own, name)]
+        self._resume_in_turn(now, own, self._replicas_to_start(now, free))
+        self._report_locks(now)
+
+        may_need_more_replicas = bool(free) and not has_leader
+        self.is_waiting = bool(self._unhosted_since) or self._may_need_reopening() or may_need_more_replicas
+
+    def _reopen(self, now: float) -> None:
+        """Retry opening the replica files that failed to open, for example because another process was using them."""
+        if now >= self._reopen_at:
+            self._reopen_at = now + REOPEN_S
+            for name, hosted in self.hosted.items():
+                if name in self._home.replicas and not hosted.lifecycle.has_file:
+                    hosted.lifecycle.start()
+
+    def _may_need_reopening(self) -> bool:
+        has_unopened = not all(hosted.lifecycle.has_file for hosted in self.hosted.values())
+        return has_unopened and any(name in self._home.replicas for name in self.hosted)
+
+    def _is_unhosted(self, name: str) -> bool:
+        return name not in self.hosted and name not in self._foreign and name not in self.placement.hosts
+
+    def _replicas_to_start(self, now: float, free: list[str]) -> list[str]:
+        """Return the replicas to start. ``free`` lists the replicas that no node is running.
+
+        Voters are always started. A non-voter is started if the machine would otherwise have no replica. After
+        ``LEADERLESS_S`` without a leader, all replicas are started.
+        """
+        if now - self._leaderless_since >= LEADERLESS_S:
+            return free
+        voters = [name for name in free if name in self._quorum_monitor.voters_or_members]
+        machine = machine_of(self._own)
+        if voters or any(machine_of(name) == machine for name in (*self.placement.hosts, *self.hosted)):
+            return voters
+        return [name for name in free if machine_of(name) == machine][:1]
+
+    def _resume_in_turn(self, now: float, own: NodeRecord, needed: list[str]) -> None:
+        """Start the replicas that are needed, but give better hosts ``PRECEDENCE_S`` to take each of them first."""
+        self._unhosted_since = {name: self._unhosted_since.get(name, now) for name in needed}
+        for name, since in self._unhosted_since.items():
+            if now - since >= PRECEDENCE_S or not self._better_hosts(own, name):
+                self._resume(name)
+
+    def _resume(self, name: str) -> None:
+        hosted = self.take(name)
+        if hosted is not None:
+            hosted.lifecycle.start()
+            if name != self._own:
+                logger.info("this node takes over the Raft replica %s", name)
+
     def take(self, name: str) -> HostedReplica | None:
         """Acquire a Raft replica's file lock, without opening its file. Returns None if that is not possible."""
         if name in self.hosted:
             return self.hosted[name]
         self._locked_out.pop(name, None)
-        storage = self._settings.storage if name == self._own else self._storage_by_node.get(name)
+        storage = self._settings.storage if name == self._own else self._home.storage_by_node.get(name)
         if storage is None or self.is_leaving or len(self.hosted) >= MAX_VOTERS:
             return None
         try:
@@ -277,7 +387,7 @@ class ReplicaHost:
                 return None
             return self.take(name)
 
-        storage = self._storage_by_node.get(name)
+        storage = self._home.storage_by_node.get(name)
         placement = self.placement
         is_founder_up = name in placement.nodes
         if storage is None or is_founder_up:
@@ -287,58 +397,6 @@ class ReplicaHost:
         # The marker records that this machine has created a group, even if the replica's files are gone.
         was_founded = storage.exists() or storage.read_founder_marker()
         return None if was_founded else self.take(name)
-
-    def _resume(self, name: str) -> None:
-        hosted = self.take(name)
-        if hosted is not None:
-            hosted.lifecycle.start()
-            if name != self._own:
-                logger.info("this node takes over the Raft replica %s", name)
-
-    def reconcile(self, now: float, candidates: Container[str]) -> None:
-        """Start the replicas that this node should run, and release the others.
-
-        Call this when the mesh changes, and about every 250 ms while ``is_waiting`` is true. ``candidates`` names the
-        replicas that are eligible for the Raft group, one per machine.
-        """
-        placement = self.placement
-        self._notify_of_moves(placement)
-        self._retire_superseded(placement)
-        for hosted in list(self.hosted.values()):
-            hosted.lifecycle.reconcile(now)
-
-        own = placement.nodes.get(self._own)
-        if own is None or self._settings.storage is None or self.is_leaving:
-            self.is_waiting = False
-            return
-        if not self._has_met_peers():
-            self.is_waiting = True
-            return
-
-        self._scan_home(placement, own, self._settings.storage)
-        primary = self.primary
-        has_leader = placement.has_leader
-        if not has_leader and primary is not None:
-            _is_leader, has_leader, _term = primary.standing
-        self._leaderless_since = inf if has_leader else min(self._leaderless_since, now)
-        self._release_or_offer(now, own, candidates)
-        self._reopen(now)
-
-        # Start each needed replica that no node is running, but give better hosts time to take it first.
-        free = [name for name in self._stored if self._is_unhosted(name) and self._may_host(own, name)]
-        self._unhosted_since = {
-            name: self._unhosted_since.get(name, now) for name in self._replicas_to_start(now, free)
-        }
-        for name, since in self._unhosted_since.items():
-            if now - since >= PRECEDENCE_S or not self._better_hosts(own, name):
-                self._resume(name)
-        self._report_locks(now)
-
-        # ``names`` lacks the replicas that are locked but not open. ``_reopen`` retries those that have files.
-        has_unopened = len(self.names) < len(self.hosted)
-        is_opening = has_unopened and any(name in self._stored for name in self.hosted)
-        may_need_more_replicas = bool(free) and not has_leader
-        self.is_waiting = bool(self._unhosted_since) or is_opening or may_need_more_replicas
 
     def _report_locks(self, now: float) -> None:
         """Report an incident if another process, such as a suspended one, has locked a replica but does not run it."""
@@ -356,47 +414,12 @@ class ReplicaHost:
                 self._incidents.begin(IncidentKind.STRONG_FAILED, source=name, reason=explain_locked(name, process))
         self._quorum_monitor.lock_holders = locked
 
-    def _scan_home(self, placement: ReplicaPlacement, own: NodeRecord, storage: ReplicaStorage) -> None:
-        """Reread the home directory if a replica has moved, or a local node's membership record has changed."""
-        # A node that never takes over replicas, such as a worker, checks only its own file. A machine may have many
-        # workers, and each would otherwise read the directories of all the others.
-        if not may_take_over(own, self._own) and not self.names:
-            self._stored = [self._own] if storage.exists() else []
-            return
-        local_nodes = [
-            # A node may create a replica and release it between two scans. ``placement.hosts`` then looks unchanged,
-            # but ``record.version`` has increased.
-            (name, record.incarnation, record.version)
-            for name, record in placement.on_machine_of(own).items()
-        ]
-        if (local_nodes, placement.hosts) != self._scanned_for:
-            # If the home directory is unreadable, keep the last scan. The code that writes there reports the error.
-            with suppress(KeystoreError):
-                self._storage_by_node = storage.of_all_nodes()
-                self._stored = [name for name, files in self._storage_by_node.items() if files.exists()]
-                self._scanned_for = local_nodes, placement.hosts
+    # -- which node should run a replica -------------------------------------------------------------------------------
 
     def is_stored(self, name: str) -> bool:
         """Whether this node has found the files of the replica ``name`` on disk, and is allowed to run that replica."""
         own = self.placement.nodes.get(self._own)
-        return own is not None and name in self._stored and self._may_host(own, name)
-
-    def _is_unhosted(self, name: str) -> bool:
-        return name not in self.hosted and name not in self._foreign and name not in self.placement.hosts
-
-    def _replicas_to_start(self, now: float, free: list[str]) -> list[str]:
-        """Return the replicas to start. ``free`` lists the replicas that no node is running.
-
-        Voters are always started. A non-voter is started if the machine would otherwise have no replica. After
-        ``LEADERLESS_S`` without a leader, all replicas are started.
-        """
-        if now - self._leaderless_since >= LEADERLESS_S:
-            return free
-        voters = [name for name in free if name in self._quorum_monitor.voters_or_members]
-        machine = machine_of(self._own)
-        if voters or any(machine_of(name) == machine for name in (*self.placement.hosts, *self.hosted)):
-            return voters
-        return [name for name in free if machine_of(name) == machine][:1]
+        return own is not None and name in self._home.replicas and self._may_host(own, name)
 
     def _may_host(self, record: NodeRecord, name: str) -> bool:
         if record.node_id == name:
@@ -413,7 +436,7 @@ class ReplicaHost:
     def _other_hosts(self, name: str) -> list[NodeRecord]:
         """Return the other live nodes that can access the files of the replica ``name``, and are allowed to run it."""
         nodes = self.placement.nodes
-        others = [nodes[node_id] for node_id in self._storage_by_node if node_id in nodes and node_id != self._own]
+        others = [nodes[node_id] for node_id in self._home.storage_by_node if node_id in nodes and node_id != self._own]
         return [record for record in others if self._may_host(record, name)]
 
     def _better_hosts(self, own: NodeRecord, name: str) -> list[str]:
@@ -422,13 +445,20 @@ class ReplicaHost:
         rank = placement.rank(own, name)
         return [record.node_id for record in self._other_hosts(name) if placement.rank(record, name) < rank]
 
-    def _reopen(self, now: float) -> None:
-        """Retry opening the replica files that failed to open, for example because another process was using them."""
-        if now >= self._reopen_at:
-            self._reopen_at = now + REOPEN_S
-            for name, hosted in self.hosted.items():
-                if name in self._stored and not hosted.lifecycle.has_file:
-                    hosted.lifecycle.start()
+    def has_replacement_host(self, name: str) -> bool:
+        """Whether another node could take over the replica ``name``.
+
+        Nodes with a worse ``voter_preference`` than this node do not count, because they tend to exit sooner.
+        """
+        own = self.placement.nodes.get(self._own)
+        return own is not None and any(
+            host.voter_preference <= own.voter_preference for host in self._other_hosts(name)
+        )
+
+    @property
+    def has_siblings(self) -> bool:
+        """Whether another live node uses the same zmesh home directory as this node."""
+        return any(node_id != self._own and node_id in self.placement.nodes for node_id in self._home.storage_by_node)
 
     # -- releasing replicas --------------------------------------------------------------------------------------------
 
@@ -437,27 +467,28 @@ class ReplicaHost:
             if hosted.name in self._releasing:
                 continue
             is_needed = hosted.name in candidates or hosted.name in self._quorum_monitor.voters_or_members
-            if self._must_release(hosted, own, is_needed=is_needed):
+            is_taken_over = hosted.name != self._own
+            if is_taken_over and hosted.lifecycle.is_vacant:
+                # The replica has no files. The node that owns it needs the lock to create new ones.
+                self._begin_release(hosted)
+            elif is_taken_over and self._is_of_another_group(hosted):
+                self._foreign[hosted.name] = None
+                self._begin_release(hosted)
+            elif is_taken_over and self._is_surplus_or_forbidden(hosted.name, own, is_needed=is_needed):
                 self._begin_release(hosted)
             elif is_needed and hosted.lifecycle.has_file:
                 for host in self._better_hosts(own, hosted.name):
                     self._offer(now, hosted, host)
 
-    def _must_release(self, hosted: HostedReplica, own: NodeRecord, *, is_needed: bool) -> bool:
-        """Whether this node must stop running a replica that it has taken over from another node.
+    def _is_of_another_group(self, hosted: HostedReplica) -> bool:
+        """Whether a replica belongs to a different Raft group than the first replica that this node runs.
 
-        A replica of another Raft group is also added to ``_foreign``.
+        That can happen after a backup has been restored.
         """
-        name = hosted.name
-        if name == self._own:
-            return False
-        if hosted.lifecycle.is_vacant:
-            # The replica has no files. Release the lock, so that the node that owns the replica can create new files.
-            return True
-        if self._is_of_another_group(hosted):
-            self._foreign[name] = None
-            return True
+        groups = [other.lifecycle.group_id for other in self.hosted.values() if other.lifecycle.replica is not None]
+        return hosted.lifecycle.replica is not None and hosted.lifecycle.group_id != groups[0]
 
+    def _is_surplus_or_forbidden(self, name: str, own: NodeRecord, *, is_needed: bool) -> bool:
         # Without a leader, the list of voters may be outdated, so no replica counts as surplus.
         has_leader = self._leaderless_since == inf
         is_surplus = has_leader and not is_needed and name in self.placement.hosts
@@ -508,14 +539,6 @@ class ReplicaHost:
             for hosted in list(self.hosted.values()):
                 hosted.lifecycle.retire_if_superseded(record.strong_group)
 
-    def _is_of_another_group(self, hosted: HostedReplica) -> bool:
-        """Whether a replica belongs to a different Raft group than the first replica that this node runs.
-
-        That can happen after a backup has been restored.
-        """
-        groups = [other.lifecycle.group_id for other in self.hosted.values() if other.lifecycle.replica is not None]
-        return hosted.lifecycle.replica is not None and hosted.lifecycle.group_id != groups[0]
-
     async def _release(self, hosted: HostedReplica) -> None:
         try:
             await self._stop_replica(hosted)
@@ -540,21 +563,6 @@ class ReplicaHost:
         if replica is not None and (not self.is_leaving or self._other_hosts(hosted.name)):
             # Stop serving clients, so that they reopen their watches on the node that runs the replica next.
             hosted.server.stop()
-
-    def has_replacement_host(self, name: str) -> bool:
-        """Whether another node could take over the replica ``name``.
-
-        Nodes with a worse ``voter_preference`` than this node do not count, because they tend to exit sooner.
-        """
-        own = self.placement.nodes.get(self._own)
-        return own is not None and any(
-            host.voter_preference <= own.voter_preference for host in self._other_hosts(name)
-        )
-
-    @property
-    def has_siblings(self) -> bool:
-        """Whether another live node uses the same zmesh home directory as this node."""
-        return any(node_id != self._own and node_id in self.placement.nodes for node_id in self._storage_by_node)
 
     async def leave(self) -> None:
         """Stop all replicas. If another node can take a replica over, also release that replica's file lock."""

@@ -75,10 +75,9 @@ class HeldLeases:
         """Start without leases. ``renew`` and ``revoke`` are the methods of ``StrongStore``."""
         self._clock = clock
         self.renew_all = renew
-        self._revoke = revoke
         self._incidents = incidents
         self._tasks = Tasks(incidents)
-        self._is_closed = False
+        self._revoker = _LeaseRevoker(revoke, self._tasks)
 
         # Every lease is in ``_held``, by its id. It is also polled, or deferred in a heap of (renewal time, lease id).
         self._held: dict[int, _Holding] = {}
@@ -86,10 +85,6 @@ class HeldLeases:
         self._deferred: list[tuple[float, int]] = []
         # Each named lease maps to its ``name`` and its ``why_denied`` callback.
         self._names: dict[int, tuple[str, Callable[[], str]]] = {}
-
-        # This ordered set has the leases that the task ``_revoking`` has yet to revoke.
-        self._to_revoke: dict[int, None] = {}
-        self._revoking: asyncio.Task[None] | None = None
 
         self._renewing: asyncio.Task[None] | None = None
         # This event wakes the task above when a lease is added or relied on, or a renewal has finished.
@@ -145,25 +140,11 @@ class HeldLeases:
         again.
         """
         self.stop_renewing(lease)
-        self._to_revoke[lease] = None
-        if not self._is_closed and (self._revoking is None or self._revoking.done()):
-            self._revoking = self._tasks.supervise("lease revocation", self._revoke_pending)
+        self._revoker.add(lease)
 
     def is_ending(self, lease: int) -> bool:
         """Whether this node is still trying to revoke a lease."""
-        return lease in self._to_revoke
-
-    async def _revoke_pending(self) -> None:
-        while self._to_revoke:
-            lease = next(iter(self._to_revoke))
-            try:
-                await self._revoke(lease, TIMEOUT_S)
-            except MinorityPartition:
-                await asyncio.sleep(REVOKE_RETRY_S)
-                continue
-            except NetworkError as error:
-                logger.debug("could not revoke a lease, so it will expire on its own: %s", error)
-            del self._to_revoke[lease]
+        return lease in self._revoker.pending
 
     # -- renewing ------------------------------------------------------------------------------------------------------
 
@@ -198,29 +179,37 @@ class HeldLeases:
             if len(self._held) == 0:
                 return
 
-            # Keep polling if a loss must be noticed promptly: a lease is named, or is trusted for less than its ttl.
-            leases = self._polled.values()
-            if self._names or any(lease.validity_s != lease.ttl_s for lease in leases):
+            if self._names or self._is_any_trusted_briefly():
+                # A loss must be noticed promptly, so the next tick follows at once.
                 continue
 
-            # Otherwise, sleep until the next deadline. A new lease or a renewal's answer ends the sleep early.
-            if due and renewal is not None and not renewal.done():
-                wake_times = self._wake_times_during_renewal(sent_at)
-            else:
-                wake_times = [lease.renew_at for lease in leases]
-            if self._deferred:
-                first_deferred_at, _ = self._deferred[0]
-                wake_times.append(first_deferred_at)
+            awaits_answer = bool(due) and renewal is not None and not renewal.done()
+            wake_at = self._next_deadline(sent_at, awaits_answer=awaits_answer)
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(wake_times) - self._clock()):
+                async with asyncio.timeout(wake_at - self._clock()):
                     await self._has_changed.wait()
 
-    def _wake_times_during_renewal(self, sent_at: float) -> list[float]:
-        """Return when to act if a renewal stays unanswered: at each expiry, and when the renewal becomes overdue."""
+    def _next_deadline(self, sent_at: float, *, awaits_answer: bool) -> float:
+        """Return when a tick next has work, if nothing changes. The last renewal was sent at ``sent_at``."""
         leases = self._polled.values()
-        shortest_ttl_s = min((lease.ttl_s for lease in leases), default=0.0)
-        expiries = [lease.valid_until for lease in leases if not lease.is_queued]
-        return [*expiries, sent_at + shortest_ttl_s / OVERLAPPING_RENEWALS]
+        if awaits_answer:
+            shortest_ttl_s = min((lease.ttl_s for lease in leases), default=0.0)
+            overdue_at = sent_at + shortest_ttl_s / OVERLAPPING_RENEWALS
+            expiries = [lease.valid_until for lease in leases if not lease.is_queued]
+            deadlines = [*expiries, overdue_at]
+        else:
+            deadlines = [lease.renew_at for lease in leases]
+        if self._deferred:
+            first_deferred_at, _ = self._deferred[0]
+            deadlines.append(first_deferred_at)
+        return min(deadlines)
+
+    def _is_any_trusted_briefly(self) -> bool:
+        """Whether ``rely_on`` has made a polled lease's validity shorter than its ttl."""
+        for lease in self._polled.values():  # noqa: SIM110  # A generator would cost a call per lease and tick.
+            if lease.validity_s != lease.ttl_s:
+                return True
+        return False
 
     def _update_polled(self, answer_expected_at: float) -> None:
         """Move leases between ``_polled`` and ``_deferred``.
@@ -268,6 +257,7 @@ class HeldLeases:
         if asked_at >= self._measured_at:
             self._measured_at = self._clock()
             self._durations_s.append(self._measured_at - asked_at)
+            # For example, the durations 1, 1, 1, 1, 9 give 1; 1, 1, 1, 9, 9 give 9; and 1, 9, 9, 1, 1 give 1 again.
             *_, second_slowest_s, _ = sorted(self._durations_s)
             *_, previous_s, latest_s = self._durations_s
             self.renewal_s = min(second_slowest_s, max(previous_s, latest_s))
@@ -317,7 +307,36 @@ class HeldLeases:
 
     async def close(self) -> None:
         """Stop renewing, and call ``lost`` for all leases."""
-        self._is_closed = True
+        self._revoker.is_closed = True
         self._names.clear()
         self._drop(list(self._held), "it is shutting down")
         await self._tasks.close()
+
+
+class _LeaseRevoker:
+    """Revokes leases one at a time, and retries while the store is unavailable. Its task runs while any is pending."""
+
+    def __init__(self, revoke: Revoke, tasks: Tasks) -> None:
+        # This ordered set has the lease that is being revoked, and those behind it.
+        self.pending: dict[int, None] = {}
+        self.is_closed = False
+        self._revoke = revoke
+        self._tasks = tasks
+        self._revoking: asyncio.Task[None] | None = None
+
+    def add(self, lease: int) -> None:
+        self.pending[lease] = None
+        if not self.is_closed and (self._revoking is None or self._revoking.done()):
+            self._revoking = self._tasks.supervise("lease revocation", self._revoke_pending)
+
+    async def _revoke_pending(self) -> None:
+        while self.pending:
+            lease = next(iter(self.pending))
+            try:
+                await self._revoke(lease, TIMEOUT_S)
+            except MinorityPartition:
+                await asyncio.sleep(REVOKE_RETRY_S)
+                continue
+            except NetworkError as error:
+                logger.debug("could not revoke a lease, so it will expire on its own: %s", error)
+            del self.pending[lease]

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -77,6 +77,8 @@ from zmesh.state.strong.voters import (
     VoterRecords,
     refusal_of,
 )
+
+T = TypeVar("T")
 
 # The store keeps a node's session for this long after its last renewal.
 SESSION_S: Final = 30.0
@@ -190,6 +192,11 @@ class StrongClient(StrongStore):
             timeout_s = max(timeout_s, self._least_wait_s)
         return self._requests.deadline(timeout_s + self._quorum_monitor.relay_setup_s(), STARTUP_S)
 
+    async def close(self, error: NetworkError) -> None:
+        self._requests.close(error)
+        self._watches.close(error)
+        await self.held_leases.close()
+
     # -- transactions and reads ----------------------------------------------------------------------------------------
 
     async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
@@ -236,7 +243,12 @@ class StrongClient(StrongStore):
             return await self._execute_in_session(command, deadline)
 
     async def _execute_in_session(self, command: Txn | GrantLease | RevokeLease, deadline: RequestDeadline) -> Result:
-        """Number a command in this node's session, send it, and return its result. Opens a session if needed."""
+        """Number a command in this node's session, send it, and return its result. Opens a session if needed.
+
+        ``GroupRequests`` resends a command under the same number, which is always safe. This loop retries it under a
+        new number, which is safe only if the store has refused its only copy. For example, a first copy is applied but
+        its answer is lost, the session expires, and a second copy is refused. A new number would then apply it twice.
+        """
         if self._free_slots and not self._queued_calls:
             self._free_slots -= 1
         else:
@@ -268,8 +280,6 @@ class StrongClient(StrongStore):
                     await asyncio.sleep(SESSION_RETRY_S)
                     continue
                 session.end()
-                # A command that was sent only once has had no effect, and is retried in a new session. If it was sent
-                # more often, an earlier copy may have been applied.
                 if request.times_sent > 1:
                     raise MinorityPartition(
                         "this node was disconnected for too long: the write may or may not have taken effect"
@@ -278,6 +288,11 @@ class StrongClient(StrongStore):
             self._release_slot()
 
     async def _wait_for_slot(self, deadline: RequestDeadline) -> None:
+        """Take a slot, in the order of the calls.
+
+        A slot can be free although calls are queued. Say that A waits, and two commands finish: one slot goes to A, and
+        the other is free. If B took that before A's task has resumed, B's command would be numbered ahead of A's.
+        """
         loop = asyncio.get_running_loop()
         granted: asyncio.Future[None] = loop.create_future()
         self._slot_waiters.append(granted)
@@ -315,7 +330,10 @@ class StrongClient(StrongStore):
             raise self._requests.timeout_error(is_sent=self._exists()) from None
 
     async def _fetch_deferred(self, kind: Submit, request: GroupRequest, deadline: RequestDeadline) -> bytes:
-        """Repeat a request whose result was deferred, as soon as there is room for the result."""
+        """Repeat a request whose result was deferred, as soon as there is room for the result.
+
+        The repetition is added to ``request.times_sent``, because it is a further copy of the same command.
+        """
         deferred = request.future.result()
         size_digits = deferred.removeprefix(DEFERRED)
         if not size_digits.isdigit():
@@ -405,184 +423,6 @@ class StrongClient(StrongStore):
             await self._fail_for_absence()
         await self.execute(RevokeLease(lease), timeout_s)
 
-    # -- for operators -------------------------------------------------------------------------------------------------
-
-    async def status(self, timeout_s: float) -> StrongStatus:
-        """The state of the group as its leader reports it or, without a leader, the member with the latest term."""
-        self._requests.check_open()
-        if not await self._find_store(timeout_s):
-            return StrongStatus()
-        found: list[StrongStatus] = []
-
-        async def poll() -> bool:
-            answers = await asyncio.gather(*map(self._status_of, self._requests.members()))
-            found[:] = [answer for answer in answers if answer is not None]
-            return any(status.role == "leader" for status in found)
-
-        await _poll_until(poll, min(timeout_s, max(ELECTION_S, self._least_wait_s)))
-        if not found:
-            silent = ", ".join(self._quorum_monitor.members_up())
-            raise MinorityPartition(self.absence or f"no member of the Raft store responded in time: check {silent}")
-        return max(found, key=lambda status: (status.role == "leader", status.term, status.commit_index))
-
-    async def _find_store(self, timeout_s: float) -> bool:
-        """Whether there is a store. Raises ``MinorityPartition`` if there is one, and no member is up.
-
-        It does not call ``GroupRequests.members``, which would create the store.
-        """
-        quorum_monitor = self._quorum_monitor
-        # If this node has heard of no member, the oldest nodes may remember a store that is down.
-        if not self._exists() and not quorum_monitor.voters_or_members:
-            await asyncio.gather(*map(self._status_of, quorum_monitor.nodes_to_ask_about_store()))
-
-        async def is_decided() -> bool:
-            """Whether the store is running, was never created, or is known to be down."""
-            if self._exists() or not quorum_monitor.voters_or_members:
-                return True
-            # ``missing`` lists the voters that a majority lacks. With ``()``, it uses those that this node knows.
-            return bool(self.absence or quorum_monitor.missing(voters=()))
-
-        await _poll_until(is_decided, timeout_s)
-        if not self._exists() and quorum_monitor.voters_or_members:
-            raise MinorityPartition(self.absence or quorum_monitor.explain())
-        return self._exists()
-
-    async def report(self, timeout_s: float) -> StrongStatus:
-        """Check that the store works, and return its ``status`` with the operator's choices of voters."""
-        status = await self.status(timeout_s)
-        if not status.voters:
-            return status
-        if not status.leader:
-            # Tell the monitor who the voters are, so that it can name those that are down.
-            self._quorum_monitor.record_reported_voters(status.node_id, [voter.node_id for voter in status.voters])
-            return replace(status, absence=self._quorum_monitor.explain())
-        # This read also proves that the store works. A leader that was cut off may not have noticed that yet.
-        try:
-            items, _ = await self.items(VOTERS_PREFIX, timeout_s)
-        except MinorityPartition as error:
-            return replace(status, absence=self.absence or str(error))
-        choices = VoterRecords.of(items).choices
-        added = tuple(name for name, vote in choices.items() if vote)
-        removed = tuple(name for name, vote in choices.items() if not vote)
-        # The keys that record the voters are internal, and are left out of the count.
-        return replace(status, keys=max(0, status.keys - len(items)), added=added, removed=removed)
-
-    async def set_voter(self, name: str, vote: bool | None, timeout_s: float) -> StrongStatus:
-        """Store an operator's choice for a node, and wait until the leader has applied it. None deletes the choice."""
-        status = await self._status_of_existing_store(timeout_s)
-        key = f"{CHOICE_PREFIX}{name}"
-        choice: Delete | Put = Delete(key)
-        if vote is not None:
-            choice = Put(key, ADDED if vote else REMOVED)
-        self._check(Txn((), (choice,)))
-        items, _ = await self.items(VOTERS_PREFIX, timeout_s)
-        voter_records = VoterRecords.of(items)
-        self._validate_choice(name, vote, status, voter_records)
-        await self.transact(Txn((), (choice,)), timeout_s)
-        new_plan = voter_records._replace(choices={**voter_records.choices, name: bool(vote)})
-
-        async def is_done() -> bool:
-            current = await self.status(timeout_s)
-            voters = [voter.node_id for voter in current.voters]
-            if current.role != "leader":
-                return False
-            if vote:
-                return name in voters
-            return not any(map(new_plan.is_removed, voters))
-
-        if vote is not None and not await _poll_until(is_done, timeout_s):
-            raise NetworkError(
-                f"the voter setting for {name} is stored, but the voters did not change within {timeout_s:g} s: a "
-                "node is still catching up, or the leader runs an older version of zmesh; see 'zmesh raft status'"
-            )
-        return await self.report(timeout_s)
-
-    def _validate_choice(self, name: str, vote: bool | None, status: StrongStatus, voter_records: VoterRecords) -> None:
-        """Raise ``UsageError`` if an operator's choice names an unknown node, or is not safe."""
-        nodes = self._candidates()
-        names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
-        names += [*voter_records.past_voters, *voter_records.choices]
-        machines = [known.partition("/")[0] for known in names]
-        is_known = name in names or name in machines
-        if not vote and not is_known:
-            raise UsageError(
-                f"there is no node {name!r} that can hold a replica of the Raft "
-                f"store{nearest(name, dict.fromkeys(names))}"
-            )
-        if refusal := refusal_of(name, vote, nodes, voter_records):
-            raise UsageError(f"the voters were not changed: {refusal}")
-
-    async def snapshot(self, timeout_s: float) -> StrongStatus:
-        """Make all members write a snapshot of everything committed until now, and truncate their logs."""
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + timeout_s
-        before = await self._status_of_existing_store(timeout_s)
-        names = [member.node_id for member in (*before.voters, *before.learners)]
-        pending = dict.fromkeys(names)
-
-        async def poll() -> bool:
-            answers = await asyncio.gather(*(self._status_of(self._host_of(name)) for name in pending))
-            for name, status in zip(list(pending), answers, strict=True):
-                if status is not None and status.snapshot_index >= before.commit_index:
-                    del pending[name]
-            hosts = map(self._host_of, pending)
-            questions = [self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.SNAPSHOT)) for host in hosts]
-            # A member that is already writing a snapshot continues it.
-            await asyncio.gather(*questions)
-            return not pending
-
-        if not await _poll_until(poll, deadline - clock()):
-            raise NetworkError(
-                f"{', '.join(pending)} did not take a snapshot within {timeout_s:g} s; the other members did"
-            )
-        return await self.report(timeout_s)
-
-    async def transfer(self, to: str, timeout_s: float) -> StrongStatus:
-        """Make this voter the leader, or for "" the one that has most of the log."""
-        before = await self._status_of_existing_store(timeout_s)
-        successor = to or _best_successor(before)
-        if successor not in [member.node_id for member in before.voters]:
-            names = ", ".join(member.node_id for member in before.voters)
-            raise UsageError(f"{successor!r} is not a Raft voter, so it cannot become the leader (voters: {names})")
-        if not before.leader:
-            raise MinorityPartition(self._quorum_monitor.explain())
-        current = before
-
-        async def has_taken_over() -> bool:
-            nonlocal current
-            current = await self.status(timeout_s)
-            return current.leader == successor
-
-        if successor != before.leader:
-            host = self._host_of(before.leader)
-            await self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.TRANSFER, successor))
-        if not await _poll_until(has_taken_over, min(timeout_s, max(ELECTION_S, self._least_wait_s))):
-            raise NetworkError(
-                f"{successor} did not become the leader (leader: {current.leader or 'none'}): check {successor}, and "
-                "try again"
-            )
-        return await self.report(timeout_s)
-
-    async def _status_of_existing_store(self, timeout_s: float) -> StrongStatus:
-        status = await self.status(timeout_s)
-        if not status.voters:
-            raise UsageError(
-                "this mesh has no Raft store yet: it is created when a job, strong key, lock or election is first used"
-            )
-        return status
-
-    async def _status_of(self, node_id: str) -> StrongStatus | None:
-        description = await self._ask(node_id, DescribeGroup)
-        return None if description is None else _status(node_id, description)
-
-    async def _ask(self, node_id: str, make: Callable[[int], MemberRequest]) -> GroupDescription | None:
-        """Send a node ``make(ticket)``, where the ticket is a new request id. Returns None without an answer."""
-        try:
-            answer = await self._requests.ask(make, max(self._requests.attempt_s, self._least_wait_s), node_id)
-        except MinorityPartition:
-            return None
-        return answer if isinstance(answer, GroupDescription) else None
-
     # -- watches -------------------------------------------------------------------------------------------------------
 
     def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
@@ -621,10 +461,184 @@ class StrongClient(StrongStore):
         """Like ``watch``, but once it has begun, it pauses while the policy forbids it."""
         return self._watches.watch(watched, since, may_pause=True)
 
-    async def close(self, error: NetworkError) -> None:
-        self._requests.close(error)
-        self._watches.close(error)
-        await self.held_leases.close()
+    # -- for operators -------------------------------------------------------------------------------------------------
+
+    async def status(self, timeout_s: float) -> StrongStatus:
+        """The state of the group as its leader reports it or, without a leader, the member with the latest term."""
+        self._requests.check_open()
+        if not await self._find_store(timeout_s):
+            return StrongStatus()
+        found = await _poll(
+            self._statuses_of_members,
+            until=lambda statuses: any(status.role == "leader" for status in statuses),
+            timeout_s=min(timeout_s, max(ELECTION_S, self._least_wait_s)),
+        )
+        if not found:
+            silent = ", ".join(self._quorum_monitor.members_up())
+            raise MinorityPartition(self.absence or f"no member of the Raft store responded in time: check {silent}")
+        return max(found, key=lambda status: (status.role == "leader", status.term, status.commit_index))
+
+    async def _statuses_of_members(self) -> list[StrongStatus]:
+        answers = await asyncio.gather(*map(self._status_of, self._requests.members()))
+        return [answer for answer in answers if answer is not None]
+
+    async def _find_store(self, timeout_s: float) -> bool:
+        """Whether there is a store. Raises ``MinorityPartition`` if there is one, and no member is up.
+
+        It does not call ``GroupRequests.members``, which would create the store.
+        """
+        quorum_monitor = self._quorum_monitor
+        # If this node has heard of no member, the oldest nodes may remember a store that is down.
+        if not self._exists() and not quorum_monitor.voters_or_members:
+            await asyncio.gather(*map(self._status_of, quorum_monitor.nodes_to_ask_about_store()))
+
+        async def is_decided() -> bool:
+            """Whether the store is running, was never created, or is known to be down."""
+            if self._exists() or not quorum_monitor.voters_or_members:
+                return True
+            return bool(self.absence or quorum_monitor.missing())
+
+        await _poll(is_decided, timeout_s=timeout_s)
+        if not self._exists() and quorum_monitor.voters_or_members:
+            raise MinorityPartition(self.absence or quorum_monitor.explain())
+        return self._exists()
+
+    async def report(self, timeout_s: float) -> StrongStatus:
+        """Check that the store works, and return its ``status`` with the operator's choices of voters."""
+        status = await self.status(timeout_s)
+        if not status.voters:
+            return status
+        if not status.leader:
+            # Tell the monitor who the voters are, so that it can name those that are down.
+            self._quorum_monitor.record_reported_voters(status.node_id, [voter.node_id for voter in status.voters])
+            return replace(status, absence=self._quorum_monitor.explain())
+        # This read also proves that the store works. A leader that was cut off may not have noticed that yet.
+        try:
+            items, _ = await self.items(VOTERS_PREFIX, timeout_s)
+        except MinorityPartition as error:
+            return replace(status, absence=self.absence or str(error))
+        choices = VoterRecords.of(items).choices
+        added = tuple(name for name, vote in choices.items() if vote)
+        removed = tuple(name for name, vote in choices.items() if not vote)
+        # The keys that record the voters are internal, and are left out of the count.
+        return replace(status, keys=max(0, status.keys - len(items)), added=added, removed=removed)
+
+    async def set_voter(self, name: str, vote: bool | None, timeout_s: float) -> StrongStatus:
+        """Store an operator's choice for a node, and wait until the leader has applied it. None deletes the choice."""
+        status = await self._status_of_existing_store(timeout_s)
+        key = f"{CHOICE_PREFIX}{name}"
+        choice: Delete | Put = Delete(key)
+        if vote is not None:
+            choice = Put(key, ADDED if vote else REMOVED)
+        self._check(Txn((), (choice,)))
+        items, _ = await self.items(VOTERS_PREFIX, timeout_s)
+        voter_records = VoterRecords.of(items)
+        self._validate_choice(name, vote, status, voter_records)
+        await self.transact(Txn((), (choice,)), timeout_s)
+        if vote is None:
+            return await self.report(timeout_s)
+        new_plan = voter_records._replace(choices={**voter_records.choices, name: vote})
+
+        async def is_done() -> bool:
+            current = await self.status(timeout_s)
+            voters = [voter.node_id for voter in current.voters]
+            if current.role != "leader":
+                return False
+            if vote:
+                return name in voters
+            return not any(map(new_plan.is_removed, voters))
+
+        if not await _poll(is_done, timeout_s=timeout_s):
+            raise NetworkError(
+                f"the voter setting for {name} is stored, but the voters did not change within {timeout_s:g} s: a "
+                "node is still catching up, or the leader runs an older version of zmesh; see 'zmesh raft status'"
+            )
+        return await self.report(timeout_s)
+
+    def _validate_choice(self, name: str, vote: bool | None, status: StrongStatus, voter_records: VoterRecords) -> None:
+        """Raise ``UsageError`` if an operator's choice names an unknown node, or is not safe."""
+        nodes = self._candidates()
+        names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
+        names += [*voter_records.past_voters, *voter_records.choices]
+        machines = [known.partition("/")[0] for known in names]
+        is_known = name in names or name in machines
+        if not vote and not is_known:
+            raise UsageError(
+                f"there is no node {name!r} that can hold a replica of the Raft "
+                f"store{nearest(name, dict.fromkeys(names))}"
+            )
+        if refusal := refusal_of(name, vote, nodes, voter_records):
+            raise UsageError(f"the voters were not changed: {refusal}")
+
+    async def snapshot(self, timeout_s: float) -> StrongStatus:
+        """Make all members write a snapshot of everything committed until now, and truncate their logs."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout_s
+        before = await self._status_of_existing_store(timeout_s)
+        names = [member.node_id for member in (*before.voters, *before.learners)]
+        pending = dict.fromkeys(names)
+
+        async def request_snapshots() -> bool:
+            """Ask the members that still lack the snapshot. Returns whether all have it."""
+            answers = await asyncio.gather(*(self._status_of(self._host_of(name)) for name in pending))
+            for name, status in zip(list(pending), answers, strict=True):
+                if status is not None and status.snapshot_index >= before.commit_index:
+                    del pending[name]
+            hosts = map(self._host_of, pending)
+            questions = [self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.SNAPSHOT)) for host in hosts]
+            # A member that is already writing a snapshot continues it.
+            await asyncio.gather(*questions)
+            return not pending
+
+        if not await _poll(request_snapshots, timeout_s=deadline - clock()):
+            raise NetworkError(
+                f"{', '.join(pending)} did not take a snapshot within {timeout_s:g} s; the other members did"
+            )
+        return await self.report(timeout_s)
+
+    async def transfer(self, to: str, timeout_s: float) -> StrongStatus:
+        """Make this voter the leader, or for "" the one that has most of the log."""
+        before = await self._status_of_existing_store(timeout_s)
+        successor = to or _best_successor(before)
+        if successor not in [member.node_id for member in before.voters]:
+            names = ", ".join(member.node_id for member in before.voters)
+            raise UsageError(f"{successor!r} is not a Raft voter, so it cannot become the leader (voters: {names})")
+        if not before.leader:
+            raise MinorityPartition(self._quorum_monitor.explain())
+        if successor != before.leader:
+            host = self._host_of(before.leader)
+            await self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.TRANSFER, successor))
+        current = await _poll(
+            partial(self.status, timeout_s),
+            until=lambda status: status.leader == successor,
+            timeout_s=min(timeout_s, max(ELECTION_S, self._least_wait_s)),
+        )
+        if current.leader != successor:
+            raise NetworkError(
+                f"{successor} did not become the leader (leader: {current.leader or 'none'}): check {successor}, and "
+                "try again"
+            )
+        return await self.report(timeout_s)
+
+    async def _status_of_existing_store(self, timeout_s: float) -> StrongStatus:
+        status = await self.status(timeout_s)
+        if not status.voters:
+            raise UsageError(
+                "this mesh has no Raft store yet: it is created when a job, strong key, lock or election is first used"
+            )
+        return status
+
+    async def _status_of(self, node_id: str) -> StrongStatus | None:
+        description = await self._ask(node_id, DescribeGroup)
+        return None if description is None else _status(node_id, description)
+
+    async def _ask(self, node_id: str, make: Callable[[int], MemberRequest]) -> GroupDescription | None:
+        """Send a node ``make(ticket)``, where the ticket is a new request id. Returns None without an answer."""
+        try:
+            answer = await self._requests.ask(make, max(self._requests.attempt_s, self._least_wait_s), node_id)
+        except MinorityPartition:
+            return None
+        return answer if isinstance(answer, GroupDescription) else None
 
 
 class _Session:
@@ -698,11 +712,12 @@ def _best_successor(status: StrongStatus) -> str:
     return max(others, key=lambda member: (member.match_index, -member.silent_s)).node_id
 
 
-async def _poll_until(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:
-    """Wait for a condition. Returns whether it became true in time."""
-    deadline = asyncio.get_running_loop().time() + timeout_s
-    while not await condition():
-        if asyncio.get_running_loop().time() >= deadline:
-            return False
+async def _poll(fetch: Callable[[], Awaitable[T]], *, timeout_s: float, until: Callable[[T], bool] = bool) -> T:
+    """Repeat ``fetch`` until its result is accepted or the time is up. Returns the last result in either case."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + timeout_s
+    while True:
+        result = await fetch()
+        if until(result) or clock() >= deadline:
+            return result
         await asyncio.sleep(STATUS_RETRY_S)
-    return True

@@ -43,29 +43,47 @@ class _Watch:
 
     def __init__(self, number: int, watched: Read, since: int, prefers_leader: bool) -> None:
         self.number = number
-        self.prefers_leader = prefers_leader
-        # This leader was asked, and is not preferred again until some member has accepted the watch.
-        self.tried_leader = ""
         self.watched = watched
-        # These members sent changes while another member was serving the watch, so the changes were dropped. The watch
-        # needs a new number before it can return to one of them.
-        self.stale_senders: tuple[str, ...] = ()
-        # Once a member has lacked the wanted changes, this lists that member and all that were asked since.
-        self.asked_for_history: set[str] = set()
         # This is the first revision that has not arrived.
         self.next_revision = since
-        # This member serves the watch. It is "" while the watch is paused, or waits for a retry.
-        self.node_id = ""
+
+        # The reader takes from this queue. The two counters measure what is in it.
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
         self.unread_changes = 0
         self.unread_bytes = 0
+
         # If this is true, the watch pauses instead of failing while the policy forbids it.
         self.may_pause = False
         self.is_paused = False
-        # This is true until the watch is first sent to a member.
-        self.is_new = True
+
+        # This member serves the watch. It is "" while the watch is paused, or waits for a retry.
+        self.node_id = ""
         # The next member has this long to confirm the watch.
         self.confirm_timeout_s = CONFIRMATION_TIMEOUT.first_s
+        # These members sent changes under the present number while they were not serving the watch.
+        self.stale_senders: tuple[str, ...] = ()
+
+        # The remaining fields guide ``assign_member``.
+        self.prefers_leader = prefers_leader
+        # This leader was asked, and is not preferred again until some member has accepted the watch.
+        self.tried_leader = ""
+        # Once a member has lacked the wanted changes, this lists that member and all that were asked since.
+        self.asked_for_history: set[str] = set()
+        self._was_assigned = False
+
+    def assign_member(self, members: Sequence[str], *, leader: str, own: str, round_robin: int) -> None:
+        """Set ``node_id`` to the member that should serve the watch next, and remember that it was tried."""
+        candidates = [name for name in members if name not in self.asked_for_history] or members
+        if self.prefers_leader and leader in candidates and leader != self.tried_leader:
+            self.node_id = leader
+            self.tried_leader = leader
+        elif not self._was_assigned and own in candidates:
+            self.node_id = own
+        else:
+            self.node_id = candidates[round_robin % len(candidates)]
+        self._was_assigned = True
+        if self.asked_for_history:
+            self.asked_for_history.add(self.node_id)
 
 
 class WatchClient:
@@ -147,23 +165,11 @@ class WatchClient:
             if self._watches.pop(watch.number, None) is not None and watch.node_id:
                 self._send(watch.node_id, CancelWatch(watch.number))
 
-    async def _until_allowed(self, watch: _Watch) -> None:
-        """Wait until the policy allows the watch. Raises ``Refused`` instead if the watch may not pause.
-
-        This node checks for itself, because it may get a new policy before the member does.
-        """
-        while self._close_error is None:
-            try:
-                return self._check(Txn((), (watch.watched,)))
-            except Refused:
-                if not watch.may_pause:
-                    raise
-            self._rights_changed.clear()
-            await self._rights_changed.wait()
-        raise type(self._close_error)(*self._close_error.args)
-
     def _send_to_member(self, number: int, lost: str = "") -> None:
-        """Start a watch at a member other than ``lost``, which may still be listed for some seconds."""
+        """Start a watch at a member other than ``lost``, which may still be listed for some seconds.
+
+        If the policy forbids the watch, it pauses or fails instead. If there is no member, this is retried later.
+        """
         watch = self._watches.get(number)
         if watch is None:
             return
@@ -183,72 +189,18 @@ class WatchClient:
             watch.node_id = ""
             self._loop.call_later(WATCH_RETRY_S, self._send_to_member, number)
             return
-        untried = [name for name in members if name not in watch.asked_for_history]
-        watch.node_id = self._choose_member(watch, untried or members)
-        if watch.asked_for_history:
-            # The watch is searching for a member that still has its changes (see ``_handle_broken_watch``).
-            watch.asked_for_history.add(watch.node_id)
-        watch.is_new = False
+        self._next_index += 1
+        watch.assign_member(members, leader=self._leader, own=self._own, round_robin=self._next_index)
         self._used_members[watch.node_id] = None
 
         is_prefix = isinstance(watch.watched, Range)
         key = watch.watched.prefix if isinstance(watch.watched, Range) else watch.watched.key
         if watch.node_id in watch.stale_senders:
+            # Say that the watch has moved from A to B. A's revision 5 was dropped, and its revision 6 is on its way. If
+            # the watch returned to A under the same number, it would accept 6, and so skip 5.
             self._renumber(watch)
         self._unconfirmed[watch.number] = self._loop.time() + watch.confirm_timeout_s
         self._send(watch.node_id, WatchKeys(watch.number, key, is_prefix, watch.next_revision))
-
-    def _choose_member(self, watch: _Watch, members: Sequence[str]) -> str:
-        self._next_index += 1
-        leader = self._leader
-        if watch.prefers_leader and leader in members and leader != watch.tried_leader:
-            watch.tried_leader = leader
-            return leader
-        if watch.is_new and self._own in members:
-            return self._own
-        return members[self._next_index % len(members)]
-
-    @property
-    def _leader(self) -> str:
-        return self._leaders[-1] if self._leaders else ""
-
-    def update_leaders(self, claimants: Sequence[str]) -> None:
-        """Record which nodes claim to lead, and move the watches that prefer the leader.
-
-        The newest claim wins, because a stalled former leader does not withdraw its claim.
-        """
-        before = self._leader
-        # Keep the remaining claims in their old order, and append the new ones.
-        self._leaders = [name for name in dict.fromkeys([*self._leaders, *claimants]) if name in claimants]
-        leader = self._leader
-        if not leader or leader == before:
-            return
-        for watch in [watch for watch in self._watches.values() if watch.prefers_leader]:
-            watch.tried_leader = ""
-            if watch.node_id and watch.node_id != leader:
-                self._send(watch.node_id, CancelWatch(watch.number))
-                self._renumber(watch)
-                self._send_to_member(watch.number)
-
-    def _renumber(self, watch: _Watch) -> None:
-        """Give a watch a new number before it restarts, so that late messages for its old number are ignored."""
-        del self._watches[watch.number]
-        self._unconfirmed.pop(watch.number, None)
-        watch.number = next(self._numbers)
-        watch.stale_senders = ()
-        self._watches[watch.number] = watch
-
-    def _pause(self, watch: _Watch, refusal: Refused) -> None:
-        watch.is_paused = True
-        watched = watch.watched
-        what = f"keys {watched.prefix}..." if isinstance(watched, Range) else f"key {watched.key}"
-        if self._pauses is not None:
-            self._pauses.begin(watch, f"watch of the strong {what}", str(refusal))
-
-    def _unpause(self, watch: _Watch) -> None:
-        watch.is_paused = False
-        if self._pauses is not None:
-            self._pauses.end(watch)
 
     def receive(self, node_id: str, message: KeyEvents | WatchBroken) -> None:
         """Handle changes, or the end of a watch, from a member."""
@@ -306,17 +258,46 @@ class WatchClient:
             self._send(watch.node_id, CancelWatch(number))
         watch.changes.put_nowait(error)
 
-    def rights_changed(self) -> None:
-        """Continue the paused watches that are allowed again, and end forbidden ones that may not pause."""
+    def close(self, error: NetworkError) -> None:
+        """End all watches with ``error``."""
+        watches = self._watches
+        self._watches = {}
+        self._close_error = error
         self._rights_changed.set()
-        for number, watch in list(self._watches.items()):
-            if watch.is_paused:
-                self._send_to_member(number)
-            elif not watch.may_pause:
-                try:
-                    self._check(Txn((), (watch.watched,)))
-                except Refused as error:
-                    self._fail(number, error)
+        for watch in watches.values():
+            watch.changes.put_nowait(error)
+
+    # -- moving watches to other members -------------------------------------------------------------------------------
+
+    @property
+    def _leader(self) -> str:
+        return self._leaders[-1] if self._leaders else ""
+
+    def update_leaders(self, claimants: Sequence[str]) -> None:
+        """Record which nodes claim to lead, and move the watches that prefer the leader.
+
+        The newest claim wins, because a stalled former leader does not withdraw its claim.
+        """
+        before = self._leader
+        # Keep the remaining claims in their old order, and append the new ones.
+        self._leaders = [name for name in dict.fromkeys([*self._leaders, *claimants]) if name in claimants]
+        leader = self._leader
+        if not leader or leader == before:
+            return
+        for watch in [watch for watch in self._watches.values() if watch.prefers_leader]:
+            watch.tried_leader = ""
+            if watch.node_id and watch.node_id != leader:
+                self._send(watch.node_id, CancelWatch(watch.number))
+                self._renumber(watch)
+                self._send_to_member(watch.number)
+
+    def _renumber(self, watch: _Watch) -> None:
+        """Give a watch a new number before it restarts, so that late messages for its old number are ignored."""
+        del self._watches[watch.number]
+        self._unconfirmed.pop(watch.number, None)
+        watch.number = next(self._numbers)
+        watch.stale_senders = ()
+        self._watches[watch.number] = watch
 
     def node_lost(self, node_id: str) -> None:
         """Continue the watches of a lost member at another one."""
@@ -330,25 +311,61 @@ class WatchClient:
             members = self._members()
             now = self._loop.time()
             if any(name not in members for name in self._used_members):
-                self._used_members = dict.fromkeys(name for name in self._used_members if name in members)
-                for number, watch in list(self._watches.items()):
-                    if watch.node_id and watch.node_id not in members:
-                        self._send_to_member(number)
-
-            overdue = [number for number, until in self._unconfirmed.items() if now > until]
-            for number in overdue:
-                del self._unconfirmed[number]
-                silent = self._watches.get(number)
-                if silent is not None and silent.node_id:
-                    silent.confirm_timeout_s = CONFIRMATION_TIMEOUT.longer(silent.confirm_timeout_s)
-                    self._send_to_member(number, lost=silent.node_id)
+                self._leave_departed_members(members)
+            for number in [number for number, until in self._unconfirmed.items() if now > until]:
+                self._leave_silent_member(number)
         return bool(self._unconfirmed)
 
-    def close(self, error: NetworkError) -> None:
-        """End all watches with ``error``."""
-        watches = self._watches
-        self._watches = {}
-        self._close_error = error
+    def _leave_departed_members(self, members: Sequence[str]) -> None:
+        self._used_members = dict.fromkeys(name for name in self._used_members if name in members)
+        for number, watch in list(self._watches.items()):
+            if watch.node_id and watch.node_id not in members:
+                self._send_to_member(number)
+
+    def _leave_silent_member(self, number: int) -> None:
+        del self._unconfirmed[number]
+        watch = self._watches.get(number)
+        if watch is not None and watch.node_id:
+            watch.confirm_timeout_s = CONFIRMATION_TIMEOUT.longer(watch.confirm_timeout_s)
+            self._send_to_member(number, lost=watch.node_id)
+
+    # -- the policy ----------------------------------------------------------------------------------------------------
+
+    async def _until_allowed(self, watch: _Watch) -> None:
+        """Wait until the policy allows the watch. Raises ``Refused`` instead if the watch may not pause.
+
+        This node checks for itself, because it may get a new policy before the member does.
+        """
+        while self._close_error is None:
+            try:
+                return self._check(Txn((), (watch.watched,)))
+            except Refused:
+                if not watch.may_pause:
+                    raise
+            self._rights_changed.clear()
+            await self._rights_changed.wait()
+        raise type(self._close_error)(*self._close_error.args)
+
+    def rights_changed(self) -> None:
+        """Continue the paused watches that are allowed again, and end forbidden ones that may not pause."""
         self._rights_changed.set()
-        for watch in watches.values():
-            watch.changes.put_nowait(error)
+        for number, watch in list(self._watches.items()):
+            if watch.is_paused:
+                self._send_to_member(number)
+            elif not watch.may_pause:
+                try:
+                    self._check(Txn((), (watch.watched,)))
+                except Refused as error:
+                    self._fail(number, error)
+
+    def _pause(self, watch: _Watch, refusal: Refused) -> None:
+        watch.is_paused = True
+        watched = watch.watched
+        what = f"keys {watched.prefix}..." if isinstance(watched, Range) else f"key {watched.key}"
+        if self._pauses is not None:
+            self._pauses.begin(watch, f"watch of the strong {what}", str(refusal))
+
+    def _unpause(self, watch: _Watch) -> None:
+        watch.is_paused = False
+        if self._pauses is not None:
+            self._pauses.end(watch)
