@@ -2,12 +2,9 @@
 
 ``LocalMembers`` delivers each published frame to those agents, whether it comes from a peer or from this node.
 
-A *frame* holds messages that were published together. Within it, a *record group* is a run of messages from one agent.
-A frame's ``Origin`` names the publishing node and the group. A *sealed* message is encrypted end to end, and to *open*
-it means to decrypt it. On the wire, such a message has ``SEALED`` added to its message type.
-
-"Group" alone always means a named group that agents join. A publisher may *retain* its last messages for agents that
-join later. A variable ``record`` is one such message, and a *replay* delivers them to an agent that has just joined.
+"Group" alone always means a named group that agents join, whereas a *record group* is a part of a frame that one agent
+has published. A frame's ``Origin`` names the publishing node and the group. A publisher may *retain* its last messages,
+and a *replay* delivers them to an agent that joins later.
 """
 
 from __future__ import annotations
@@ -125,34 +122,6 @@ class PublishedMessages(Struct, gc=False):
         return self.options is not None and self.options.message_type < SEALED
 
 
-def opened_records(runtime: NodeRuntime, origin: Origin, records: Iterable[RetainedMessage]) -> list[RetainedMessage]:
-    """Return retained messages with their payloads in plaintext, leaving out those that are refused."""
-    opened = [opened_record(runtime, origin, record) for record in records]
-    return [record for record in opened if record is not None]
-
-
-def opened_record(runtime: NodeRuntime, origin: Origin, record: RetainedMessage) -> RetainedMessage | None:
-    """Return a retained message with its payload in plaintext, or None if the message is refused.
-
-    A message is refused if it cannot be decrypted, or if it lacks encryption that the policy requires. A refused
-    message is recorded as lost.
-    """
-    purpose = purpose_of_publication(record.from_agent, origin.group)
-    if sealed_purpose(record.payload) == purpose:
-        try:
-            (payload,) = unsealed(runtime, origin.node_id, [record.payload], purpose)
-            return replace(record, payload=payload)
-        except Refused as error:
-            detail = f"cannot decrypt a sealed message: {error}"
-    elif runtime.access.may_publish_unsealed(origin.node_id, origin.group):
-        return record
-    else:
-        detail = "the policy requires the message to be sealed (end-to-end encrypted)"
-    record_loss = partial(runtime.losses.record, from_node=origin.node_id, from_agent=record.from_agent)
-    record_loss(LossCause.REFUSED, origin.id_prefix, record.number, detail=detail)
-    return None
-
-
 def published_messages(
     record_group: TopicRecordGroup, first: int, timestamp: int, origin: Origin, trace: TraceHeaders | None
 ) -> Iterator[ReceivedMessage]:
@@ -215,6 +184,87 @@ def retained_batch(records: Sequence[RetainedMessage], origin: Origin, credit_wi
     return Batch(retained_messages(records, origin), len(records), credit_window, None, credit_bytes, None)
 
 
+# -- encryption and the access policy ----------------------------------------------------------------------------------
+#
+# A *sealed* message is encrypted end to end, and to *open* it means to decrypt it. On the wire, such a message has
+# ``SEALED`` added to its message type.
+
+
+def _opened_frame(runtime: NodeRuntime, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
+    """Decrypt a frame if it is encrypted. Returns None if that fails, or if required encryption is missing."""
+    is_sealed = frame.options is not None and frame.options.message_type >= SEALED
+    if not is_sealed:
+        if runtime.access.may_publish_unsealed(origin.node_id, origin.group):
+            return frame
+        first = frame.first
+        for record_group in frame.record_groups:
+            _refuse(
+                runtime,
+                origin,
+                record_group,
+                first,
+                "the policy requires the message to be sealed (end-to-end encrypted)",
+            )
+            first += len(record_group.payloads)
+        return None
+
+    # A sealed message always has a frame of its own.
+    (record_group,) = frame.record_groups
+    purpose = purpose_of_publication(record_group.from_agent, origin.group)
+    try:
+        payloads = unsealed(runtime, origin.node_id, record_group.payloads, purpose)
+    except Refused as error:
+        _refuse(runtime, origin, record_group, frame.first, f"cannot decrypt a sealed message: {error}")
+        return None
+    return replace(frame, record_groups=[replace(record_group, payloads=payloads, keys=None)])
+
+
+def _refuse(
+    runtime: NodeRuntime,
+    origin: Origin,
+    record_group: TopicRecordGroup,
+    first: int,
+    detail: str = "the policy does not allow the sending agent to publish to this group",
+) -> None:
+    runtime.losses.record(
+        LossCause.REFUSED,
+        origin.id_prefix,
+        first,
+        len(record_group.payloads),
+        detail=detail,
+        from_node=origin.node_id,
+        from_agent=record_group.from_agent,
+    )
+
+
+def opened_records(runtime: NodeRuntime, origin: Origin, records: Iterable[RetainedMessage]) -> list[RetainedMessage]:
+    """Return retained messages with their payloads in plaintext, leaving out those that are refused."""
+    opened = [opened_record(runtime, origin, record) for record in records]
+    return [record for record in opened if record is not None]
+
+
+def opened_record(runtime: NodeRuntime, origin: Origin, record: RetainedMessage) -> RetainedMessage | None:
+    """Return a retained message with its payload in plaintext, or None if the message is refused.
+
+    A message is refused if it cannot be decrypted, or if it lacks encryption that the policy requires. A refused
+    message is recorded as lost.
+    """
+    purpose = purpose_of_publication(record.from_agent, origin.group)
+    if sealed_purpose(record.payload) == purpose:
+        try:
+            (payload,) = unsealed(runtime, origin.node_id, [record.payload], purpose)
+            return replace(record, payload=payload)
+        except Refused as error:
+            detail = f"cannot decrypt a sealed message: {error}"
+    elif runtime.access.may_publish_unsealed(origin.node_id, origin.group):
+        return record
+    else:
+        detail = "the policy requires the message to be sealed (end-to-end encrypted)"
+    record_loss = partial(runtime.losses.record, from_node=origin.node_id, from_agent=record.from_agent)
+    record_loss(LossCause.REFUSED, origin.id_prefix, record.number, detail=detail)
+    return None
+
+
 # A message waits at most this long for its sending agent to appear in the registry, which normally takes under 3 s.
 UNKNOWN_S: Final = 5.0
 
@@ -273,28 +323,74 @@ class LocalMembers:
         self._runtime = runtime
         self._mailboxes = mailboxes
         self._clock = runtime.clock
-        # ``_members[topic][agent_id]`` is the number of retained messages that the agent asked for when it joined.
-        self._members: dict[bytes, dict[int, int]] = {}
+        # ``_joined[topic][agent_id]`` is the number of retained messages that the agent asked for when it joined.
+        # A pattern has a topic of its own here. ``members_of`` finds the agents whose patterns match a group.
+        self._joined: dict[bytes, dict[int, int]] = {}
         self._patterns: WildcardIndex[int] = WildcardIndex()
-        # This caches the ids of the agents that receive each topic.
-        self._receivers_by_topic: dict[bytes, tuple[int, ...]] = {}
+        self._members_of_cache: dict[bytes, tuple[int, ...]] = {}
         self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
         # Every agent gets broadcasts, but only these pass them to a user's code.
         self._broadcast_listeners: dict[int, None] = {}
         # An agent does not get its own messages, so ``listeners`` must not count it for a topic that it publishes to.
         # This maps each agent to the last topic on which ``deliver`` has skipped it as the sender.
-        self._own_topics: dict[int, bytes] = {}
+        self._last_published_topic: dict[int, bytes] = {}
         # This counts each agent's unhandled bytes, and decides when an agent is too slow for publishers to wait for.
         self.slow_consumers = SlowConsumers(runtime, mailboxes, self.count, self._notify_missed)
+
+    # -- joining and leaving -------------------------------------------------------------------------------------------
 
     @property
     def topics(self) -> Sequence[bytes]:
         """The topics that this node must subscribe to. The broadcast topic comes first."""
-        return (BROADCAST_TOPIC, *self._members)
+        return (BROADCAST_TOPIC, *self._joined)
 
     @property
     def is_in_groups(self) -> bool:
-        return bool(self._members)
+        return bool(self._joined)
+
+    def is_joined(self, topic: bytes) -> bool:
+        return topic in self._joined
+
+    def join(self, agent_id: int, group: str, last: int) -> bytes:
+        """Add an agent to a group, and return the group's topic.
+
+        ``last`` is the number of retained messages that the agent wants to receive.
+        """
+        topic = topic_of(group)
+        self._joined.setdefault(topic, {})[agent_id] = last
+        if topic[0] == PATTERN:
+            self._patterns.add(group, agent_id)
+        self._members_of_cache.clear()
+        return topic
+
+    def leave(self, agent_id: int, topic: bytes) -> bool:
+        """Remove an agent from a group. Returns whether it was the group's last member on this node."""
+        members = self._joined.get(topic)
+        if members is None or agent_id not in members:
+            return False
+        del members[agent_id]
+        if topic[0] == PATTERN:
+            self._patterns.discard(group_of(topic) or "", agent_id)
+        self._members_of_cache.clear()
+        if not members:
+            del self._joined[topic]
+        return not members
+
+    def add_broadcast_listener(self, agent_id: int) -> None:
+        self._broadcast_listeners[agent_id] = None
+
+    def forget(self, agent_id: int) -> None:
+        """Forget an agent that was closed."""
+        self._broadcast_listeners.pop(agent_id, None)
+        self._last_published_topic.pop(agent_id, None)
+        self.slow_consumers.forget(agent_id)
+
+    def all(self) -> list[tuple[str, int]]:
+        """Return all memberships as (group or pattern, agent id) pairs."""
+        return [(group_of(topic) or "", agent_id) for topic, members in self._joined.items() for agent_id in members]
+
+    def topics_of(self, agent_id: int) -> list[bytes]:
+        return [topic for topic, members in self._joined.items() if agent_id in members]
 
     def check_patterns(self) -> str:
         """Report an incident while this node subscribes to more patterns than publishers accept.
@@ -311,52 +407,44 @@ class LocalMembers:
         self._runtime.incidents.begin(IncidentKind.TOO_MANY_GROUPS, source="patterns", reason=reason)
         return reason
 
-    def is_joined(self, topic: bytes) -> bool:
-        return topic in self._members
+    # -- who receives a topic ------------------------------------------------------------------------------------------
+
+    def members_of(self, topic: bytes) -> Sequence[int]:
+        """Return the ids of the agents that subscribe to ``topic``, directly or through a pattern, each once."""
+        found = self._members_of_cache.get(topic)
+        if found is None:
+            if len(self._members_of_cache) >= MAX_CACHED_TOPICS:
+                self._members_of_cache.clear()
+            members = dict.fromkeys(self._joined.get(topic, ()))
+            if topic[0] == GROUP and self._patterns:
+                members |= dict.fromkeys(self._patterns.match(group_of(topic) or ""))
+            found = self._members_of_cache[topic] = tuple(members)
+        return found
+
+    def count(self, topic: bytes) -> int:
+        """Return the number of local agents that receive ``topic``."""
+        return len(self._mailboxes if topic == BROADCAST_TOPIC else self.members_of(topic))
+
+    def has_receiver(self, topic: bytes, sender: int) -> bool:
+        """Whether a local agent other than ``sender`` receives ``topic``."""
+        agents = self._mailboxes if topic == BROADCAST_TOPIC else self.members_of(topic)
+        if sender in agents:
+            return len(agents) > 1
+        return len(agents) > 0
+
+    def _receivers_of(self, topic: bytes) -> Sequence[int]:
+        """Like ``members_of``, but also for broadcasts, which all agents receive without subscribing."""
+        return list(self._mailboxes) if topic == BROADCAST_TOPIC else self.members_of(topic)
 
     def is_received(self, topic: bytes) -> bool:
         """Whether any local agent subscribes to ``topic``, directly or through a wildcard pattern."""
-        if topic == BROADCAST_TOPIC or topic in self._members:
+        if topic == BROADCAST_TOPIC or topic in self._joined:
             return True
         return bool(self._patterns and self.members_of(topic))
 
     def is_received_by(self, agent_id: int, topic: bytes) -> bool:
         """Whether the agent subscribes to ``topic``, directly or through a wildcard pattern."""
         return agent_id in self.members_of(topic)
-
-    def join(self, agent_id: int, group: str, last: int) -> bytes:
-        """Add an agent to a group, and return the group's topic.
-
-        ``last`` is the number of retained messages that the agent wants to receive.
-        """
-        topic = topic_of(group)
-        self._members.setdefault(topic, {})[agent_id] = last
-        if topic[0] == PATTERN:
-            self._patterns.add(group, agent_id)
-        self._receivers_by_topic.clear()
-        return topic
-
-    def leave(self, agent_id: int, topic: bytes) -> bool:
-        """Remove an agent from a group. Returns whether it was the group's last member on this node."""
-        members = self._members.get(topic)
-        if members is None or agent_id not in members:
-            return False
-        del members[agent_id]
-        if topic[0] == PATTERN:
-            self._patterns.discard(group_of(topic) or "", agent_id)
-        self._receivers_by_topic.clear()
-        if not members:
-            del self._members[topic]
-        return not members
-
-    def add_broadcast_listener(self, agent_id: int) -> None:
-        self._broadcast_listeners[agent_id] = None
-
-    def forget(self, agent_id: int) -> None:
-        """Forget an agent that was closed."""
-        self._broadcast_listeners.pop(agent_id, None)
-        self._own_topics.pop(agent_id, None)
-        self.slow_consumers.forget(agent_id)
 
     def listeners(self, group: str | None, *, is_own: bool) -> list[int]:
         """Return the agents that want a publisher's messages to a group or pattern. None stands for broadcasts.
@@ -372,14 +460,7 @@ class LocalMembers:
             agents = list(self.members_of(topic))
         if not is_own:
             return agents
-        return [agent_id for agent_id in agents if self._own_topics.get(agent_id) != topic]
-
-    def all(self) -> list[tuple[str, int]]:
-        """Return all memberships as (group or pattern, agent id) pairs."""
-        return [(group_of(topic) or "", agent_id) for topic, members in self._members.items() for agent_id in members]
-
-    def topics_of(self, agent_id: int) -> list[bytes]:
-        return [topic for topic, members in self._members.items() if agent_id in members]
+        return [agent_id for agent_id in agents if self._last_published_topic.get(agent_id) != topic]
 
     def retained_wanted(self, topic: bytes) -> dict[int, int]:
         """Map the id of each agent that receives ``topic`` to the number of retained messages that the agent wants.
@@ -387,15 +468,17 @@ class LocalMembers:
         If several of an agent's subscriptions match the topic, the largest number is used.
         """
         group = group_of(topic) or ""
-        wanted = dict(self._members.get(topic, ()))
+        wanted = dict(self._joined.get(topic, ()))
         for agent_id in self.members_of(topic):
             largest = max(wanted.get(agent_id, 0), 0)
-            for joined_topic, members in self._members.items():
+            for joined_topic, members in self._joined.items():
                 is_agents_pattern = joined_topic[0] == PATTERN and agent_id in members
                 if is_agents_pattern and matches(group_of(joined_topic) or "", group):
                     largest = max(largest, members[agent_id])
             wanted[agent_id] = largest
         return wanted
+
+    # -- delivery ------------------------------------------------------------------------------------------------------
 
     def deliver(  # noqa: C901  # Splitting this hot path would add calls.
         self,
@@ -411,7 +494,9 @@ class LocalMembers:
         """Deliver a frame to every local agent that receives ``topic``.
 
         Returns the number of bytes that the agents have yet to handle. ``source`` stands for the frame's sender in flow
-        control: as the agents handle those bytes, ``source.release`` gives the sender its credit back.
+        control: as the agents handle those bytes, ``source.release`` gives the sender its credit back. For example,
+        a frame of 400 bytes has four messages for two agents. One agent handles them all at once, and the other only
+        the first, so the result is 300.
 
         ``replays`` lists agents that have just joined and still await the topic's retained messages. Delivery to these
         agents is delayed. Set ``is_own`` if this node published the frame, so that the sending agent is skipped.
@@ -419,7 +504,7 @@ class LocalMembers:
         """
         # Without options, a frame is neither sealed nor durable. Without a policy, it need not be sealed either.
         if frame.options is not None or self._runtime.access.enforced_or_observed is not None:
-            opened = self._unseal(origin, frame)
+            opened = _opened_frame(self._runtime, origin, frame)
             if opened is None:
                 return 0
             if origin.group and frame.is_durable:
@@ -430,7 +515,7 @@ class LocalMembers:
         mailboxes = self._mailboxes
         first = frame.first
         record_groups = frame.record_groups
-        members = self._receivers_by_topic.get(topic) or self._receivers_of(topic)
+        receivers = self._members_of_cache.get(topic) or self._receivers_of(topic)
         slow_consumers = self.slow_consumers
         is_plain = frame.options is None and frame.priority == NORMAL
         if len(record_groups) == 1:
@@ -445,19 +530,19 @@ class LocalMembers:
             length = len(record_group.payloads)
             sender = record_group.from_agent
             if not is_own and not self._runtime.access.may_publish(origin.node_id, origin.group, sender):
-                self._refuse(origin, record_group, first)
+                _refuse(self._runtime, origin, record_group, first)
                 first += length
                 continue
             trace = record_group.trace if isinstance(record_group, TracedTopicRecordGroup) else None
             if trace is not None:
                 self._runtime.tracing.follow(trace)
 
-            for agent_id in members:
+            for agent_id in receivers:
                 mailbox = mailboxes.get(agent_id)
                 if mailbox is None:
                     continue
                 if is_own and agent_id == sender:
-                    self._own_topics[agent_id] = topic
+                    self._last_published_topic[agent_id] = topic
                     continue
 
                 # ``credit`` counts the agent's unhandled bytes from this source: ``hold`` adds to it below, and the
@@ -488,7 +573,7 @@ class LocalMembers:
 
     def messages_of(self, origin: Origin, frame: PublishedMessages) -> Iterator[ReceivedMessage]:
         """Yield a frame's messages for an observer, such as ``zmesh listen``, after decryption and policy checks."""
-        opened = self._unseal(origin, frame)
+        opened = _opened_frame(self._runtime, origin, frame)
         if opened is None or frame.is_durable:
             return
         first = frame.first
@@ -497,49 +582,8 @@ class LocalMembers:
                 messages = published_messages(record_group, first, frame.timestamp, origin, None)
                 yield from with_priority(messages, frame.priority)
             else:
-                self._refuse(origin, record_group, first)
+                _refuse(self._runtime, origin, record_group, first)
             first += len(record_group.payloads)
-
-    def _unseal(self, origin: Origin, frame: PublishedMessages) -> PublishedMessages | None:
-        """Decrypt a frame if it is encrypted. Returns None if that fails, or if required encryption is missing."""
-        is_sealed = frame.options is not None and frame.options.message_type >= SEALED
-        if not is_sealed:
-            if self._runtime.access.may_publish_unsealed(origin.node_id, origin.group):
-                return frame
-            first = frame.first
-            for record_group in frame.record_groups:
-                self._refuse(
-                    origin, record_group, first, "the policy requires the message to be sealed (end-to-end encrypted)"
-                )
-                first += len(record_group.payloads)
-            return None
-
-        # A sealed message always has a frame of its own.
-        (record_group,) = frame.record_groups
-        purpose = purpose_of_publication(record_group.from_agent, origin.group)
-        try:
-            payloads = unsealed(self._runtime, origin.node_id, record_group.payloads, purpose)
-        except Refused as error:
-            self._refuse(origin, record_group, frame.first, f"cannot decrypt a sealed message: {error}")
-            return None
-        return replace(frame, record_groups=[replace(record_group, payloads=payloads, keys=None)])
-
-    def _refuse(
-        self,
-        origin: Origin,
-        record_group: TopicRecordGroup,
-        first: int,
-        detail: str = "the policy does not allow the sending agent to publish to this group",
-    ) -> None:
-        self._runtime.losses.record(
-            LossCause.REFUSED,
-            origin.id_prefix,
-            first,
-            len(record_group.payloads),
-            detail=detail,
-            from_node=origin.node_id,
-            from_agent=record_group.from_agent,
-        )
 
     def _apply_options(self, batch: Batch, frame: PublishedMessages) -> None:
         """Give a batch the frame's options, priority and expiry time."""
@@ -552,6 +596,8 @@ class LocalMembers:
         if frame.priority != NORMAL:
             batch.messages = with_priority(batch.messages, frame.priority)
             batch.priority = frame.priority
+
+    # -- missed messages -----------------------------------------------------------------------------------------------
 
     def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
         """Set the callback that reports the messages that an agent has missed. None removes the callback."""
@@ -576,29 +622,3 @@ class LocalMembers:
         except (Exception, asyncio.CancelledError):
             # Nothing is awaited above, so a ``CancelledError`` is the callback's failure, not a real cancellation.
             logger.exception("the on_missed callback of agent %d raised an exception", agent_id)
-
-    def count(self, topic: bytes) -> int:
-        """Return the number of local agents that receive ``topic``."""
-        return len(self._mailboxes if topic == BROADCAST_TOPIC else self.members_of(topic))
-
-    def has_receiver(self, topic: bytes, sender: int) -> bool:
-        """Whether a local agent other than ``sender`` receives ``topic``."""
-        agents = self._mailboxes if topic == BROADCAST_TOPIC else self.members_of(topic)
-        if sender in agents:
-            return len(agents) > 1
-        return len(agents) > 0
-
-    def _receivers_of(self, topic: bytes) -> Sequence[int]:
-        return list(self._mailboxes) if topic == BROADCAST_TOPIC else self.members_of(topic)
-
-    def members_of(self, topic: bytes) -> Sequence[int]:
-        """Return the ids of the agents that subscribe to ``topic``, without duplicates."""
-        found = self._receivers_by_topic.get(topic)
-        if found is None:
-            if len(self._receivers_by_topic) >= MAX_CACHED_TOPICS:
-                self._receivers_by_topic.clear()
-            members = dict.fromkeys(self._members.get(topic, ()))
-            if topic[0] == GROUP and self._patterns:
-                members |= dict.fromkeys(self._patterns.match(group_of(topic) or ""))
-            found = self._receivers_by_topic[topic] = tuple(members)
-        return found

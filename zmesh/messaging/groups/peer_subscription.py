@@ -83,6 +83,13 @@ class PeerSubscription:
 
     ZeroMQ does not acknowledge subscriptions, so the peer confirms each one over the link. This node retries
     unconfirmed subscriptions with exponential backoff. After a reconnect, each subscription continues where it stopped.
+
+    A topic is in ``feeds`` while this node wants it, in ``_requested_topics`` once the current socket has subscribed to
+    it, and in ``_unanswered`` while ``tick`` repeats that request. For example:
+
+    1. ``subscribe`` adds feeds for broadcasts and for the group "orders". The peer's address is not known yet.
+    2. ``move`` brings the address. ``_connect`` opens a socket, and requests only "orders".
+    3. The peer's answer reaches ``confirmed``. No other group is unconfirmed, so broadcasts are requested now.
     """
 
     def __init__(
@@ -107,10 +114,26 @@ class PeerSubscription:
         self.incarnation = incarnation
         self.supports_conflation = supports_conflation
         self.supports_observers = supports_observers
-        self._observers_confirmed: asyncio.Event | None = None
+        self._runtime = runtime
+        self._links = links
+        self._received = received
+        self._report_later = report_later
+        self._tick_soon = tick_soon
+
+        # -- the connection
         self.address: PeerAddress | None = None
-        self.feeds: dict[bytes, TopicFeed] = {}
+        self._socket: SubscribeSocket | None = None
         self.is_away = False
+        self._probe_at = runtime.clock() + PROBE_INTERVAL_S
+
+        # -- the subscriptions
+        self.feeds: dict[bytes, TopicFeed] = {}
+        self._requested_topics: dict[bytes, None] = {}
+        self._unanswered: dict[bytes, _SubscribeRetry] = {}
+        self._groups_first_until = 0.0
+        self._observers_confirmed: asyncio.Event | None = None
+
+        # -- what the owner records about this peer
         # ``arrivals.socket`` and ``arrivals.link`` describe the last frame that came by each of the two paths.
         self.arrivals = FrameArrivals()
         self.last_frame_at = -inf
@@ -124,26 +147,18 @@ class PeerSubscription:
         # The following scan evicts the topics whose number is unchanged.
         self.idle_positions: dict[bytes, int | None] = {}
         self.next_idle_scan_at = 0.0
-        # A subscription request for each of these topics has been sent to the peer's current address.
-        self._requested_topics: dict[bytes, None] = {}
-        self._unanswered: dict[bytes, _SubscribeRetry] = {}
-        self._runtime = runtime
-        self._links = links
-        self._received = received
-        self._report_later = report_later
-        self._tick_soon = tick_soon
-        self._socket: SubscribeSocket | None = None
-        self._groups_first_until = 0.0
-        self._probe_at = runtime.clock() + PROBE_INTERVAL_S
+
         self.move(address)
 
     def move(self, address: PeerAddress | None) -> None:
         """Reconnect if the peer's address has changed. Each subscription resumes after the last message it received."""
         self.is_away = False
         self._tick_soon(self)
-        if address is None and self.address is not None:
-            self._links.find_address(self.node_id)  # The peer has moved, for example to a relay.
-        if address is None or address == self.address:
+        if address is None:
+            if self.address is not None:
+                self._links.find_address(self.node_id)  # The peer has moved, for example to a relay.
+            return
+        if address == self.address:
             return
         if self._socket is not None:
             self._socket.close()
@@ -200,6 +215,14 @@ class PeerSubscription:
                 self._send_subscription(topic)
         return feed
 
+    def _send_subscription(self, topic: bytes) -> None:
+        if self._socket is not None:
+            self._socket.subscribe(topic)
+            self._requested_topics[topic] = None
+            self._tick_soon(self)
+            if not self.feeds[topic].is_confirmed:
+                self._unanswered[topic] = _SubscribeRetry(ASK_AGAIN.first_s, self._runtime.clock() + ASK_AGAIN.first_s)
+
     def unsubscribe(self, topic: bytes) -> TopicFeed | None:
         feed = self.feeds.pop(topic, None)
         if feed is None:
@@ -218,6 +241,27 @@ class PeerSubscription:
         self._unanswered.pop(feed.topic, None)
         self.ask_for_broadcasts()
 
+    def expect_observers(self) -> asyncio.Event:
+        """Delay the subscription to broadcasts until the caller sets the returned event, or ``GROUPS_FIRST_S`` passes.
+
+        That subscription tells the peer to start publishing. The delay lets the caller register this node's observers
+        with the peer first, so that the observers miss no messages.
+        """
+        self._observers_confirmed = asyncio.Event()
+        return self._observers_confirmed
+
+    def ask_for_broadcasts(self) -> None:
+        """Subscribe to broadcasts if the peer has confirmed all group subscriptions and observers.
+
+        While a confirmation is missing, this does nothing, unless ``GROUPS_FIRST_S`` has passed. It never waits.
+        """
+        if BROADCAST_TOPIC in self._requested_topics or BROADCAST_TOPIC not in self.feeds:
+            return
+        awaits_groups = any(not feed.is_confirmed for topic, feed in self.feeds.items() if topic != BROADCAST_TOPIC)
+        awaits_observers = self._observers_confirmed is not None and not self._observers_confirmed.is_set()
+        if not (awaits_groups or awaits_observers) or self._runtime.clock() >= self._groups_first_until:
+            self._send_subscription(BROADCAST_TOPIC)
+
     def tick(self, now: float) -> float:
         """Look up the peer's address if necessary, and repeat the subscriptions that it has not confirmed.
 
@@ -228,8 +272,10 @@ class PeerSubscription:
         if self._socket is None and self.address is not None:
             self._connect()
         if self._socket is None:
-            due = self._links.find_address(self.node_id)
-            return due if self.address is None else now
+            next_lookup_at = self._links.find_address(self.node_id)
+            has_failed_to_connect = self.address is not None
+            return now if has_failed_to_connect else next_lookup_at
+
         self.ask_for_broadcasts()
         due = self._groups_first_until if now < self._groups_first_until else inf
         for topic, unanswered in self._unanswered.items():
@@ -268,41 +314,10 @@ class PeerSubscription:
             return
         # Prefer to probe with the broadcast topic. The publisher confirms with its position, and on a busy topic, that
         # would make this node request frames that are still in transit.
-        if BROADCAST_TOPIC in self._requested_topics:
-            topic = BROADCAST_TOPIC
-        if topic in self._requested_topics and not self._is_forbidden(topic):
+        probed = BROADCAST_TOPIC if BROADCAST_TOPIC in self._requested_topics else topic
+        if probed in self._requested_topics and not self._is_forbidden(probed):
             self._probe_at = now + PROBE_INTERVAL_S
-            self._socket.subscribe(topic)
-
-    def expect_observers(self) -> asyncio.Event:
-        """Delay the subscription to broadcasts until the caller sets the returned event, or ``GROUPS_FIRST_S`` passes.
-
-        That subscription tells the peer to start publishing. The delay lets the caller register this node's observers
-        with the peer first, so that the observers miss no messages.
-        """
-        self._observers_confirmed = asyncio.Event()
-        return self._observers_confirmed
-
-    def ask_for_broadcasts(self) -> None:
-        """Subscribe to broadcasts if the peer has confirmed all group subscriptions and observers.
-
-        While a confirmation is missing, this does nothing, unless ``GROUPS_FIRST_S`` has passed. It never waits.
-        """
-        if BROADCAST_TOPIC in self._requested_topics or BROADCAST_TOPIC not in self.feeds:
-            return
-        waits = any(not feed.is_confirmed for topic, feed in self.feeds.items() if topic != BROADCAST_TOPIC)
-        if self._observers_confirmed is not None and not self._observers_confirmed.is_set():
-            waits = True
-        if not waits or self._runtime.clock() >= self._groups_first_until:
-            self._send_subscription(BROADCAST_TOPIC)
-
-    def _send_subscription(self, topic: bytes) -> None:
-        if self._socket is not None:
-            self._socket.subscribe(topic)
-            self._requested_topics[topic] = None
-            self._tick_soon(self)
-            if not self.feeds[topic].is_confirmed:
-                self._unanswered[topic] = _SubscribeRetry(ASK_AGAIN.first_s, self._runtime.clock() + ASK_AGAIN.first_s)
+            self._socket.subscribe(probed)
 
     def close(self) -> None:
         self.go_away()
@@ -379,6 +394,13 @@ class TopicFeed:
     def is_idle(self) -> bool:
         return self.is_confirmed and not self.replays and self.subscriber.is_settled
 
+    def hold(self, size: int, agents: int) -> None:
+        """Record that ``size`` more bytes are waiting to be handled. ``agents`` is the number of recipients."""
+        self.subscriber.handlers = agents or 1
+        self.subscriber.held_bytes += size
+        if self._full_since == inf and self.subscriber.is_full:
+            self._full_since = self._clock()
+
     def release(self, size: int) -> None:
         """Release the flow control credit for ``size`` bytes of messages that agents have finished with."""
         if self._full_since == inf:  # No report was held back, so the publisher would learn nothing new.
@@ -391,13 +413,6 @@ class TopicFeed:
 
     def end(self) -> None:
         self.is_subscribed = False
-
-    def hold(self, size: int, agents: int) -> None:
-        """Record that ``size`` more bytes are waiting to be handled. ``agents`` is the number of recipients."""
-        self.subscriber.handlers = agents or 1
-        self.subscriber.held_bytes += size
-        if self._full_since == inf and self.subscriber.is_full:
-            self._full_since = self._clock()
 
     def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
         """Like ``is_held_up``, for the fixed time after which an agent counts as behind."""
@@ -421,90 +436,19 @@ class TopicFeed:
 # -- agents that join late get retained messages first -----------------------------------------------------------------
 
 
-class RetainedReplays:
-    """Tracks the replays in progress. A replay fetches a group's retained messages when a local agent joins."""
-
-    def __init__(self, runtime: NodeRuntime, links: LinkTable, mailboxes: Mailboxes) -> None:
-        self._runtime = runtime
-        self._links = links
-        self._mailboxes = mailboxes
-        self._in_progress: dict[RetainedReplay, None] = {}
-
-    def start(self, feed: TopicFeed, agent_id: int, last: int, *, is_new: bool, missed: range | None = None) -> None:
-        """Start fetching up to ``last`` of a publisher's newest retained messages for an agent.
-
-        ``is_new`` means that the agent was not receiving the group before. If ``missed`` is given, the agent gets only
-        the messages whose numbers are in that range.
-        """
-        if not last or feed.topic[0] != GROUP:
-            return
-        previous = feed.replays.get(agent_id)
-        if previous is not None and not previous.done.is_set():
-            return
-        replay = feed.replays[agent_id] = RetainedReplay(
-            self._runtime, self._links, self._mailboxes, feed, agent_id, last, is_new=is_new, missed=missed
-        )
-        self._in_progress[replay] = None
-        self._runtime.timers.wake()
-        replay.begin()
-        self._advance(replay, self._runtime.clock())
-
-    def begin(self, feed: TopicFeed) -> None:
-        """Start fetching retained messages, now that the publisher has confirmed where the live messages begin."""
-        for replay in list(feed.replays.values()):
-            replay.begin()
-            self._advance(replay, self._runtime.clock())
-
-    def receive(self, feed: TopicFeed, data: memoryview) -> None:
-        """Process a page of retained messages from a publisher. Raises ``ProtocolViolation`` if it is malformed."""
-        page = decode_retained(data)
-        if page.incarnation != feed.incarnation:
-            self._runtime.statistics.dropped_stale += 1
-            return
-        for replay in list(feed.replays.values()):
-            replay.receive(page)
-            self._advance(replay, self._runtime.clock())
-
-    def of(self, agent_id: int) -> list[RetainedReplay]:
-        return [replay for replay in self._in_progress if replay.agent_id == agent_id]
-
-    def end(self, replays: Iterable[RetainedReplay]) -> None:
-        """End the replays from a publisher that is gone. Agents get the live messages that were held back."""
-        for replay in list(replays):
-            self._finish(replay)
-
-    def drop(self, replays: Iterable[RetainedReplay], *, is_closed: bool = False) -> None:
-        """Cancel replays whose agents have left the group. Set ``is_closed`` if the agents were closed."""
-        for replay in list(replays):
-            self._in_progress.pop(replay, None)
-            replay.drop(is_closed=is_closed)
-
-    def tick(self, now: float) -> float:
-        """Repeat requests that were not answered. Returns ``now`` to run again at the next tick, or infinity."""
-        for replay in list(self._in_progress):
-            self._advance(replay, now)
-        return now if self._in_progress else inf
-
-    def _advance(self, replay: RetainedReplay, now: float) -> None:
-        replay.ask(now)
-        if replay.machine.is_done:
-            if replay.machine.has_failed:
-                logger.warning(
-                    "node %s did not report its retained messages for %r", replay.feed.node_id, replay.feed.topic
-                )
-            self._finish(replay)
-
-    def _finish(self, replay: RetainedReplay) -> None:
-        if replay in self._in_progress:
-            del self._in_progress[replay]
-            self._runtime.loop.call_soon(replay.deliver_deferred)
-
-
 class RetainedReplay:
     """Fetches a group's retained messages from one publisher for one agent, and holds back new messages meanwhile.
 
     ``is_new`` means that the agent was not receiving the group before. For such an agent, every message published
     before the publisher's first reply is marked as retained, even if it arrives through the live subscription.
+
+    For example, a new agent asks for retained messages, and this node's next live message is number 10:
+
+    1. Fetching: ``ask`` requests a page, and ``receive`` delivers those of its messages that precede 10. The page
+       says that 10 and 11 are published already, so ``retained_until`` is 12. ``take_live`` holds back message 10.
+    2. Marking: ``deliver_deferred`` sets ``done``, and delivers 10 as retained. The replay stays in ``feed.replays``,
+       so that ``take_live`` can mark 11 too when it arrives.
+    3. Detached: at message 12, the replay removes itself from the feed, and later messages go straight to the mailbox.
     """
 
     def __init__(
@@ -536,23 +480,21 @@ class RetainedReplay:
         # Batches of live messages wait here until the replay ends. Each key is the number of a batch's first message.
         self._deferred: dict[int, Batch] = {}
 
-    def take_live(self, batch: Batch, first: int) -> int:
-        """Deliver a batch of live messages, or hold it back if retained messages are still being fetched.
-
-        ``first`` is the number of the batch's first message. Returns how many of the messages are still unhandled.
-        """
-        if self.done.is_set():
-            self._detach_if_past_retained(first)
-            return self._deliver(batch, first)
-        self._deferred[first] = batch
-        return batch.left
-
     def begin(self) -> None:
         """Start the replay. Does nothing until the publisher has said at which number the live messages begin."""
         expected = self.feed.subscriber.expected
         if self.machine.live_from is None and expected is not None:
             first_live = next(iter(self._deferred), expected)
             self.machine.begin(self._runtime.clock(), first_live)
+
+    def ask(self, now: float) -> None:
+        """Ask the publisher for the next page of retained messages, if a request is due."""
+        wanted = self.machine.handle_timeout(now)
+        if wanted is not None:
+            # A request is for the newest ``wanted.last`` messages or, if that is 0, for those from ``wanted.first`` on.
+            kind = TopicControlKind.REPLAY if wanted.last else TopicControlKind.REPLAY_MORE
+            control = TopicControl(kind, self.feed.topic, self.feed.incarnation, wanted.last or wanted.first)
+            self._links.link_to_node(self.feed.node_id).add_topic_control(control)
 
     def receive(self, page: RetainedPage) -> None:
         """Deliver the retained messages in ``page`` that this agent needs, even if another agent requested the page."""
@@ -580,14 +522,16 @@ class RetainedReplay:
         """Release the credit for ``size`` bytes of retained messages that the agent has finished with."""
         self.machine.released(size)
 
-    def ask(self, now: float) -> None:
-        """Ask the publisher for the next page of retained messages, if a request is due."""
-        wanted = self.machine.handle_timeout(now)
-        if wanted is not None:
-            # A request is for the newest ``wanted.last`` messages or, if that is 0, for those from ``wanted.first`` on.
-            kind = TopicControlKind.REPLAY if wanted.last else TopicControlKind.REPLAY_MORE
-            control = TopicControl(kind, self.feed.topic, self.feed.incarnation, wanted.last or wanted.first)
-            self._links.link_to_node(self.feed.node_id).add_topic_control(control)
+    def take_live(self, batch: Batch, first: int) -> int:
+        """Deliver a batch of live messages, or hold it back if retained messages are still being fetched.
+
+        ``first`` is the number of the batch's first message. Returns how many of the messages are still unhandled.
+        """
+        if self.done.is_set():
+            self._detach_if_past_retained(first)
+            return self._deliver(batch, first)
+        self._deferred[first] = batch
+        return batch.left
 
     def deliver_deferred(self) -> None:
         """Deliver the live messages that were held back during the replay.
@@ -638,3 +582,82 @@ class RetainedReplay:
             if is_closed:
                 self._runtime.losses.record_received(LossCause.AGENT_CLOSED, list(batch.messages), self.agent_id)
             batch.credit_window.release(batch.left * batch.credit_bytes)
+
+
+class RetainedReplays:
+    """Starts each ``RetainedReplay``, and drives it for as long as it is fetching."""
+
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, mailboxes: Mailboxes) -> None:
+        self._runtime = runtime
+        self._links = links
+        self._mailboxes = mailboxes
+        self._fetching: dict[RetainedReplay, None] = {}
+
+    def start(self, feed: TopicFeed, agent_id: int, last: int, *, is_new: bool, missed: range | None = None) -> None:
+        """Start fetching up to ``last`` of a publisher's newest retained messages for an agent.
+
+        ``is_new`` means that the agent was not receiving the group before. If ``missed`` is given, the agent gets only
+        the messages whose numbers are in that range.
+        """
+        if not last or feed.topic[0] != GROUP:
+            return
+        previous = feed.replays.get(agent_id)
+        if previous is not None and not previous.done.is_set():
+            return
+        replay = feed.replays[agent_id] = RetainedReplay(
+            self._runtime, self._links, self._mailboxes, feed, agent_id, last, is_new=is_new, missed=missed
+        )
+        self._fetching[replay] = None
+        self._runtime.timers.wake()
+        replay.begin()
+        self._advance(replay, self._runtime.clock())
+
+    def begin(self, feed: TopicFeed) -> None:
+        """Start fetching retained messages, now that the publisher has confirmed where the live messages begin."""
+        for replay in list(feed.replays.values()):
+            replay.begin()
+            self._advance(replay, self._runtime.clock())
+
+    def receive(self, feed: TopicFeed, data: memoryview) -> None:
+        """Process a page of retained messages from a publisher. Raises ``ProtocolViolation`` if it is malformed."""
+        page = decode_retained(data)
+        if page.incarnation != feed.incarnation:
+            self._runtime.statistics.dropped_stale += 1
+            return
+        for replay in list(feed.replays.values()):
+            replay.receive(page)
+            self._advance(replay, self._runtime.clock())
+
+    def of(self, agent_id: int) -> list[RetainedReplay]:
+        return [replay for replay in self._fetching if replay.agent_id == agent_id]
+
+    def end(self, replays: Iterable[RetainedReplay]) -> None:
+        """End the replays from a publisher that is gone. Agents get the live messages that were held back."""
+        for replay in list(replays):
+            self._finish(replay)
+
+    def drop(self, replays: Iterable[RetainedReplay], *, is_closed: bool = False) -> None:
+        """Cancel replays whose agents have left the group. Set ``is_closed`` if the agents were closed."""
+        for replay in list(replays):
+            self._fetching.pop(replay, None)
+            replay.drop(is_closed=is_closed)
+
+    def tick(self, now: float) -> float:
+        """Repeat requests that were not answered. Returns ``now`` to run again at the next tick, or infinity."""
+        for replay in list(self._fetching):
+            self._advance(replay, now)
+        return now if self._fetching else inf
+
+    def _advance(self, replay: RetainedReplay, now: float) -> None:
+        replay.ask(now)
+        if replay.machine.is_done:
+            if replay.machine.has_failed:
+                logger.warning(
+                    "node %s did not report its retained messages for %r", replay.feed.node_id, replay.feed.topic
+                )
+            self._finish(replay)
+
+    def _finish(self, replay: RetainedReplay) -> None:
+        if replay in self._fetching:
+            del self._fetching[replay]
+            self._runtime.loop.call_soon(replay.deliver_deferred)

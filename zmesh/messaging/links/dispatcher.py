@@ -46,12 +46,13 @@ from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.crypto.session_keys import SessionKeyCache
 
 # These enum members are looked up once, because the hot path uses them.
-REPLY = Kind.REPLY
-FAILURE = Kind.FAILURE
 REQUEST = Kind.REQUEST
 STREAM = Kind.STREAM
 QUEUED = Kind.QUEUED
 INTERLEAVED = Kind.INTERLEAVED
+
+MAILBOX_KINDS = frozenset((Kind.MESSAGE, Kind.REQUEST, Kind.STREAM, Kind.QUEUED))
+ANSWER_KINDS = frozenset((Kind.REPLY, Kind.FAILURE))
 # An incoming record wakes the node's periodic checks, because it may have given them work. To save CPU time, these
 # frequent kinds wake only the group of checks that they affect. Other kinds wake all groups.
 WOKEN_BY_KIND = {
@@ -76,7 +77,9 @@ class RecordDispatcher:
     Other records go to the component that has registered for their ``Kind``.
 
     Each component reports how many records it is still processing. The sender gets the credit for those records back
-    only when they are finished, which provides backpressure.
+    only when they are finished, which provides backpressure. For example, three messages of 100 bytes arrive, and the
+    handler finishes one at once. ``deliver`` returns 2, so its caller gives back 100 bytes. The mailbox releases the
+    other 200 to ``credit_window`` as it handles those messages.
     """
 
     def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes, requests: OpenRequests) -> None:
@@ -123,32 +126,30 @@ class RecordDispatcher:
         ``credit_window`` when it finishes.
         """
         kind = record_group.kind
-        # Messages, requests, streams and queued messages go to a mailbox. For speed, kinds are compared by their
-        # numbers: the first four are MESSAGE, REQUEST, REPLY and FAILURE.
-        bypasses_mailbox = kind >= REPLY and kind is not STREAM and kind is not QUEUED
-        if bypasses_mailbox:
-            is_answer = kind <= FAILURE
-            if is_answer:
-                self.requests.deliver(outbox, record_group, first, timestamp)
-                return 0
-            if kind is INTERLEAVED:
-                return self._interleaved.deliver(outbox, record_group, first, timestamp, credit_bytes, credit_window)
-            if kind in ABOUT_REQUESTS:
-                # If the request still awaits authorization, these records must wait behind it.
-                held = self._access_check.follow(outbox, record_group, first, timestamp, credit_bytes, credit_window)
-                if held:
-                    return held
-            self._runtime.timers.wake(WOKEN_BY_KIND.get(kind, TimerGroup.ALL))
-            return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
+        if kind in MAILBOX_KINDS:
+            # ``_admitted`` caches the policy's decisions. Those for a queue group also depend on the topic.
+            path = outbox.origin.node_id, record_group.from_agent, record_group.to_agent
+            if path not in self._admitted or kind is QUEUED:
+                # None means "allowed". Otherwise the check has refused or queued the records, and says how many wait.
+                waiting = self._access_check.check(outbox, record_group, first, timestamp, credit_bytes, credit_window)
+                if waiting is not None:
+                    return waiting
+            return self._deliver_to_agent(outbox, record_group, first, timestamp, credit_bytes, credit_window)
 
-        # ``_admitted`` caches the policy's decisions. Those for a queue group also depend on the topic.
-        path = outbox.origin.node_id, record_group.from_agent, record_group.to_agent
-        if path not in self._admitted or kind is QUEUED:
-            # None means "allowed". Otherwise the check has refused or queued the records, and says how many wait.
-            waiting = self._access_check.check(outbox, record_group, first, timestamp, credit_bytes, credit_window)
-            if waiting is not None:
+        if kind in ANSWER_KINDS:
+            self.requests.deliver(outbox, record_group, first, timestamp)
+            return 0
+
+        if kind is INTERLEAVED:
+            return self._interleaved.deliver(outbox, record_group, first, timestamp, credit_bytes, credit_window)
+
+        if kind in ABOUT_REQUESTS:
+            # If the request still awaits authorization, these records must wait behind it.
+            waiting = self._access_check.follow(outbox, record_group, first, timestamp, credit_bytes, credit_window)
+            if waiting:
                 return waiting
-        return self._deliver_to_agent(outbox, record_group, first, timestamp, credit_bytes, credit_window)
+        self._runtime.timers.wake(WOKEN_BY_KIND.get(kind, TimerGroup.ALL))
+        return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
 
     def _deliver_to_agent(
         self,
@@ -161,10 +162,9 @@ class RecordDispatcher:
     ) -> int:
         """Turn authorized records into a batch of messages, and pass it to its mailbox. See ``deliver``."""
         kind = record_group.kind
-        is_message_or_request = kind <= REQUEST
         # When the access check delays a request, it also delays the CANCEL, CREDIT and WATCH records that follow, and
         # later passes them all to this method. Those three kinds have their own handlers, and bypass the mailbox.
-        if not is_message_or_request and kind in ABOUT_REQUESTS:
+        if kind in ABOUT_REQUESTS:
             return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
 
         mailbox = self.mailboxes.get(record_group.to_agent)
@@ -183,10 +183,12 @@ class RecordDispatcher:
                 return 0
 
         # Build the batch. It creates its message objects lazily, as the mailbox takes them.
-        make_messages = received_messages
-        if not is_message_or_request:
-            make_messages = queued_messages if kind is QUEUED else stream_messages
-        messages = make_messages(record_group, first, timestamp, origin)
+        if kind is QUEUED:
+            messages = queued_messages(record_group, first, timestamp, origin)
+        elif kind is STREAM:
+            messages = stream_messages(record_group, first, timestamp, origin)
+        else:
+            messages = received_messages(record_group, first, timestamp, origin)
         reply_to = outbox if kind is REQUEST or kind is STREAM else None
         deadline = self._clock() + record_group.ttl_ms / 1000 if record_group.ttl_ms else None
         end = first + length
@@ -255,9 +257,7 @@ class RecordDispatcher:
 
         Durable records are counted in ``dropped_posted``. They are not lost, because the sender keeps them.
         """
-        # Only DURABLE_BATCH and DURABLE_ACK match, because ``deliver`` handles the lower kinds itself.
-        is_durable = record_group.kind <= Kind.DURABLE_ACK
-        if is_durable:
+        if record_group.kind in (Kind.DURABLE_BATCH, Kind.DURABLE_ACK):
             self._runtime.statistics.dropped_posted += len(record_group.payloads)
         return 0
 

@@ -23,7 +23,7 @@ from typing import Any, Final, Protocol
 from zmesh.base.limits import FRAME_BYTES
 from zmesh.base.model import MessagePriority
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.links.dispatcher import RecordDispatcher
+from zmesh.messaging.links.dispatcher import ANSWER_KINDS, RecordDispatcher
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import (
     SEALED,
@@ -53,13 +53,12 @@ MAX_PINNED_BUNDLES: Final = 3
 LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
 # Small frames with records of these kinds share an acknowledgement: see ``SHARED_ACK_S``.
 SHARED_ACK_KINDS: Final = frozenset((Kind.MESSAGE, Kind.INTERLEAVED))
+# With a high priority, records of these kinds are delivered before the rest of their frame.
+OVERTAKING_KINDS: Final = frozenset((Kind.MESSAGE, Kind.REQUEST, Kind.INTERLEAVED))
+# The payloads of these kinds may reach an agent as memoryviews.
+VIEW_KINDS: Final = frozenset((Kind.MESSAGE, Kind.REQUEST))
 # These enum members are looked up once, because the hot path uses them.
-# It also compares kinds by their order, which begins MESSAGE, REQUEST, REPLY, FAILURE. So ``kind <= REQUEST`` means a
-# message or a request. STATE is the kind of shared state's traffic, and is unrelated to a session's ``state``.
-REPLY = Kind.REPLY
-FAILURE = Kind.FAILURE
-REQUEST = Kind.REQUEST
-STATE = Kind.STATE
+SHARED_STATE = Kind.STATE
 DELIVER: Final = Verdict.DELIVER
 
 
@@ -136,18 +135,17 @@ class InboundSession:
 
         # Count the records, and decide how long their acknowledgement may wait.
         ack_delay_s = ACK_DELAY_S
-        # If a record is still held after the delivery, this second delay applies. It is never the long one, which
-        # counts on a prompt reply to carry the acknowledgement.
-        held_ack_delay_s = ACK_DELAY_S
+        expects_outgoing_frame = False
         if len(record_groups) == 1:
             # A chunk is one record, but its payload is the attachment.
             count = len(record_group.payloads) or 1
             if record_group.kind in LONG_ACK_KINDS:
+                expects_outgoing_frame = True
                 ack_delay_s = LONG_ACK_DELAY_S
             elif record_group.kind in SHARED_ACK_KINDS and self._node_id in self._table.sharing_acks:
                 continues_stream = now < self._shares_acks_until
                 if continues_stream and size <= SMALL_FRAME_BYTES and record_group.priority < HIGH:
-                    ack_delay_s = held_ack_delay_s = SHARED_ACK_S
+                    ack_delay_s = SHARED_ACK_S
                 self._shares_acks_until = now + SHARED_ACK_S
         else:
             count = sum([len(group.payloads) for group in record_groups])
@@ -163,27 +161,28 @@ class InboundSession:
         # ``credit_bytes`` is the credit of one record, estimated as the frame's average.
         credit_bytes = size // count
         if part is not None:
-            held_bytes = self._deliver_chunk(frame, credit_bytes, attachment or b"", outbox)
-            state.consumed(now, size - held_bytes)
+            freed_bytes = self._deliver_chunk(frame, size, credit_bytes, attachment or b"", outbox)
+            state.consumed(now, freed_bytes)
             return True
         if len(record_groups) > 1 or frame.age_ms:
             # Several groups must be sorted by urgency, and the records of a delayed frame may have expired.
             held_bytes = self._deliver_record_groups(now, frame, size, credit_bytes, outbox)
-        elif record_group.kind is STATE:
+        elif record_group.kind is SHARED_STATE:
             # Shared-state records are never held. Return their credit first, so that an immediate answer carries it.
             state.consumed(now, size, ack_delay_s)
             self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
             return True
         else:
-            # The usual frame has one group. ``_deliver`` returns how many of its records are held.
-            held_bytes = credit_bytes * self._deliver(
-                outbox, record_group, frame.first, frame.timestamp, credit_bytes, self
-            )
-        state.consumed(now, size - held_bytes, held_ack_delay_s if held_bytes else ack_delay_s)
+            held_count = self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
+            held_bytes = held_count * credit_bytes
+        if held_bytes and expects_outgoing_frame:
+            # The handler has not finished, so no prompt reply will carry the acknowledgement after all.
+            ack_delay_s = ACK_DELAY_S
+        state.consumed(now, size - held_bytes, ack_delay_s)
         return True
 
     def _deliver_record_groups(
-        self, now: float, frame: ReceivedFrame, size: int, credit_bytes: int, outbox: Outbox
+        self, now: float, frame: ReceivedFrame, size: int, average_bytes: int, outbox: Outbox
     ) -> int:
         """Deliver the record groups, the most urgent first.
 
@@ -192,19 +191,15 @@ class InboundSession:
         held_bytes = 0
         is_large = size > 2 * FRAME_BYTES
         for record_group, first in _urgent_first(frame):
-            # ``credit_bytes`` estimates the size of one record. A large frame can mix tiny and huge records, so use the
-            # average of this group instead of the average of the whole frame.
+            credit_bytes = average_bytes
             if is_large:
+                # A large frame can mix tiny and huge records, so the average of this group is a better estimate.
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
             # Drop expired records. A record's age is its delay at the sender plus the time spent in this loop. Replies
             # have no TTL: they reuse the ``ttl_ms`` field to report the replying agent's load.
-            is_answer = REPLY <= record_group.kind <= FAILURE
-            age_ms = 0
-            if record_group.ttl_ms and not is_answer:
+            if record_group.ttl_ms and record_group.kind not in ANSWER_KINDS:
                 age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000)
-            if age_ms:
-                is_alive = self.reduce_ttl_or_drop(age_ms, record_group, first, outbox)
-                if not is_alive:
+                if age_ms and not self.reduce_ttl_or_drop(age_ms, record_group, first, outbox):
                     continue
             held_bytes += credit_bytes * self._deliver(outbox, record_group, first, frame.timestamp, credit_bytes, self)
         return held_bytes
@@ -274,7 +269,8 @@ class InboundSession:
             for size, kind in zip(sizes, kinds, strict=False):
                 self.reassembly.check_total(size, kind)
 
-        # Replace the placeholders of the frame's first records with consecutive slices of the attachment.
+        # Replace the placeholders of the frame's first records with consecutive slices of the attachment. If two groups
+        # have two records each, three sizes fill the first group and half of the second. The fourth record came inline.
         remaining_sizes = iter(sizes)
         end = 0
         is_pinned = False
@@ -308,30 +304,31 @@ class InboundSession:
             isinstance(buffer, memoryview)
             and mailbox is not None
             and mailbox.takes_views
-            and record_group.kind <= REQUEST
+            and record_group.kind in VIEW_KINDS
             # Types from ``SEALED`` on mark messages that are encrypted end to end.
             and record_group.message_type < SEALED
         )
 
     def _deliver_chunk(
-        self, frame: ReceivedFrame, credit_bytes: int, attachment: bytes | memoryview, outbox: Outbox
+        self, frame: ReceivedFrame, size: int, credit_bytes: int, attachment: bytes | memoryview, outbox: Outbox
     ) -> int:
         """Store one chunk of a large message, and deliver the message if it is complete.
 
         Each chunk returns its credit on arrival, or a message larger than the window could never be completed. The
         complete message then counts against the credit in full, until it is handled.
 
-        Returns the change in held bytes that the caller must still apply. For example, the last of three 1 MiB chunks
-        charges the earlier 2 MiB again. The result is 1 MiB if the message is held, or -2 MiB if it is already handled.
+        Returns the bytes of credit that the peer gets back now. For three chunks of 1 MiB, that is 1 MiB for each of
+        the first two. The third charges those 2 MiB again, and returns 3 MiB if the message is handled at once, or 0
+        if it is held.
         """
         record_group = frame.record_groups[0]
         total, offset = record_group.part or (0, 0)
         payload = self.reassembly.receive(total, offset, attachment, record_group.kind)
         if payload is None:  # More chunks will follow.
-            return 0
+            return size
         is_alive = self.reduce_ttl_or_drop(frame.age_ms, record_group, frame.first, outbox)
         if not is_alive:
-            return 0
+            return size
         if not self._wants_views(record_group, payload):
             payload = bytes(payload)
         record_group.payloads = [payload]  # type: ignore[list-item]  # some agents accept a memoryview
@@ -341,11 +338,9 @@ class InboundSession:
         earlier_bytes = max(0, len(payload) - credit_bytes)
         if earlier_bytes:
             self.state.consumed(self._runtime.clock(), -earlier_bytes)
-        credit_bytes += earlier_bytes
-        held_bytes = credit_bytes * self._deliver(
-            outbox, record_group, frame.first, frame.timestamp, credit_bytes, self
-        )
-        return held_bytes - earlier_bytes
+        message_bytes = earlier_bytes + credit_bytes
+        held_count = self._deliver(outbox, record_group, frame.first, frame.timestamp, message_bytes, self)
+        return earlier_bytes + size - held_count * message_bytes
 
 
 def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
@@ -354,7 +349,7 @@ def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
     number = frame.first
     urgent = 0
     for record_group in frame.record_groups:
-        if record_group.priority >= HIGH and (record_group.kind <= REQUEST or record_group.kind is Kind.INTERLEAVED):
+        if record_group.priority >= HIGH and record_group.kind in OVERTAKING_KINDS:
             numbered.insert(urgent, (record_group, number))
             urgent += 1
         else:

@@ -11,10 +11,7 @@ A payload is sent in one of three ways:
 
 Senders wait until the link has *room*: both credit from the receiver, and space in the congestion window. A *label* is
 a message id and a timestamp that the user chose, and a *correlation* is the number of the request that is answered.
-
-The outbox's ``budget`` is the room that is left in its current frame. A waiting sender has a *ticket*, its position in
-the queue for room. ``mailbox`` is the id of the receiving agent, or None for an answer. A sender that holds the chunk
-lock also waits for room with None, because the lock already keeps its message in order.
+``mailbox`` is the id of the receiving agent, or None for an answer.
 """
 
 from __future__ import annotations
@@ -27,8 +24,9 @@ from typing import Final
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
 from zmesh.base.model import MessagePriority
+from zmesh.messaging.links.dispatcher import ANSWER_KINDS
 from zmesh.messaging.outbox import Label, Outbox, Route
-from zmesh.messaging.protocol.frames import FLAG_ACK_NOW, Kind, RecordGroup, of_job, traced, with_encoding
+from zmesh.messaging.protocol.frames import FLAG_ACK_NOW, RecordGroup, of_job, traced, with_encoding
 from zmesh.messaging.protocol.session import SendSession
 from zmesh.messaging.waiters import PriorityLock
 from zmesh.transport.interfaces import Transport
@@ -49,9 +47,8 @@ LOCAL_BUNDLE_BYTES: Final = 1024 * 1024
 # The two sizes above only trigger sending, so a bundle's last payload can overshoot them. No bundle exceeds this size.
 MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES
 
-# These enum members are looked up once, because the hot path uses them.
-REPLY = Kind.REPLY
-FAILURE = Kind.FAILURE
+# The holder of the chunk lock waits for room without naming its mailbox, because the lock keeps its message in order.
+ORDERED_BY_LOCK: Final = None
 
 
 class FrameOutbox(Outbox):
@@ -76,12 +73,37 @@ class FrameOutbox(Outbox):
         """Wake the waiting senders whose messages now fit into the outbox."""
 
 
-class LargePayloadSender:
-    """Decides how each large payload of one link is framed.
+class ChunkLock(PriorityLock):
+    """Is held from a message's first chunk to its last, because the receiver reassembles one message at a time.
 
-    Start reading at ``send``. The receiver reassembles one message at a time, so a sender holds ``chunk_lock`` from its
-    first chunk to its last.
+    Suppose that A is being sent in chunks, and the large message B waits for the lock. A later, small message to B's
+    mailbox needs no lock, and would overtake B. So its sender looks in ``waiting``, and queues for the lock behind B.
     """
+
+    __slots__ = ("waiting",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        # This counts the senders that wait for the lock, by priority and mailbox.
+        self.waiting: dict[tuple[int, int | None], int] = {}
+
+    async def enter_in_order(self, priority: int, mailbox: int | None) -> None:
+        """Acquire the lock, and be counted in ``waiting`` until then."""
+        if mailbox is None or not self.is_taken:
+            await self.enter(priority, mailbox)
+            return
+        key = (priority, mailbox)
+        self.waiting[key] = self.waiting.get(key, 0) + 1
+        try:
+            await self.enter(priority, mailbox)
+        finally:
+            self.waiting[key] -= 1
+            if not self.waiting[key]:
+                del self.waiting[key]
+
+
+class LargePayloadSender:
+    """Decides how each large payload of one link is framed."""
 
     def __init__(
         self, outbox: FrameOutbox, sending: SendSession, transport: Transport, clock: Callable[[], float]
@@ -89,48 +111,11 @@ class LargePayloadSender:
         self._outbox = outbox
         self._sending = sending
         self._congestion = sending.congestion
-        self._transport = transport
         self._clock = clock
-        self.chunk_lock = PriorityLock()
-        # This counts the senders that wait for the chunk lock, by priority and mailbox.
-        self._lock_waiters: dict[tuple[int, int | None], int] = {}
-        # ``bundle`` holds the large payloads that will be sent together in the next frame. They must have consecutive
-        # record numbers. ``_next_bundled`` is the number that the next payload must have.
-        self.bundle: list[bytes] = []
-        self._next_bundled = 0
-        self.peer_takes_bundles = False
-        # This counts the large payloads of the current burst. The next one continues the burst if it is sent by the
-        # time ``_burst_until``.
-        self._burst_length = 0
-        self._burst_until = -inf
-
-    def set_peer_takes_bundles(self, takes_bundles: bool) -> None:
-        self.peer_takes_bundles = takes_bundles
-        if not takes_bundles:
-            # No record has the number 0, so no further payload can join the current bundle.
-            self._next_bundled = 0
+        self.chunk_lock = ChunkLock()
+        self.bundler = Bundler(outbox, sending, transport, clock)
 
     # -- sending -------------------------------------------------------------------------------------------------------
-
-    async def wait_for_room(
-        self, size: int, priority: int = MessagePriority.NORMAL, mailbox: int | None = None
-    ) -> None:
-        """Wait until the outbox has room for ``size`` bytes.
-
-        To keep messages in order, this also waits for earlier large messages to the same mailbox.
-        """
-        if self._outbox.budget > 0:
-            return
-        ticket = self._outbox.new_ticket()
-        await self._outbox.wait_in_turn(size, priority, mailbox, ticket)
-        if (priority, mailbox) in self._lock_waiters:
-            # An earlier message to this mailbox still waits for the chunk lock, so queue up behind it. Its chunks may
-            # use up the room, which makes a second wait necessary.
-            await self._enter_chunk_lock(priority, mailbox)
-            try:
-                await self._outbox.wait_in_turn(size, priority, None, ticket)
-            finally:
-                self.chunk_lock.leave()
 
     async def send(
         self, route: Route, payload: bytes, label: Label | None = None, correlation: int | None = None
@@ -139,10 +124,10 @@ class LargePayloadSender:
         if len(payload) > self._congestion.max_unchunked_bytes:
             return await self.send_chunks(route, payload, correlation, label, route.priority)
         # Record numbers start at 1, so 0 means that the payload was not bundled.
-        number = self.add_to_bundle(route, payload, correlation) if label is None else 0
+        number = self.bundler.add_to_bundle(route, payload, correlation) if label is None else 0
         if number:
             return number
-        self._count_burst()
+        self.bundler.count_burst()
         if self._outbox.budget <= 0:
             expires_at = self._expiry_of(route)
             await self.wait_for_room(len(payload), route.priority, route.mailbox)
@@ -153,90 +138,45 @@ class LargePayloadSender:
         """Send a payload in one piece, without waiting for room."""
         if len(payload) <= INLINE_BYTES:
             self._outbox.append(route, payload, correlation)
-        elif not self.add_to_bundle(route, payload, correlation):
-            self._count_burst()
+        elif not self.bundler.add_to_bundle(route, payload, correlation):
+            self.bundler.count_burst()
             self._send_whole(route, payload, correlation, None)
-
-    # -- bursts and bundles --------------------------------------------------------------------------------------------
-
-    def _count_burst(self) -> None:
-        """Update the length of the current burst for another large payload."""
-        if self._clock() <= self._burst_until:
-            self._burst_length += 1
-        else:
-            # One pause does not end a burst, because the OS might just have preempted this process. Keep the count just
-            # below ``BURST_AFTER``, so that the next payload resumes the burst. A second pause in a row resets the
-            # count.
-            self._burst_length = BURST_AFTER - 1 if self._burst_length >= BURST_AFTER else 0
 
     def _send_whole(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
         """Send a payload in one piece, and return its record number. In a burst, later payloads may share its frame."""
-        is_bundling = self._burst_length >= BURST_AFTER and self.peer_takes_bundles
+        bundler = self.bundler
+        is_bundling = bundler.burst_length >= BURST_AFTER and bundler.peer_takes_bundles
         if is_bundling and label is None and len(payload) <= BUNDLED_BYTES:
-            continues_bundle = self._next_bundled == self._outbox.next_record and self.bundle
-            if not continues_bundle:
-                # Begin a new bundle with this payload, and set the size at which its frame is sent.
-                if self._outbox.record_groups:
-                    # The receiver assigns bundled payloads to a frame's first records, so start a new frame.
-                    self._outbox.flush()
-                self._next_bundled = self._outbox.next_record
-                self._outbox.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
-                self._outbox.update_budget()
-            self._burst_until = self._clock() + BURST_GAP_S
-            number = self.add_to_bundle(route, payload, correlation)
+            bundler.open_bundle()
+            number = bundler.add_to_bundle(route, payload, correlation)
             if number:
                 return number
 
         # The payload is not bundled, so it gets a frame of its own, as a single chunk.
         number = self.send_chunk(route, memoryview(payload), 0, len(payload), correlation, label)
-        self._burst_until = self._clock() + BURST_GAP_S
+        bundler.burst_until = self._clock() + BURST_GAP_S
         return number
 
-    def add_to_bundle(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
-        """Add a payload to ``bundle``, so that it shares the next frame with other large payloads.
+    async def wait_for_room(
+        self, size: int, priority: int = MessagePriority.NORMAL, mailbox: int | None = None
+    ) -> None:
+        """Wait until the outbox has room for ``size`` bytes.
 
-        Returns the payload's record number. Returns 0 if no burst is in progress, or if the payload does not fit.
+        To keep messages in order, this also waits for earlier large messages to the same mailbox.
         """
-        outbox = self._outbox
-        # Another component may have records that must precede the next one: see ``Outbox.set_preamble``.
-        if outbox.preamble is not None:
-            outbox.send_preamble()
-        number = outbox.next_record
-        size = len(payload)
-        now = self._clock()
-        continues_burst = number == self._next_bundled and now <= self._burst_until
-        if not continues_burst or outbox.budget <= 0:
-            return 0
-        is_too_large = size > BUNDLED_BYTES or size > self._congestion.max_unchunked_bytes
-        pending_bytes = outbox.budget_base - outbox.budget  # This inlines ``outbox.pending_bytes``.
-        if is_too_large or pending_bytes + size > MAX_BUNDLE_BYTES:
-            return 0
-
-        # The record has an empty placeholder, which the receiver replaces with its part of the bundle.
-        payloads = route.payloads or outbox.open_record_group(route)
-        payloads.append(b"")
-        if correlation is not None:
-            outbox.correlations.append(correlation)
-        self.bundle.append(payload)
-        self._next_bundled = outbox.next_record = number + 1
-        outbox.budget -= size
-        if outbox.budget <= 0 and not self._grow_bundle(size):
-            outbox.flush()
-            now = self._clock()
-        self._burst_until = now + BURST_GAP_S
-        return number
-
-    def _grow_bundle(self, size: int) -> bool:
-        """Let a full frame take more large payloads if the peer is on this machine. Returns whether there is room now.
-
-        The frame's size limit is raised only at this point, so that frames of small messages keep the lower limit.
-        """
-        if self._outbox.frame_bytes != BURST_FRAME_BYTES or not self._transport.is_local:
-            return False
-        if self._outbox.pending_bytes >= BURST_FRAME_BYTES:
-            self._outbox.frame_bytes = min(LOCAL_BUNDLE_BYTES, MAX_BUNDLE_BYTES - size)
-            self._outbox.update_budget()
-        return self._outbox.budget > 0
+        if self._outbox.budget > 0:
+            return
+        # The ticket is this sender's position in the queue for room.
+        ticket = self._outbox.new_ticket()
+        await self._outbox.wait_in_turn(size, priority, mailbox, ticket)
+        if (priority, mailbox) in self.chunk_lock.waiting:
+            # An earlier message to this mailbox still waits for the chunk lock, so queue up behind it. Its chunks may
+            # use up the room, which makes a second wait necessary.
+            await self.chunk_lock.enter_in_order(priority, mailbox)
+            try:
+                await self._outbox.wait_in_turn(size, priority, ORDERED_BY_LOCK, ticket)
+            finally:
+                self.chunk_lock.leave()
 
     # -- chunks --------------------------------------------------------------------------------------------------------
 
@@ -247,22 +187,22 @@ class LargePayloadSender:
         view = memoryview(payload)
         total = len(view)
         expires_at = self._expiry_of(route)
-        # The ticket is this sender's position in the queue for room. Reusing it keeps that position for each chunk.
+        # Reusing the ticket keeps this sender's position in the queue for each chunk.
         ticket = self._outbox.new_ticket()
         await self._outbox.wait_in_turn(total, priority, route.mailbox, ticket)
         # Chunks may be unnecessary after all, for example because the congestion window has grown during the wait.
-        if self.fits_one_piece(total, priority) and (priority, route.mailbox) not in self._lock_waiters:
+        if self.fits_one_piece(total, priority) and (priority, route.mailbox) not in self.chunk_lock.waiting:
             self._update_remaining_ttl(route, expires_at)
             return self.send_chunk(route, view, 0, total, correlation, label)
 
         # If this sender has to wait for the lock, others may use up the room that it has just waited for.
         has_room = not self.chunk_lock.is_taken
-        await self._enter_chunk_lock(priority, route.mailbox)
+        await self.chunk_lock.enter_in_order(priority, route.mailbox)
         try:
             offset = 0
             while True:
                 if not has_room:
-                    await self._outbox.wait_in_turn(total - offset, priority, None, ticket)
+                    await self._outbox.wait_in_turn(total - offset, priority, ORDERED_BY_LOCK, ticket)
                 self._update_remaining_ttl(route, expires_at)
                 end = self.end_of_chunk(total, offset)
                 number = self.send_chunk(route, view, offset, end, correlation, label)
@@ -277,20 +217,6 @@ class LargePayloadSender:
             self.chunk_lock.leave()
             # The outbox may have reserved more room than this sender used. Let other senders have the rest.
             self._outbox.wake_senders()
-
-    async def _enter_chunk_lock(self, priority: int, mailbox: int | None) -> None:
-        """Acquire the chunk lock. During the wait, ``_lock_waiters`` keeps later messages from overtaking this one."""
-        if mailbox is None or not self.chunk_lock.is_taken:
-            await self.chunk_lock.enter(priority, mailbox)
-            return
-        key = (priority, mailbox)
-        self._lock_waiters[key] = self._lock_waiters.get(key, 0) + 1
-        try:
-            await self.chunk_lock.enter(priority, mailbox)
-        finally:
-            self._lock_waiters[key] -= 1
-            if not self._lock_waiters[key]:
-                del self._lock_waiters[key]
 
     def fits_one_piece(self, size: int, priority: int) -> bool:
         """Whether a payload can be sent without splitting it into chunks.
@@ -368,7 +294,7 @@ class LargePayloadSender:
 
     def _expiry_of(self, route: Route) -> float | None:
         # Replies have no TTL. They reuse the field ``ttl_ms`` to report the load of the replying agent.
-        is_answer = REPLY <= route.kind <= FAILURE  # No other kind lies between these two.
+        is_answer = route.kind in ANSWER_KINDS
         return self._clock() + route.ttl_ms / 1000 if route.ttl_ms and not is_answer else None
 
     def _update_remaining_ttl(self, route: Route, expires_at: float | None) -> None:
@@ -378,5 +304,110 @@ class LargePayloadSender:
 
     def close(self) -> None:
         """Drop the unsent bundle, and break the reference cycle with the link, so that the link is freed promptly."""
+        self.bundler.close()
+        self._outbox = weakref.proxy(self._outbox)
+
+
+class Bundler:
+    """Detects bursts, and collects their payloads in ``bundle``, which the link attaches to its next frame.
+
+    The bundle's payloads always belong to the first records of that frame. So only the record with the number
+    ``_next_bundled`` can join it. For example:
+
+    1. The first payloads of a burst get a frame each, while ``count_burst`` counts up to ``BURST_AFTER``.
+    2. ``open_bundle`` sets ``_next_bundled`` to the next record number, say 20.
+    3. ``add_to_bundle`` accepts the records 20, 21 and 22. It sends the frame whenever that is full.
+    4. A small message takes the number 23. ``add_to_bundle`` refuses 24, until ``open_bundle`` has begun a new frame.
+    """
+
+    def __init__(
+        self, outbox: FrameOutbox, sending: SendSession, transport: Transport, clock: Callable[[], float]
+    ) -> None:
+        self._outbox = outbox
+        self._congestion = sending.congestion
+        self._transport = transport
+        self._clock = clock
+        self.bundle: list[bytes] = []
+        self._next_bundled = 0
+        self.peer_takes_bundles = False
+        self.burst_length = 0
+        # The next large payload continues the burst if it is sent by this time.
+        self.burst_until = -inf
+
+    def set_peer_takes_bundles(self, takes_bundles: bool) -> None:
+        self.peer_takes_bundles = takes_bundles
+        if not takes_bundles:
+            # No record has the number 0, so no further payload can join the current bundle.
+            self._next_bundled = 0
+
+    def count_burst(self) -> None:
+        """Update the length of the current burst for another large payload."""
+        if self._clock() <= self.burst_until:
+            self.burst_length += 1
+        else:
+            # One pause does not end a burst, because the OS might just have preempted this process. Keep the count just
+            # below ``BURST_AFTER``, so that the next payload resumes the burst. A second pause in a row resets the
+            # count.
+            self.burst_length = BURST_AFTER - 1 if self.burst_length >= BURST_AFTER else 0
+
+    def open_bundle(self) -> None:
+        """Let the next record join a bundle: the current one if it directly follows that, or else a new one."""
+        outbox = self._outbox
+        continues_bundle = self._next_bundled == outbox.next_record and self.bundle
+        if not continues_bundle:
+            if outbox.record_groups:
+                outbox.flush()
+            self._next_bundled = outbox.next_record
+            outbox.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
+            outbox.update_budget()
+        self.burst_until = self._clock() + BURST_GAP_S
+
+    def add_to_bundle(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
+        """Add a payload to ``bundle``, so that it shares the next frame with other large payloads.
+
+        Returns the payload's record number. Returns 0 if no burst is in progress, or if the payload does not fit.
+        """
+        outbox = self._outbox
+        # Another component may have records that must precede the next one: see ``Outbox.set_preamble``.
+        if outbox.preamble is not None:
+            outbox.send_preamble()
+        number = outbox.next_record
+        size = len(payload)
+        now = self._clock()
+        continues_burst = number == self._next_bundled and now <= self.burst_until
+        if not continues_burst or outbox.budget <= 0:
+            return 0
+        is_too_large = size > BUNDLED_BYTES or size > self._congestion.max_unchunked_bytes
+        pending_bytes = outbox.budget_base - outbox.budget  # This inlines ``outbox.pending_bytes``.
+        if is_too_large or pending_bytes + size > MAX_BUNDLE_BYTES:
+            return 0
+
+        # The record has an empty placeholder, which the receiver replaces with its part of the bundle.
+        payloads = route.payloads or outbox.open_record_group(route)
+        payloads.append(b"")
+        if correlation is not None:
+            outbox.correlations.append(correlation)
+        self.bundle.append(payload)
+        self._next_bundled = outbox.next_record = number + 1
+        outbox.budget -= size
+        if outbox.budget <= 0 and not self._grow_bundle(size):
+            outbox.flush()
+            now = self._clock()
+        self.burst_until = now + BURST_GAP_S
+        return number
+
+    def _grow_bundle(self, size: int) -> bool:
+        """Let a full frame take more large payloads if the peer is on this machine. Returns whether there is room now.
+
+        The frame's size limit is raised only at this point, so that frames of small messages keep the lower limit.
+        """
+        if self._outbox.frame_bytes != BURST_FRAME_BYTES or not self._transport.is_local:
+            return False
+        if self._outbox.pending_bytes >= BURST_FRAME_BYTES:
+            self._outbox.frame_bytes = min(LOCAL_BUNDLE_BYTES, MAX_BUNDLE_BYTES - size)
+            self._outbox.update_budget()
+        return self._outbox.budget > 0
+
+    def close(self) -> None:
         self.bundle.clear()
         self._outbox = weakref.proxy(self._outbox)

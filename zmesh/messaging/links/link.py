@@ -234,7 +234,7 @@ class Link(FrameOutbox):
         self._large_sender = LargePayloadSender(self, self.sending, self.transport, runtime.clock)
         # Replies that cannot be sent at once wait here, so that their handlers need not wait.
         self.answers = AnswerSender(self, self.sending, self._large_sender, self._reserve, runtime)
-        self.add_to_bundle = self._large_sender.add_to_bundle
+        self.add_to_bundle = self._large_sender.bundler.add_to_bundle
         self.send_large = self._large_sender.send
         self.wait_for_room = self._large_sender.wait_for_room
         self.send_answer = self.answers.send
@@ -262,7 +262,7 @@ class Link(FrameOutbox):
         record_groups = self.take_record_groups()
         first = self.sending.next_record
         count = self.next_record - first
-        bundle = self._large_sender.bundle
+        bundle = self._large_sender.bundler.bundle
         if bundle:
             self.frame_bytes = min(self.frame_bytes, BURST_FRAME_BYTES)
             sizes = list(map(len, bundle))
@@ -670,8 +670,8 @@ class Link(FrameOutbox):
         if not frame.record_groups and frame.receiver_session == self.session:
             self.takes_interleaved = frame.takes_interleaved
             takes_bundles = frame.bundle is not None  # The peer announces this with an empty list.
-            if takes_bundles != self._large_sender.peer_takes_bundles:
-                self._large_sender.set_peer_takes_bundles(takes_bundles)
+            if takes_bundles != self._large_sender.bundler.peer_takes_bundles:
+                self._large_sender.bundler.set_peer_takes_bundles(takes_bundles)
         if flags & FLAG_PROBE:
             self.inbound.state.probed(now, frame.first)
         elif frame.record_groups:

@@ -19,7 +19,7 @@ from zmesh.base.records import NodeRecord
 from zmesh.base.wildcards import WildcardIndex
 from zmesh.messaging.groups.interests.history import matching
 from zmesh.messaging.groups.local_members import CONFLATED, PATTERN, group_of
-from zmesh.messaging.groups.observer_feeds import may_observe
+from zmesh.messaging.groups.observer_feeds import ObserverFeed, may_observe
 from zmesh.messaging.groups.topics import PublishedTopic, TopicParts
 from zmesh.messaging.protocol.topic_codec import (
     MAX_CATCH_UP_ENTRIES,
@@ -50,6 +50,22 @@ class _OpenInvitation(NamedTuple):
     topics: dict[PublishedTopic, None]
 
 
+class _ListedPatterns:
+    """The groups and patterns that peers list in their records. ``index`` is always the inverse of ``by_node``."""
+
+    def __init__(self) -> None:
+        self.by_node: dict[str, tuple[str, ...]] = {}
+        self.index: WildcardIndex[str] = WildcardIndex()
+
+    def replace(self, node_id: str, patterns: tuple[str, ...]) -> None:
+        for pattern in self.by_node.pop(node_id, ()):
+            self.index.discard(pattern, node_id)
+        for pattern in patterns:
+            self.index.add(pattern, node_id)
+        if patterns:
+            self.by_node[node_id] = patterns
+
+
 class Invitations:
     """Invites each node whose record matches a group that this node has published to.
 
@@ -57,16 +73,19 @@ class Invitations:
     control and receipts wait for that node as for any other. A topic that is already in use does not count the node, so
     that an unreachable node cannot stall the topic. The node gets that topic's messages from the history.
 
-    A node is *connected* once it has caught up. It then sends its subscriptions directly to this publisher, so the list
-    in its record no longer matters.
+    A node passes through three states, and ``reset`` returns it to the first:
+
+    1. It is only in ``_listed``, for example with the pattern "orders.*".
+    2. This node publishes to "orders.new", and invites it. It is in ``_invited``. One invitation covers all groups.
+    3. Its last ``CatchUpRequest`` moves it to ``_connected``. It now sends its subscriptions directly to this
+       publisher, so the list in its record no longer matters.
     """
 
     def __init__(self, parts: TopicParts, topics: PublishedTopics) -> None:
         self._parts = parts
         self._runtime = parts.runtime
         self._topics = topics
-        self._subscriptions: dict[str, tuple[str, ...]] = {}
-        self._index: WildcardIndex[str] = WildcardIndex()
+        self._listed = _ListedPatterns()
         # These nodes have yet to answer their invitations.
         self._invited: dict[str, _OpenInvitation] = {}
         self._connected: dict[str, None] = {}
@@ -90,50 +109,42 @@ class Invitations:
 
     def update_peer(self, record: NodeRecord, *, is_new: bool) -> None:
         """Follow a change of a peer's record. ``is_new`` means that the peer has joined, restarted or returned."""
-        if is_new or record.subscriptions != self._subscriptions.get(record.node_id, ()):
-            self._set_subscriptions(record.node_id, record.subscriptions)
+        if is_new or record.subscriptions != self._listed.by_node.get(record.node_id, ()):
+            self._listed.replace(record.node_id, record.subscriptions)
             self._invite_if_matching(record.node_id)
 
     def forget_peer(self, node_id: str) -> None:
-        self._set_subscriptions(node_id, ())
+        self._listed.replace(node_id, ())
         self._connected.pop(node_id, None)
         self._end_invitation(node_id)
-
-    def _set_subscriptions(self, node_id: str, patterns: tuple[str, ...]) -> None:
-        for pattern in self._subscriptions.pop(node_id, ()):
-            self._index.discard(pattern, node_id)
-        for pattern in patterns:
-            self._index.add(pattern, node_id)
-        if patterns:
-            self._subscriptions[node_id] = patterns
 
     def invite_subscribers(self, topic: PublishedTopic, group: str) -> None:
         """Invite the nodes whose records match a group. Call this before the first publication to its topic."""
         if not self._is_wide:
             return
         now = self._runtime.clock()
-        for node_id in self._index.match(group):
+        for node_id in self._listed.index.match(group):
             if node_id in self._connected:
                 continue
-            is_invited = self._invite(node_id, group)
+            invitation = self._invite(node_id, group)
             # The topic does not wait for a node that has left its invitation unanswered for long.
-            if is_invited and now < self._invited[node_id].sent_at + CONNECT_LIMIT_S:
+            if invitation is not None and now < invitation.sent_at + CONNECT_LIMIT_S:
                 topic.machine.invite(now, node_id)
-                self._invited[node_id].topics[topic] = None
+                invitation.topics[topic] = None
 
     def set_wide(self, is_wide: bool) -> None:
         self._is_wide = is_wide
         self.invite_all_matching()
 
     def invite_all_matching(self) -> None:
-        for node_id in self._subscriptions:
+        for node_id in self._listed.by_node:
             self._invite_if_matching(node_id)
 
     def reset(self, node_id: str) -> None:
         """Invite a node again if its record matches, because it has disconnected or may have forgotten this node."""
         self._connected.pop(node_id, None)
         self._end_invitation(node_id)
-        if node_id in self._subscriptions:
+        if node_id in self._listed.by_node:
             self._runtime.loop.call_soon(self._invite_if_matching, node_id)
 
     def _session_lost(self, node_id: str, _error: Exception, _below: int | None) -> None:
@@ -145,24 +156,25 @@ class Invitations:
         is_in_contact = node_id in self._connected or node_id in self._invited
         if not self._is_wide or is_in_contact:
             return
-        for pattern in self._subscriptions.get(node_id, ()):
-            for group in self._groups(pattern):
-                is_invited = self._invite(node_id, group)
-                if is_invited:
+        for pattern in self._listed.by_node.get(node_id, ()):
+            for group in self._published_groups(pattern):
+                invitation = self._invite(node_id, group)
+                if invitation is not None:
                     return
 
-    def _groups(self, pattern: str) -> list[str]:
+    def _published_groups(self, pattern: str) -> list[str]:
         """Return the matching groups that this node has published to, even if their topics have been evicted."""
         return list(dict.fromkeys(matching(pattern, self._topics.published) + self._parts.history.groups(pattern)))
 
-    def _invite(self, node_id: str, group: str) -> bool:
-        """Invite a node, unless it has an invitation already. Returns False if it cannot get the group's messages."""
+    def _invite(self, node_id: str, group: str) -> _OpenInvitation | None:
+        """Invite a node, unless it has an invitation already. Returns None if it cannot get the group's messages."""
         if self._is_closed or node_id in self._parts.away or not may_observe(self._runtime, node_id, group):
-            return False
-        if node_id not in self._invited:
-            self._invited[node_id] = _OpenInvitation(self._runtime.clock(), topics={})
-            self._parts.unicast.send_control(node_id, PublisherInvitation(self._runtime.incarnation, group))
-        return True
+            return None
+        if node_id in self._invited:
+            return self._invited[node_id]
+        invitation = self._invited[node_id] = _OpenInvitation(self._runtime.clock(), topics={})
+        self._parts.unicast.send_control(node_id, PublisherInvitation(self._runtime.incarnation, group))
+        return invitation
 
     def _end_invitation(self, node_id: str) -> None:
         """Stop waiting for an invited node on the topics to which it has not subscribed."""
@@ -188,37 +200,26 @@ class Invitations:
         if request.is_last:
             self._connected[node_id] = None
             self._end_invitation(node_id)
+        self._reply(node_id, request.ticket, starts)
 
+    def _reply(self, node_id: str, ticket: int, starts: list[TopicStart]) -> None:
+        """Tell a node where its groups start, in as many messages as that takes."""
         incarnation = self._runtime.incarnation
         send = self._parts.unicast.send_control
-        while len(starts) > MAX_CATCH_UP_ENTRIES:
-            # These parts precede the actual reply, so they have neither a ticket nor a clock reading.
-            send(node_id, CatchUpReply(0, incarnation, clock_us=0, starts=starts[:MAX_CATCH_UP_ENTRIES]))
-            del starts[:MAX_CATCH_UP_ENTRIES]
-        send(node_id, CatchUpReply(request.ticket, incarnation, int(self._runtime.clock() * 1e6), starts))
-
-    def rewind_older(self, node_id: str, name: bytes, since: float | None) -> None:
-        """Move the start of a subscription to the topic ``name`` back to the time ``since``, unless that is None.
-
-        This serves nodes older than version 0.7, which send no ``CatchUpRequest``. Call it before confirming the
-        subscription.
-        """
-        if since is None or name[0] == CONFLATED:
-            return
-        for group in self._groups(group_of(name) or ""):
-            first, frames = self._parts.history.since(group, since)
-            topic = self._topics.published.get(group)
-            # ``first`` is the number of the first message since that time, or None if there was none.
-            if first is not None and topic is not None and not topic.machine.is_subscribed(node_id):
-                topic.machine.invite(self._runtime.clock(), node_id)
-                topic.rewind(node_id, since, first, frames)
+        unsent = starts
+        while len(unsent) > MAX_CATCH_UP_ENTRIES:
+            # Only the last message has the request's ticket and a clock reading.
+            send(node_id, CatchUpReply(0, incarnation, clock_us=0, starts=unsent[:MAX_CATCH_UP_ENTRIES]))
+            unsent = unsent[MAX_CATCH_UP_ENTRIES:]
+        send(node_id, CatchUpReply(ticket, incarnation, int(self._runtime.clock() * 1e6), unsent))
 
     def _catch_up(self, node_id: str, name: bytes, since: float) -> list[TopicStart]:
         """Move the start of a node's subscription back to ``since``. Returns the groups that have messages for it."""
         topic_kind = name[0]
         starts: list[TopicStart] = []
-        for group in self._groups(group_of(name) or ""):
+        for group in self._published_groups(group_of(name) or ""):
             first, frames = self._parts.history.since(group, since)
+            # ``first`` is the number of the first message since that time, or None if there was none.
             if first is None:
                 continue
             if topic_kind == CONFLATED:
@@ -228,10 +229,27 @@ class Invitations:
             if topic_kind == PATTERN:
                 # A wildcard names no topic, so add the node to this one, and tell the node that it exists.
                 topic.enlist(node_id)
-            # The subscription begins at message ``first``, but only those from ``oldest`` on are still available.
-            first, oldest = topic.rewind(node_id, since, first, frames)
-            starts.append(TopicStart(group, first, oldest, topic.machine.next_record))
+            # The subscription begins at message ``start``, but only those from ``oldest`` on are still available.
+            start, oldest = topic.rewind(node_id, since, first, frames)
+            starts.append(TopicStart(group, start, oldest, topic.machine.next_record))
         return starts
+
+    def rewind_older(self, node_id: str, name: bytes, since: float | None) -> None:
+        """Move the start of a subscription to the topic ``name`` back to the time ``since``, unless that is None.
+
+        This serves nodes older than version 0.7, which send no ``CatchUpRequest``. Call it before confirming the
+        subscription.
+        """
+        if since is None or name[0] == CONFLATED:
+            return
+        for group in self._published_groups(group_of(name) or ""):
+            first, frames = self._parts.history.since(group, since)
+            topic = self._topics.published.get(group)
+            if first is not None and topic is not None and not topic.machine.is_subscribed(node_id):
+                topic.machine.invite(self._runtime.clock(), node_id)
+                topic.rewind(node_id, since, first, frames)
+
+    # -- observers -----------------------------------------------------------------------------------------------------
 
     def _update_observer(self, node_id: str, request: ObserveRequest, _body: bytes | None) -> None:
         """Start or end an observer. A new one first gets the retained messages, and those since it began."""
@@ -244,16 +262,20 @@ class Invitations:
             groups = [group for pattern in request.groups for group in self._parts.history.groups(pattern)]
             earlier = {group: self._parts.history.since(group, request.since_us / 1e6) for group in groups}
 
-        # ``request.last`` is the number of retained messages that the observer wants.
-        retaining = self._topics.published if request.last else {}
-        for group, topic in retaining.items():
-            if group is not None and topic.retained is not None and feed.matches(group):
-                _, frames = earlier.get(group, (None, []))
-                # Leave out the retained messages that the observer will get in those frames anyway.
-                end = frames[0].first if frames else inf
-                records = topic.retained.last_records(request.last)
-                feed.offer_retained(group, [record for record in records if record.number < end])
-
+        if request.last:
+            history_starts = {group: frames[0].first for group, (_, frames) in earlier.items() if frames}
+            self._offer_retained(feed, request.last, history_starts)
         for group, (first, frames) in earlier.items():
             if first is not None:
                 feed.offer_earlier(group, first, frames, self._topics.topic(group).machine.next_record)
+
+    def _offer_retained(self, feed: ObserverFeed, count: int, history_starts: Mapping[str, int]) -> None:
+        """Offer an observer the last ``count`` retained messages of each group, except those in its history.
+
+        If the messages 5 to 9 are retained, and the history starts at 8, this offers 5 to 7.
+        """
+        for group, topic in self._topics.published.items():
+            if group is not None and topic.retained is not None and feed.matches(group):
+                end = history_starts.get(group, inf)
+                records = topic.retained.last_records(count)
+                feed.offer_retained(group, [record for record in records if record.number < end])

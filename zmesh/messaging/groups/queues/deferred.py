@@ -97,7 +97,7 @@ class DeferredMessages:
             return True
         # A large message may have to wait even if its member has room now.
         is_small = len(message.envelope) <= INLINE_BYTES
-        may_send_now = is_small and self._sender.has_free_slot
+        may_send_now = is_small and self._sender.slots.has_free
         if may_send_now and self._sender.member_with_room(message, excluding=()) is not None:
             return False
         # An agent does not receive its own messages, so there is nothing to defer if it is the only member.
@@ -174,7 +174,7 @@ class DeferredMessages:
                     "durable=True to keep them",
                     message.group,
                 )
-            self._sender.take_slot()
+            self._sender.slots.take()
             node = f"node {message.tried[-1].node_id}" if message.tried else "the node of each member"
             self._sender.lose(message, PeerLost(f"{node} was lost, and the buffer for redelivery is full"))
 
@@ -213,10 +213,10 @@ class DeferredMessages:
                     message.notify_change()
                 await asyncio.sleep(STALL_CHECK_S)
                 continue
-            if self._sender.has_free_slot:
-                self._sender.take_slot()
+            if self._sender.slots.has_free:
+                self._sender.slots.take()
             else:
-                await self._sender.wait_for_slot()
+                await self._sender.slots.wait_and_take()
             await self._send_oldest(deferred)
         del self._deferred[key]
 
@@ -227,7 +227,7 @@ class DeferredMessages:
         may_retry = not is_sent and not self._sender.is_handing_over
         if may_retry and self.is_unreachable(message.queue):
             message.tried = ()
-            self._sender.free_slots(1)
+            self._sender.slots.free(1)
             return
         deferred.pop_oldest()
         if is_sent:
@@ -250,7 +250,7 @@ class DeferredMessages:
                         continue
                     while deferred.messages:
                         deferred.messages[0].tried = local_members
-                        self._sender.take_slot()
+                        self._sender.slots.take()
                         await self._send_oldest(deferred)
                     del self._deferred[key]
 
@@ -258,6 +258,6 @@ class DeferredMessages:
         for deferred in self._deferred.values():
             deferred.task.cancel()
             for message in deferred.messages:
-                self._sender.take_slot()
+                self._sender.slots.take()
                 self._sender.lose(message, PeerLost("this node left the mesh while the message waited for room"))
         self._deferred.clear()

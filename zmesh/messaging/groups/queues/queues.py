@@ -100,10 +100,10 @@ class Queues:
 
             # Take a slot. A handler whose agent has joined any queue group (``queues_of``) takes one even beyond the
             # limit. Waiting could deadlock, because the messages in that agent's own mailbox may occupy all slots.
-            if self.sender.has_free_slot or (handler_mailbox is not None and self.deferred.queues_of(handler_mailbox)):
-                self.sender.take_slot()
+            if self.sender.slots.has_free or (handler_mailbox is not None and self.deferred.queues_of(handler_mailbox)):
+                self.sender.slots.take()
             else:
-                await self.sender.wait_for_slot()
+                await self.sender.slots.wait_and_take()
             try:
                 is_sent = await self.sender.send(message)
             except BaseException:
@@ -121,7 +121,7 @@ class Queues:
                     self.sender.models[group] = replace(message, envelope=group.encode() + b"\0\0", destination=None)
             elif message.tried:
                 # Members were tried, but none could be reached. Keep the message in case one returns.
-                self.sender.free_slots(1)
+                self.sender.slots.free(1)
                 self.deferred.hold(message)
                 queued.append(message)
             else:

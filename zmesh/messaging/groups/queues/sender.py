@@ -1,19 +1,11 @@
 """``QueueSender``: sends each message to one member of a queue group, and tracks it until it is handled.
 
-Each unhandled message occupies one of ``MAX_UNHANDLED`` *slots*, and normally has its own ``QueuedMessage``. The fast
-path avoids creating that object. It takes the settings from an earlier message of the same topic, the *model*, and
-tracks consecutive messages to one member together, as a *run* (``QueuedRun``). A run is *split* into single messages
-when they need individual treatment, such as redelivery.
-
-An ``Outbox`` sends *records* to one node, and numbers them. Each message is one record. Its *envelope* is the payload,
-preceded by the topic's name and the message's key.
-
 A *queue group* is a set of subscribers, its *members*, that share the messages of a topic. In the code, ``group`` is
 the topic's name, ``queue`` identifies the queue group, and a ``Destination`` is a member. A member has *room* if the
 link to its node has credit (``Outbox.budget``), and its mailbox is not full.
 
-A message is first *acknowledged*, when the member's node has received it. Later that node reports its *outcome*: that
-it was handled, or why it was not.
+Each message is one record in the ``Outbox`` to its member's node. That node first acknowledges the record. Later it
+reports the *outcome*: that the message was handled, or why it was not.
 """
 
 from __future__ import annotations
@@ -41,6 +33,7 @@ from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS
 from zmesh.messaging.protocol.frames import Kind, TraceHeaders
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.routes.router import Destination, Router, has_room
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import SendOptions
 from zmesh.registry.registry import Registry
 
@@ -54,12 +47,151 @@ REDELIVERED_AFTER: Final = frozenset(
 )
 
 
+class QueuedMessage(Struct, eq=False):
+    """A message on its way to a member of one queue."""
+
+    requests: OpenRequests
+    queue: tuple[str, str]  # The pair has the subscribed topic or pattern, and the queue group's name.
+    group: str
+    from_agent: int
+    # The envelope is the payload, preceded by the group's name and the key.
+    envelope: bytes
+    options: SendOptions
+    trace: TraceHeaders | None
+    tried: tuple[Destination, ...] = ()  # These members are not chosen again. The last one is the latest choice.
+    attempts: int = 1
+    destination: Destination | None = None  # This member has the message now.
+    outbox: Outbox | None = None
+    number: int = 0
+    is_reclaimed: bool = False  # Its member has been asked to return it.
+    is_over: bool = False
+    # This is true if this node shut down before it learned whether the message was handled.
+    is_abandoned: bool = False
+    error: NetworkError | None = None  # If set, the message has failed.
+    # This event is set when the message is redelivered or finished.
+    changed: asyncio.Event | None = None
+    # If the queue group has just one member, the fast path caches it here, in the model of its runs.
+    only_member: Destination | None = None
+
+    def leave_member(self) -> None:
+        if self.destination is not None:
+            self.destination.outstanding -= 1
+            self.destination = None
+
+    def notify_change(self) -> None:
+        changed = self.changed
+        self.changed = None
+        if changed is not None:
+            changed.set()
+
+    def next_change(self) -> asyncio.Event:
+        if self.changed is None:
+            self.changed = asyncio.Event()
+        return self.changed
+
+    async def acknowledged(self) -> None:
+        """Wait until the receiving node has acknowledged the message."""
+        while not self.is_over:
+            outbox = self.outbox
+            number = self.number
+            changed = self.next_change()
+            try:
+                if outbox is not None and self.destination is not None:
+                    await self.requests.unless_dead(outbox, outbox.acknowledged(number))
+                    return
+            except (PeerLost, MessageFailed):
+                pass  # The sender redelivers or ends the message, and either sets ``changed``.
+            await changed.wait()
+        if self.error is not None:
+            raise self.error
+
+    async def handled(self) -> None:
+        """Wait until an agent has handled the message. Raises ``MessageFailed`` or ``PeerLost`` if delivery fails."""
+        while not self.is_over:
+            await self.next_change().wait()
+        if self.error is not None:
+            raise self.error
+        if self.is_abandoned:
+            raise PeerLost("this node left the mesh before the message was confirmed as handled")
+
+
+class QueuedRun(Struct, eq=False):
+    """Consecutive records to one member, which the fast path tracks without a ``QueuedMessage`` for each.
+
+    For example, a run has the records 10 to 14. When 10 and 11 are reported as handled, their envelopes are dropped,
+    and ``first`` becomes 12. If 12 then fails, or a user looks at its receipt, the run is *split*: 12 to 14 each get a
+    ``QueuedMessage``. A split run has no envelopes, and never grows again.
+    """
+
+    model: QueuedMessage  # The messages differ from this one only in their payloads.
+    member: Destination
+    route: Route
+    first: int  # The run's messages before this record number have been handled.
+    envelopes: list[bytes]
+    split_messages: dict[int, QueuedMessage]
+
+    def split(self) -> dict[int, QueuedMessage]:
+        """Give each unhandled message a state of its own, unless it has one. Returns them by record number."""
+        model = replace(self.model, tried=(self.member,), destination=self.member, outbox=self.route.outbox)
+        for number, envelope in enumerate(self.envelopes, self.first):
+            self.split_messages[number] = replace(model, envelope=envelope, number=number)
+        self.envelopes = []
+        return self.split_messages
+
+
+class QueueSlots:
+    """Limits the unhandled messages to ``MAX_UNHANDLED``. Each has one slot, which it keeps when it is redelivered."""
+
+    def __init__(self, runtime: NodeRuntime) -> None:
+        self._runtime = runtime
+        self.taken = 0
+        self._waiting: deque[asyncio.Future[None]] = deque()
+
+    @property
+    def has_free(self) -> bool:
+        return self.taken < MAX_UNHANDLED
+
+    def take(self) -> None:
+        """Take a slot, even beyond the limit. ``QueueSender.end`` frees it."""
+        self.taken += 1
+
+    async def wait_and_take(self) -> None:
+        """Take the next slot that becomes free."""
+        slot: asyncio.Future[None] = self._runtime.loop.create_future()
+        self._waiting.append(slot)
+        try:
+            await slot
+        except asyncio.CancelledError:
+            if not slot.cancelled():
+                self.free(1)
+            raise
+
+    def free(self, count: int) -> None:
+        """Let the longest-waiting publishers send a message each. Any further slots become free."""
+        self.taken -= count
+        while self._waiting and self.taken < MAX_UNHANDLED:
+            slot = self._waiting.popleft()
+            if not slot.done():
+                slot.set_result(None)
+                self.taken += 1
+
+
 class QueueSender:
     """Delivers the messages that this node's agents publish to queue groups.
 
     There is no broker. This node sends each message to the queue member that has the fewest of this node's messages in
     flight. It then tracks the message until it is handled. If the member is unreachable, closed or full, another member
     gets the message. A stalled member is asked to return messages that it has not begun, if another member has fewer.
+
+    Suppose that an agent publishes three messages to a topic in one iteration of the event loop:
+
+    1. The first goes through ``send``, into ``_sent``. ``queues.py`` then stores a copy of it in ``models``.
+    2. The other two go through ``publish_at_once``, which takes their settings from that model, into ``_runs``.
+    3. In the next iteration, ``_request_outcomes`` asks the members' nodes about all three, and drops the model.
+    4. Their answers reach ``on_outcomes``, which ends or redelivers each message.
+
+    A message that awaits its outcome is in either ``_sent`` or ``_runs``. The rare cases (a stall, a lost peer,
+    shutdown) first move it to ``_sent`` with ``_split_runs``, so that they need to know only single messages.
     """
 
     def __init__(
@@ -87,10 +219,7 @@ class QueueSender:
         self._sent_to_dead_nodes: dict[Outbox, list[QueuedMessage]] = {}
 
         # -- the current iteration of the event loop
-        # This maps a topic's name to its model, which is a message of normal priority without a key or trace headers. A
-        # model is valid for one iteration of the event loop. Its envelope lacks the payload, and its destination is set
-        # only if there is no other member to choose.
-        # The slow path, in ``queues.py``, adds the models.
+        # This maps a topic's name to a message of normal priority without a key, trace headers or payload.
         self.models: dict[str | None, QueuedMessage] = {}
         # A receiver does not confirm that it has handled a message unless the sender asks. These are the numbers of the
         # messages that this node has yet to ask about.
@@ -108,85 +237,13 @@ class QueueSender:
         self.is_handing_over = False
 
         # -- backpressure and stalled members
-        self._unhandled = 0  # This many slots are taken.
-        # These publishers are waiting, because ``MAX_UNHANDLED`` messages are unhandled.
-        self._waiting: deque[asyncio.Future[None]] = deque()
+        self.slots = QueueSlots(plane.runtime)
         # These sends are waiting for room at their member, because no other member had any.
         self._blocked_sends: dict[asyncio.Timeout, QueuedMessage] = {}
         # Each member had this oldest message at the last check. The checks begin with the first published message.
         self._oldest: dict[Destination, QueuedMessage] = {}
         self._is_checking_members = False
         self._status.listeners.append(self)
-
-    # -- the fast path -------------------------------------------------------------------------------------------------
-
-    def publish_at_once(self, topic: PublishedTopic, model: QueuedMessage, payload: bytes) -> Receipt | None:
-        """Publish a message like ``model``, and add it to a run. Returns None if the caller needs the slow path."""
-        envelope = model.envelope + payload
-        if self._unhandled >= MAX_UNHANDLED or len(envelope) > INLINE_BYTES:
-            return None
-        try:
-            member = model.destination or self._router.choose_member(model.queue, model.from_agent)
-        except UnknownAgent:
-            return None
-        outbox = member.outbox or self._router.outbox_to(member)
-        if outbox.budget <= 0 or member.agent_id in outbox.full_mailboxes:
-            return None
-
-        record = outbox.next_record
-        runs = self._runs.get(outbox)
-        run = runs[-1] if runs else None
-        # Start a new run, unless this record directly follows the last run, with the same model and member.
-        is_alike = run is not None and run.model is model and run.member is member
-        if run is None or not is_alike or run.first + len(run.envelopes) != record:
-            if self._registry.table.is_gone(member.node_id):
-                return None
-            run = QueuedRun(model, member, self._route(model, member, outbox), record, [], {})
-            self._runs.setdefault(outbox, deque()).append(run)
-            # If the queue has only this member, remember it, so that the following messages skip the choice.
-            model.destination = None if self._router.has_choice(model.queue) else member
-
-        run.envelopes.append(envelope)
-        self._outcomes_to_request[outbox].append(record)
-        self._unhandled += 1
-        member.outstanding += 1
-        outbox.append(run.route, envelope)
-
-        # The topic's ordinary subscribers get the message too.
-        number = topic.append(model.from_agent, payload, encoding=run.route.encoding)
-        # The next message must not take the topic's fast path, which skips the queue groups.
-        topic.sender = NO_SENDER
-        return Receipt(QueuedDelivery(topic.receipt_prefix, topic, (), run, record), number)
-
-    # -- slots ---------------------------------------------------------------------------------------------------------
-
-    @property
-    def has_free_slot(self) -> bool:
-        return self._unhandled < MAX_UNHANDLED
-
-    def take_slot(self) -> None:
-        """Count a message as unhandled, even beyond the limit. ``end`` and ``lose`` free its slot."""
-        self._unhandled += 1
-
-    async def wait_for_slot(self) -> None:
-        """Take the next slot that becomes free."""
-        slot: asyncio.Future[None] = self._runtime.loop.create_future()
-        self._waiting.append(slot)
-        try:
-            await slot
-        except asyncio.CancelledError:
-            if not slot.cancelled():
-                self.free_slots(1)
-            raise
-
-    def free_slots(self, count: int) -> None:
-        """Let the longest-waiting publishers send a message each. Any further slots become free."""
-        self._unhandled -= count
-        while self._waiting and self._unhandled < MAX_UNHANDLED:
-            slot = self._waiting.popleft()
-            if not slot.done():
-                slot.set_result(None)
-                self._unhandled += 1
 
     # -- sending a single message --------------------------------------------------------------------------------------
 
@@ -207,7 +264,7 @@ class QueueSender:
             message.tried += (destination,)
 
             # A message stays buffered until a dead node returns. Skip that node if this could block publishers.
-            is_crowded = self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
+            is_crowded = self.slots.taken > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
             if (has_to_wait or is_crowded) and self._registry.table.is_gone(destination.node_id):
                 continue
 
@@ -223,8 +280,7 @@ class QueueSender:
                 else:
                     number = outbox.append(route, message.envelope)
             except TimeoutError:
-                # ``_check_members`` has interrupted the wait, because another member has room now. This member was only
-                # full, so it may be tried again.
+                # ``_redirect_blocked_sends`` has ended the wait. This member was only full, so it may be tried again.
                 destination.outstanding -= 1
                 message.tried = message.tried[:-1]
                 continue
@@ -265,7 +321,7 @@ class QueueSender:
         if self.is_handing_over:
             appending = route.outbox.append_with_credit(route, message.envelope)
             return await self._requests.unless_dead(route.outbox, appending)
-        # The scope has no deadline. ``_check_members`` gives it one to interrupt the wait.
+        # The scope has no deadline. ``_redirect_blocked_sends`` gives it one to interrupt the wait.
         async with asyncio.timeout(None) as scope:
             if is_blocked:
                 self._blocked_sends[scope] = message
@@ -294,17 +350,115 @@ class QueueSender:
         self._routes[destination] = message.group, route
         return route
 
+    # -- the fast path -------------------------------------------------------------------------------------------------
+
+    def publish_at_once(self, topic: PublishedTopic, model: QueuedMessage, payload: bytes) -> Receipt | None:
+        """Publish a message like ``model``, and add it to a run. Returns None if the caller needs the slow path."""
+        envelope = model.envelope + payload
+        if self.slots.taken >= MAX_UNHANDLED or len(envelope) > INLINE_BYTES:
+            return None
+        try:
+            member = model.only_member or self._router.choose_member(model.queue, model.from_agent)
+        except UnknownAgent:
+            return None
+        outbox = member.outbox or self._router.outbox_to(member)
+        if outbox.budget <= 0 or member.agent_id in outbox.full_mailboxes:
+            return None
+
+        record = outbox.next_record
+        runs = self._runs.get(outbox)
+        run = runs[-1] if runs else None
+        # Start a new run, unless this record directly follows the last run, with the same model and member.
+        is_alike = run is not None and run.model is model and run.member is member
+        if run is None or not is_alike or run.first + len(run.envelopes) != record:
+            if self._registry.table.is_gone(member.node_id):
+                return None
+            run = QueuedRun(model, member, self._route(model, member, outbox), record, [], {})
+            self._runs.setdefault(outbox, deque()).append(run)
+            model.only_member = None if self._router.has_choice(model.queue) else member
+
+        run.envelopes.append(envelope)
+        self._outcomes_to_request[outbox].append(record)
+        self.slots.taken += 1
+        member.outstanding += 1
+        outbox.append(run.route, envelope)
+
+        # The topic's ordinary subscribers get the message too.
+        number = topic.append(model.from_agent, payload, encoding=run.route.encoding)
+        # The next message must not take the topic's fast path, which skips the queue groups.
+        topic.sender = NO_SENDER
+        return Receipt(QueuedDelivery(topic.receipt_prefix, topic, (), run, record), number)
+
+    # -- outcomes ------------------------------------------------------------------------------------------------------
+
+    def _request_outcomes_soon(self) -> None:
+        if not self._is_outcome_request_scheduled:
+            self._is_outcome_request_scheduled = True
+            self._runtime.loop.call_soon(self._request_outcomes)
+
+    def _request_outcomes(self) -> None:
+        """Ask the receivers to report the outcomes of the messages that were sent in this tick."""
+        unasked = self._outcomes_to_request
+        self._outcomes_to_request = defaultdict(list)
+        self._routes = {}
+        self.models.clear()
+        self._is_outcome_request_scheduled = False
+        if not self._is_checking_members:
+            self._is_checking_members = True
+            self._runtime.timers.add(self._check_members, STALL_CHECK_S)
+        for outbox, numbers in unasked.items():
+            if outbox.closed is None:
+                self._status.ask(outbox, numbers)
+            else:
+                self.failed(outbox, outbox.closed)
+
+    def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
+        """Complete, redeliver or fail the messages with these record numbers, depending on the reported outcome."""
+        runs = self._runs.get(outbox)
+        while runs and runs[0].first < numbers.stop:
+            run = runs[0]
+            # If the start of a run was handled, drop those messages in bulk. Otherwise split the run, so that the loop
+            # below treats each message.
+            is_start_handled = outcome == HANDLED and run.first >= numbers.start
+            if is_start_handled and not run.split_messages:
+                count = min(len(run.envelopes), numbers.stop - run.first)
+                del run.envelopes[:count]
+                run.first += count
+                run.member.outstanding -= count
+                self.slots.free(count)
+            else:
+                self._sent.setdefault(outbox, {}).update(run.split())
+            if not run.envelopes:
+                runs.popleft()
+
+        sent = self._sent.get(outbox, {})
+        # Iterate over the smaller of the two collections.
+        reported = numbers if len(numbers) <= len(sent) else sorted(number for number in sent if number in numbers)
+        for number in reported:
+            message = sent.pop(number, None)
+            if message is None:
+                continue
+            if outcome == HANDLED:
+                self.end(message)
+            elif outcome in REDELIVERED_AFTER:
+                self._redeliver_soon(message, failure_of(outbox, number, outcome, detail))
+            else:
+                self.end(message, failure_of(outbox, number, outcome, detail))
+
+    def _split_runs(self, outbox: Outbox) -> dict[int, QueuedMessage]:
+        """Track all messages of an outbox one by one. Returns them in the order in which they were sent."""
+        sent = self._sent.get(outbox, {})
+        for run in self._runs.pop(outbox, ()):
+            sent |= run.split()
+        self._sent[outbox] = dict(sorted(sent.items()))
+        return self._sent[outbox]
+
     # -- stalled members -----------------------------------------------------------------------------------------------
 
     def _check_members(self, now: float) -> float:
         """Move messages away from stalled members. Returns when to check again."""
-        # Interrupt each send that waits for a full member, if another member has room now.
-        for scope, message in list(self._blocked_sends.items()):
-            member = message.tried[-1]
-            is_full = member.outbox is None or member.agent_id in member.outbox.full_mailboxes
-            if is_full and self.member_with_room(message, message.tried) is not None:
-                del self._blocked_sends[scope]
-                scope.reschedule(self._runtime.loop.time())
+        if self._blocked_sends:
+            self._redirect_blocked_sends()
 
         # Collect each member's unhandled messages. A member is stalled if its oldest one is the same as last time.
         held: dict[Destination, list[QueuedMessage]] = {}
@@ -317,7 +471,16 @@ class QueueSender:
             if before.get(member) is its_messages[0]:
                 self._reclaim(member, its_messages)
         # For the timers, ``now`` means as soon as this check's spacing allows, which is after ``STALL_CHECK_S``.
-        return now if self._unhandled else inf
+        return now if self.slots.taken else inf
+
+    def _redirect_blocked_sends(self) -> None:
+        """Interrupt each ``send`` that waits for a full member, if another member has room now."""
+        for scope, message in list(self._blocked_sends.items()):
+            member = message.tried[-1]
+            is_full = member.outbox is None or member.agent_id in member.outbox.full_mailboxes
+            if is_full and self.member_with_room(message, message.tried) is not None:
+                del self._blocked_sends[scope]
+                scope.reschedule(self._runtime.loop.time())
 
     def _reclaim(self, member: Destination, messages: Sequence[QueuedMessage]) -> None:
         """Ask a stalled member to return its newest messages, so that the least busy member has equally many.
@@ -354,28 +517,7 @@ class QueueSender:
             return len(messages) // 2
         return (len(messages) + substitute_load + 1) // 2
 
-    # -- outcomes ------------------------------------------------------------------------------------------------------
-
-    def _request_outcomes_soon(self) -> None:
-        if not self._is_outcome_request_scheduled:
-            self._is_outcome_request_scheduled = True
-            self._runtime.loop.call_soon(self._request_outcomes)
-
-    def _request_outcomes(self) -> None:
-        """Ask the receivers to report the outcomes of the messages that were sent in this tick."""
-        unasked = self._outcomes_to_request
-        self._outcomes_to_request = defaultdict(list)
-        self._routes = {}
-        self.models.clear()
-        self._is_outcome_request_scheduled = False
-        if not self._is_checking_members:
-            self._is_checking_members = True
-            self._runtime.timers.add(self._check_members, STALL_CHECK_S)
-        for outbox, numbers in unasked.items():
-            if outbox.closed is None:
-                self._status.ask(outbox, numbers)
-            else:
-                self.failed(outbox, outbox.closed)
+    # -- lost peers ----------------------------------------------------------------------------------------------------
 
     def unanswered(self, outbox: Outbox) -> Iterable[int]:
         """Return the record numbers of the messages sent through ``outbox`` that have no outcome yet.
@@ -388,47 +530,6 @@ class QueueSender:
         for number in [number for number, message in sent.items() if message.is_reclaimed]:
             self.on_outcomes(outbox, range(number, number + 1), LossCause.OVERFLOW, "its member was stalled")
         return sent
-
-    def _split_runs(self, outbox: Outbox) -> dict[int, QueuedMessage]:
-        """Track all messages of an outbox one by one. Returns them in the order in which they were sent."""
-        sent = self._sent.get(outbox, {})
-        for run in self._runs.pop(outbox, ()):
-            sent |= run.split()
-        self._sent[outbox] = dict(sorted(sent.items()))
-        return self._sent[outbox]
-
-    def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
-        """Complete, redeliver or fail the messages with these record numbers, depending on the reported outcome."""
-        runs = self._runs.get(outbox)
-        while runs and runs[0].first < numbers.stop:
-            run = runs[0]
-            # If the start of a run was handled, drop those messages in bulk. Otherwise split the run, so that the loop
-            # below treats each message.
-            is_start_handled = outcome == HANDLED and run.first >= numbers.start
-            if is_start_handled and not run.messages:
-                count = min(len(run.envelopes), numbers.stop - run.first)
-                del run.envelopes[:count]
-                run.first += count
-                run.member.outstanding -= count
-                self.free_slots(count)
-            else:
-                self._sent.setdefault(outbox, {}).update(run.split())
-            if not run.envelopes:
-                runs.popleft()
-
-        sent = self._sent.get(outbox, {})
-        # Iterate over the smaller of the two collections.
-        reported = numbers if len(numbers) <= len(sent) else sorted(number for number in sent if number in numbers)
-        for number in reported:
-            message = sent.pop(number, None)
-            if message is None:
-                continue
-            if outcome == HANDLED:
-                self.end(message)
-            elif outcome in REDELIVERED_AFTER:
-                self._redeliver_soon(message, failure_of(outbox, number, outcome, detail))
-            else:
-                self.end(message, failure_of(outbox, number, outcome, detail))
 
     def failed(self, outbox: Outbox, error: NetworkError) -> None:
         """Handle the failure of an outbox by sending its unconfirmed messages to other queue members."""
@@ -456,6 +557,7 @@ class QueueSender:
         """Return the messages that a node has not acknowledged, and that no other node has been sent instead."""
         if outbox.closed is not None:
             return []
+        # A message that another node has been sent since then has a different ``outbox``.
         stranded = {
             message.number: message for message in self._sent_to_dead_nodes.get(outbox, ()) if message.outbox is outbox
         }
@@ -520,7 +622,7 @@ class QueueSender:
         message.is_over = True
         message.error = error
         message.envelope = b""
-        self.free_slots(1)
+        self.slots.free(1)
         if message.changed is not None:
             message.notify_change()
 
@@ -536,91 +638,6 @@ class QueueSender:
                 self.end(message)
 
 
-class QueuedRun(Struct, eq=False):
-    """Consecutive records to one member. Only their bytes are kept, for as long as they are handled in order."""
-
-    model: QueuedMessage
-    member: Destination
-    route: Route
-    first: int  # The run's messages before this record number have been handled.
-    envelopes: list[bytes]
-    messages: dict[int, QueuedMessage]  # These replace the envelopes when the run is split.
-
-    def split(self) -> dict[int, QueuedMessage]:
-        """Give each unhandled message a state of its own, and return the messages by record number."""
-        model = replace(self.model, tried=(self.member,), destination=self.member, outbox=self.route.outbox)
-        for number, envelope in enumerate(self.envelopes, self.first):
-            self.messages[number] = replace(model, envelope=envelope, number=number)
-        self.envelopes = []
-        return self.messages
-
-
-class QueuedMessage(Struct, eq=False):
-    """A message on its way to a member of one queue."""
-
-    requests: OpenRequests
-    queue: tuple[str, str]  # The pair has the subscribed topic or pattern, and the queue group's name.
-    group: str
-    from_agent: int
-    # The envelope is the payload, preceded by the group's name and the key.
-    envelope: bytes
-    options: SendOptions
-    trace: TraceHeaders | None
-    tried: tuple[Destination, ...] = ()  # These members are not chosen again. The last one is the latest choice.
-    attempts: int = 1
-    destination: Destination | None = None  # This member has the message now.
-    outbox: Outbox | None = None
-    number: int = 0
-    is_reclaimed: bool = False  # Its member has been asked to return it.
-    is_over: bool = False
-    # This is true if this node shut down before it learned whether the message was handled.
-    is_abandoned: bool = False
-    error: NetworkError | None = None  # If set, the message has failed.
-    # This event is set when the message is redelivered or finished.
-    changed: asyncio.Event | None = None
-
-    def leave_member(self) -> None:
-        if self.destination is not None:
-            self.destination.outstanding -= 1
-            self.destination = None
-
-    def notify_change(self) -> None:
-        changed = self.changed
-        self.changed = None
-        if changed is not None:
-            changed.set()
-
-    def next_change(self) -> asyncio.Event:
-        if self.changed is None:
-            self.changed = asyncio.Event()
-        return self.changed
-
-    async def acknowledged(self) -> None:
-        """Wait until the receiving node has acknowledged the message."""
-        while not self.is_over:
-            outbox = self.outbox
-            number = self.number
-            changed = self.next_change()
-            try:
-                if outbox is not None and self.destination is not None:
-                    await self.requests.unless_dead(outbox, outbox.acknowledged(number))
-                    return
-            except (PeerLost, MessageFailed):
-                pass  # The sender redelivers or ends the message, and either sets ``changed``.
-            await changed.wait()
-        if self.error is not None:
-            raise self.error
-
-    async def handled(self) -> None:
-        """Wait until an agent has handled the message. Raises ``MessageFailed`` or ``PeerLost`` if delivery fails."""
-        while not self.is_over:
-            await self.next_change().wait()
-        if self.error is not None:
-            raise self.error
-        if self.is_abandoned:
-            raise PeerLost("this node left the mesh before the message was confirmed as handled")
-
-
 class QueuedDelivery(Struct, eq=False):
     """Tracks the delivery of a published message to a topic's queue groups, and to the topic's other subscribers."""
 
@@ -630,7 +647,7 @@ class QueuedDelivery(Struct, eq=False):
     _run: QueuedRun | None = None  # If this is set, the only message is the run's record with the number ``_record``.
     _record: int = 0
 
-    def _single_messages(self) -> Sequence[QueuedMessage]:
+    def _split_into_messages(self) -> Sequence[QueuedMessage]:
         """Return the message's state in each queue group.
 
         A message from the fast path has no state of its own, so this splits its run, unless it is already handled.
@@ -641,7 +658,7 @@ class QueuedDelivery(Struct, eq=False):
         return (run.split()[self._record],)
 
     def is_sent(self, number: int) -> bool:
-        unfinished = (message for message in self._single_messages() if not message.is_over)
+        unfinished = (message for message in self._split_into_messages() if not message.is_over)
         return self._topic.is_sent(number) and all(
             message.outbox is not None and message.outbox.is_sent(message.number) for message in unfinished
         )
@@ -650,7 +667,7 @@ class QueuedDelivery(Struct, eq=False):
         await self.acknowledged(number)
 
     def is_acknowledged(self, number: int) -> bool:
-        unfinished = (message for message in self._single_messages() if not message.is_over)
+        unfinished = (message for message in self._split_into_messages() if not message.is_over)
         return self._topic.is_acknowledged(number) and all(
             message.outbox is not None and message.outbox.is_acknowledged(message.number) for message in unfinished
         )
@@ -658,7 +675,7 @@ class QueuedDelivery(Struct, eq=False):
     async def acknowledged(self, number: int) -> None:
         """Wait until all receiving nodes have the message."""
         await self._topic.acknowledged(number)
-        for message in self._single_messages():
+        for message in self._split_into_messages():
             await message.acknowledged()
 
     async def handled(self, number: int) -> None:
@@ -666,12 +683,12 @@ class QueuedDelivery(Struct, eq=False):
 
         Ordinary subscribers are not waited for, because they do not report when they have handled a message.
         """
-        for message in self._single_messages():
+        for message in self._split_into_messages():
             await message.handled()
 
     def cause_of(self, number: int) -> str:
         """Return the reason why delivery failed, as far as this node knows."""
-        for message in self._single_messages():
+        for message in self._split_into_messages():
             error = message.error
             if error is not None:
                 return error.cause if isinstance(error, MessageFailed) else LossCause.PEER_LOST
