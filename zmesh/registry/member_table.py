@@ -28,22 +28,19 @@ from zmesh.security.crypto.certificates import is_ephemeral
 CLOCKS_APART_MS: Final = 60_000
 MAX_FORMER_QUEUES: Final = 10_000  # This bounds the memory for a node that keeps joining new queues.
 MET_NOBODY: Final = "no other node of the mesh has been found"
-
-
-# A CHANGED event does not affect a node's liveness.
-LIVENESS_AFTER: Final = {
-    MemberEventKind.JOINED: NodeStatus.ACTIVE,
-    MemberEventKind.RESTARTED: NodeStatus.ACTIVE,
-    MemberEventKind.RECOVERED: NodeStatus.ACTIVE,
-    MemberEventKind.SUSPECTED: NodeStatus.INACTIVE,
-    MemberEventKind.DIED: NodeStatus.DISCONNECTED,
-    MemberEventKind.LEFT: NodeStatus.DISCONNECTED,
-}
 REGISTRY_KIND_OF: Final = {kind: RegistryEventKind[f"NODE_{kind.name}"] for kind in MemberEventKind}
 
 
 class ListedNode:
-    """One node of the table: the ``record`` that it announces, and what this node has observed about it."""
+    """One node of the table: the ``record`` that it announces, and what this node has observed about it.
+
+    Its ``liveness`` is ACTIVE (*up*), INACTIVE (*suspected*) or DISCONNECTED (*gone*). A node that is not gone is
+    *present*. A node that dies leaves the table in three steps:
+
+    1. It is gone, but keeps its agents and stays ``routable``: messages wait in case it returns.
+    2. ``forget_agents`` ends that wait. A node that shuts down gracefully takes this step at once.
+    3. ``forget`` removes the entry.
+    """
 
     __slots__ = (
         "agents",
@@ -64,6 +61,7 @@ class ListedNode:
     )
 
     def __init__(self, record: NodeRecord, host: str, fingerprint: str, *, is_self: bool = False) -> None:
+        # The agents are kept apart from the record, so that they can change one by one.
         self.record = replace(record, agents=())
         self.agents: dict[int, AgentRecord] = {}
         # The ids of the agents that the node had when it last went away or restarted.
@@ -73,13 +71,10 @@ class ListedNode:
         self.host = host
         self.fingerprint = fingerprint
         self.is_self = is_self
-        # What the membership protocol has seen: ACTIVE, INACTIVE or DISCONNECTED.
         self.liveness = NodeStatus.ACTIVE
-        # Whether the node has announced that it leaves.
+        # Whether the node is gone and not expected back: it has announced its departure, or was expelled.
         self.has_left = False
         self.is_expelled = False  # Its machine was revoked or forgotten.
-        # Messages for a dead node wait for a while, in case it returns. This becomes false when that wait is over, or
-        # when the node has left.
         self.routable = True
         # The member through which this node reaches it, if any.
         self.relay = ""
@@ -87,6 +82,7 @@ class ListedNode:
         self.shift = 0
         # When the node was last heard, or 0 if never.
         self.heard_ms = 0
+        # When this node last received the node's list of agents, or 0 if never.
         self.agents_updated_ms = 0
 
     @property
@@ -95,15 +91,40 @@ class ListedNode:
         in_maintenance = self.record.maintenance and self.liveness is NodeStatus.ACTIVE
         return NodeStatus.MAINTENANCE if in_maintenance else self.liveness
 
+    def update_route(self, host: str, fingerprint: str, shift: int, relay: str) -> None:
+        """Record how the node is reached. An empty host or fingerprint keeps the known one."""
+        self.host = host or self.host
+        self.fingerprint = fingerprint or self.fingerprint
+        self.shift = shift
+        self.relay = relay
+
     def update_liveness(self, kind: MemberEventKind) -> None:
-        """Apply an event to ``liveness``. A node that is back no longer counts as having left or being expelled."""
-        self.liveness = LIVENESS_AFTER.get(kind, self.liveness)
-        if kind is MemberEventKind.LEFT:
-            self.has_left = True
-        elif self.liveness is not NodeStatus.DISCONNECTED:
+        """Apply an event to ``liveness``. A CHANGED event has no effect."""
+        if kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED, MemberEventKind.RECOVERED):
+            self.liveness = NodeStatus.ACTIVE
             self.has_left = False
-        if LIVENESS_AFTER.get(kind) is NodeStatus.ACTIVE:
             self.is_expelled = False
+        elif kind is MemberEventKind.SUSPECTED:
+            self.liveness = NodeStatus.INACTIVE
+            self.has_left = False
+        elif kind is MemberEventKind.DIED:
+            self.liveness = NodeStatus.DISCONNECTED
+        elif kind is MemberEventKind.LEFT:
+            self.liveness = NodeStatus.DISCONNECTED
+            self.has_left = True
+
+    def claimed_since_ms(self, agent: AgentRecord) -> int:
+        """Return since when the node has had this agent's id, in ms since the epoch. The earliest claim owns an id.
+
+        The time comes from the node's own record, so that all nodes agree on it, including those that join later or
+        were partitioned. Only an implausible claim is corrected.
+        """
+        # An agent cannot be older than its node, whose incarnation is normally its start time in ms.
+        since_ms = max(agent.since_ms, self.record.incarnation)
+        # If the node's list of 12:00 lacked the agent, a claim "since 11:00" counts from 12:00.
+        if since_ms < self.agents_updated_ms - CLOCKS_APART_MS:
+            return self.agents_updated_ms
+        return since_ms
 
     def info(self, heard_ms: int, connection: str = "") -> NodeInfo:
         """The node as users see it."""
@@ -232,7 +253,7 @@ class MeshMemberTable:
     # -- queries about one node ----------------------------------------------------------------------------------------
 
     def address_of(self, node_id: str) -> str:
-        """The node's address, as "tcp://HOST:PORT"; "" for this node, a client, and a node that is not up."""
+        """The node's address, as "tcp://HOST:PORT"; "" for this node, a client, and a node that is gone."""
         node = self.nodes.get(node_id)
         if node is None or node.is_self or node.record.client or node.liveness is NodeStatus.DISCONNECTED:
             return ""
@@ -324,54 +345,44 @@ class MeshMemberTable:
     def apply(self, event: MemberEvent, host: str, fingerprint: str, shift: int = 0, relay: str = "") -> None:
         """Apply a change of the membership."""
         record = event.record
-        node = self.nodes.get(record.node_id)
         is_watched = self._events.is_watched
-        # The node is compared before and after the change, without the time of its last heartbeat.
-        before = node.info(heard_ms=0) if node is not None and is_watched else None
+        node = self.nodes.get(record.node_id)
+        # A later heartbeat alone is no change, so its time is left out of the comparison below.
+        shown_before = node.info(heard_ms=0) if node is not None and is_watched else None
         if node is None:
             node = self.nodes[record.node_id] = ListedNode(record, host, fingerprint)
-        node.host = host or node.host
-        node.fingerprint = fingerprint or node.fingerprint
-        node.shift = shift
-        node.relay = relay
+        old = node.record
+
+        node.update_route(host, fingerprint, shift, relay)
         node.update_liveness(event.kind)
         # Copy the time, because the control plane may forget the node before this table does.
         node.heard_ms = self.last_heard_ms(node)
-        has_new_port = node.record.introduction_port != record.introduction_port
-        has_restarted = node.record.incarnation != record.incarnation
-        # The agents are stored separately below, and each gets an event of its own.
         node.record = replace(record, agents=())
         self._note_change(node)
-        node.routable = node.routable or node.liveness is not NodeStatus.DISCONNECTED
+        if node.liveness is not NodeStatus.DISCONNECTED:
+            node.routable = True
+
+        # Watchers see agents go before their node leaves. In all other cases, the node's event comes first.
         if event.kind is MemberEventKind.LEFT:
             self.forget_agents(record.node_id)
+            self._emit_member_event(node, event, shown_before, is_watched)
+        else:
+            self._emit_member_event(node, event, shown_before, is_watched)
+            self._replace_agents(
+                node,
+                record.agents,
+                has_new_port=old.introduction_port != record.introduction_port,
+                has_restarted=old.incarnation != record.incarnation,
+            )
 
+    def _emit_member_event(
+        self, node: ListedNode, event: MemberEvent, shown_before: NodeInfo | None, is_watched: bool
+    ) -> None:
+        """Tell the watchers of an event, unless it is a change that does not show in the ``NodeInfo``."""
         if not is_watched:
-            self._emit()  # Nobody reads events, so build none, and only wake the callers of ``wait``.
-        elif event.kind is not MemberEventKind.CHANGED or node.info(heard_ms=0) != before:
-            # The node gets no event if only its agents have changed.
+            self._changed.set()  # The callers of ``wait`` need only a wake-up.
+        elif event.kind is not MemberEventKind.CHANGED or node.info(heard_ms=0) != shown_before:
             self._emit(self._event(node, REGISTRY_KIND_OF[event.kind], event.reason))
-        if event.kind is not MemberEventKind.LEFT:
-            self._replace_agents(node, record.agents, has_new_port, has_restarted)
-
-    def change_own_agent(self, agent_id: int, after: AgentRecord | None) -> None:
-        """Add, change or remove (None) an agent of this node. This costs the same with thousands of agents."""
-        node = self.own
-        if node is None:
-            return
-        node_id = node.record.node_id
-        before = node.agents.pop(agent_id, None)
-        if after is not None:
-            node.agents[agent_id] = after
-        if before is None and after is not None:
-            self._add_agent(node_id, after)
-            self._emit_agents(node, RegistryEventKind.AGENT_ADDED, [after])
-        elif before is not None and after is not None:
-            self.index.change(node_id, before, after)
-            self._emit_agents(node, RegistryEventKind.AGENT_CHANGED, [after])
-        elif before is not None:
-            self.index.remove(node_id, before)
-            self._emit_agents(node, RegistryEventKind.AGENT_REMOVED, [before])
 
     def expel(self, node_id: str) -> None:
         """List a dead node as one that has left, because it was revoked or forgotten: nobody expects it back."""
@@ -410,6 +421,27 @@ class MeshMemberTable:
         for notify in self.on_change:
             notify(node.record.node_id)
 
+    # -- changes of agents ---------------------------------------------------------------------------------------------
+
+    def change_own_agent(self, agent_id: int, after: AgentRecord | None) -> None:
+        """Add, change or remove (None) an agent of this node. This costs the same with thousands of agents."""
+        node = self.own
+        if node is None:
+            return
+        node_id = node.record.node_id
+        before = node.agents.pop(agent_id, None)
+        if after is not None:
+            node.agents[agent_id] = after
+        if before is None and after is not None:
+            self._add_agent(node_id, after)
+            self._emit_agents(node, RegistryEventKind.AGENT_ADDED, [after])
+        elif before is not None and after is not None:
+            self.index.change(node_id, before, after)
+            self._emit_agents(node, RegistryEventKind.AGENT_CHANGED, [after])
+        elif before is not None:
+            self.index.remove(node_id, before)
+            self._emit_agents(node, RegistryEventKind.AGENT_REMOVED, [before])
+
     def _replace_agents(
         self, node: ListedNode, agents: tuple[AgentRecord, ...], has_new_port: bool = False, has_restarted: bool = False
     ) -> None:
@@ -430,10 +462,10 @@ class MeshMemberTable:
 
         # A restarted node claims its agent ids again, because other nodes may have taken them over.
         if has_restarted:
-            # The previous process's list of agents must not limit the new claims (see ``_claimed_since_ms``).
+            # The previous process's list of agents must not limit the new claims (see ``claimed_since_ms``).
             node.agents_updated_ms = 0
             for agent in remaining:
-                self.index.claim(node_id, agent.agent_id, self._claimed_since_ms(node, agent))
+                self.index.claim(node_id, agent.agent_id, node.claimed_since_ms(agent))
         for agent in gone:
             self.index.remove(node_id, agent)
         for agent in changed:
@@ -447,20 +479,9 @@ class MeshMemberTable:
         self._emit_agents(node, RegistryEventKind.AGENT_CHANGED, changed)
         self._emit_agents(node, RegistryEventKind.AGENT_ADDED, added)
 
-    def _claimed_since_ms(self, node: ListedNode, agent: AgentRecord) -> int:
-        """Return since when the node has had this agent id, in ms since the epoch. The earliest claim owns an id.
-
-        The time comes from the node's own record, so that all nodes agree on it, including those that join later or
-        were partitioned. Two bounds correct implausible claims: an agent cannot be older than its node's start, nor
-        much older than the node's last record without that agent.
-        """
-        # An incarnation is normally the node's start time in ms.
-        since_ms = max(agent.since_ms, node.record.incarnation)
-        return node.agents_updated_ms if since_ms < node.agents_updated_ms - CLOCKS_APART_MS else since_ms
-
     def _add_agent(self, node_id: str, agent: AgentRecord) -> None:
         """Index an agent, and report a conflict if both this node and another live node have its id."""
-        self.index.add(node_id, agent, self._claimed_since_ms(self.nodes[node_id], agent))
+        self.index.add(node_id, agent, self.nodes[node_id].claimed_since_ms(agent))
         up = [home for home in self.index.homes_of(agent.agent_id) if self._is_up(home)]
         if self.own is not None and len(up) > 1 and self.own.record.node_id in up:
             other = next(home for home in up if home != self.own.record.node_id)

@@ -75,6 +75,221 @@ class Forbidden(Struct):
     # Whether the node has a replica of the Raft store, which is also called the *strong* store.
     has_strong: bool = False
 
+    def add_shard(self, number: int, writes: list[tuple[str, Dot]]) -> None:
+        """Add the forbidden writes of one shard, each with its key."""
+        if writes:
+            self.dots[number] = [dot for _, dot in writes]
+            self.keys += len({key for key, _ in writes})
+
+
+class StoppedNodeCleaner:
+    """Cleans the files of the stopped nodes of this machine. Used on the event loop's thread.
+
+    When a policy takes away a machine's right to read some keys, their values must leave its disk, including the files
+    of nodes that may never start again. But such a file may have the only copy of a write. So a value is removed only
+    after a full replica has confirmed that it has the value. ``StoppedFiles`` does the work on a thread.
+    """
+
+    def __init__(
+        self,
+        own: str,
+        directory: Path,
+        state_host: StateHost,
+        access: AccessControl,
+        roles_of: Callable[[str, bytes], tuple[str, ...]],
+        incidents: IncidentLog,
+    ) -> None:
+        """Create the cleaner. ``own`` is the name of this node, and ``directory`` is its directory."""
+        self._own = own
+        self._state_host = state_host
+        self._access = access
+        self._roles_of = roles_of
+        self._incidents = incidents
+        self._directory = directory.parent
+        self._loop = asyncio.get_running_loop()
+        self._files = StoppedFiles(self._directory, self._report_loss)
+        self._rights_changed = asyncio.Event()
+        # The next three caches are cleared when the rights change. The first is keyed by machine and roles.
+        self._rights: dict[tuple[str, tuple[str, ...]], MayRead | None] = {}
+        self._remaining_by_node: dict[StoppedNode, Forbidden] = {}
+        self._full_replicas = FullReplicaWrites(state_host)
+        self._reported: dict[str, str] = {}
+        access.on_policy.append(self._rights_changed.set)
+        state_host.weak.on_full_replica_digest.append(self._full_replicas.merge_digest)
+
+    async def run(self) -> None:
+        """Scan at the start, when the policy or a role changes, and every ``SCAN_INTERVAL_S`` under a policy."""
+        while True:
+            self._rights_changed.clear()
+            self._rights = {}
+            self._remaining_by_node = {}
+            self._full_replicas.clear()
+            while not self._rights_changed.is_set():
+                policy = self._access.enforced
+                try:
+                    reasons = {} if policy is None else await self._scan(policy)
+                except KeystoreError as error:
+                    reasons = {str(self._directory): f"cannot check the files of stopped nodes: {error}"}
+                if not self._rights_changed.is_set():
+                    self._report(reasons)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(None if policy is None else SCAN_INTERVAL_S):
+                        await self._rights_changed.wait()
+
+    async def _scan(self, policy: Policy) -> dict[str, str]:
+        """Clean all stopped nodes. Return a description of each remaining problem, by node."""
+        stopped = await in_thread(self._files.stopped, self._own)
+        self._remaining_by_node = {node: found for node, found in self._remaining_by_node.items() if node in stopped}
+        reasons = {}
+        for node in stopped:
+            may_read = await self._right_of(node, policy)
+            if may_read is None:  # The machine may read everything.
+                continue
+            try:
+                remaining = await self._clean(node, may_read)
+            except (JournalError, KeystoreError) as error:
+                reasons[node.name] = (
+                    f"the files of the stopped node {node.name} may contain shared values that its machine is not "
+                    f"allowed to read, and cannot be cleaned: {error}"
+                )
+            else:
+                if remaining is not None and (remaining.keys or remaining.has_strong):
+                    reasons[node.name] = _explain(node.name, remaining)
+        return reasons
+
+    async def _right_of(self, node: StoppedNode, policy: Policy) -> MayRead | None:
+        machine = machine_of(node.name)
+        # On the machine that created the mesh, the directory can hold nodes under several machine names. A stopped node
+        # may therefore have other roles than this one.
+        is_own = machine == machine_of(self._own)
+        roles = self._access.actor_of(self._own).roles if is_own else self._roles_of(machine, node.certificate)
+        if (machine, roles) not in self._rights:
+            self._rights[machine, roles] = await in_thread(_right_to_read, policy, machine, roles)
+        return self._rights[machine, roles]
+
+    async def _clean(self, node: StoppedNode, may_read: MayRead) -> Forbidden | None:
+        """Clean a node's files if there is work. Return what remains, or None if the node has started."""
+        # Find the forbidden data. With no copies known elsewhere, ``clean`` removes nothing.
+        found = self._remaining_by_node.get(node) or await in_thread(self._files.clean, node, may_read, elsewhere={})
+        if found is None:
+            return None
+        remaining = await self._remove_dispensable(node, may_read, found)
+        if remaining is not None:
+            self._remaining_by_node[node] = remaining
+        return remaining
+
+    async def _remove_dispensable(self, node: StoppedNode, may_read: MayRead, found: Forbidden) -> Forbidden | None:
+        """Ask the other nodes which part of ``found`` the mesh can do without, and remove it. Return what remains."""
+        elsewhere = await self._full_replicas.query(found.dots) if found.dots else {}
+        may_erase_replica = found.has_strong and await self._is_out_of_group(node.name)
+        has_removable_values = any(elsewhere[number].covers(dot) for number, dots in found.dots.items() for dot in dots)
+        if not has_removable_values and not may_erase_replica:
+            return found
+        if self._rights_changed.is_set():
+            # ``may_read`` is out of date, so the data may be allowed again.
+            return found
+        return await in_thread(self._files.clean, node, may_read, elsewhere, erases_strong=may_erase_replica)
+
+    async def _is_out_of_group(self, name: str) -> bool:
+        """Whether a leader has committed a group without the node. Until then, its vote or its log may be needed."""
+        strong = self._state_host.strong
+        if not isinstance(strong, StrongService):
+            # The mesh now uses etcd, which does not have the data of this file.
+            return False
+        # A change of the members shows in the status before it is committed. Suppose that the first status lacks the
+        # node, and its log ends at index 40. The removal is then at or before 40, so it is certain once that status or
+        # the next shows a commit index of 40 in the same term.
+        first = None
+        with suppress(NetworkError):
+            for _ in range(2):
+                status = await strong.client.status(RAFT_STATUS_TIMEOUT_S)
+                members = [member.node_id for member in (*status.voters, *status.learners)]
+                if status.role != "leader" or name in (status.node_id, *members):
+                    return False
+                if first is None:
+                    first = status
+                if status.term == first.term and status.commit_index >= first.last_index:
+                    return True
+                await asyncio.sleep(POLL_INTERVAL_S)
+        return False
+
+    def _report(self, reasons: dict[str, str]) -> None:
+        for source in self._reported.keys() - reasons.keys():
+            self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=source)
+        for source, reason in reasons.items():
+            self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=source, reason=reason)
+        self._reported = reasons
+
+    def _report_loss(self, path: Path, loss: JournalLoss) -> None:
+        """Report a damaged file, from another thread. Opening repairs it, so its own node will not see the damage."""
+        report = partial(self._incidents.report, IncidentKind(loss.cause), source=str(path), reason=loss.detail)
+        # The event loop may be closed already.
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(report)
+
+
+class FullReplicaWrites:
+    """Collects the writes that full replicas have confirmed, for the shards that were queried since ``clear``.
+
+    A query has no reply of its own. The replicas send *digests*, which list the dots that they have stored.
+    """
+
+    def __init__(self, state_host: StateHost) -> None:
+        self._state_host = state_host
+        self._by_shard: dict[int, CausalContext] = {}
+
+    async def query(self, dots: Mapping[int, list[Dot]]) -> dict[int, CausalContext]:
+        """Wait briefly until these writes are confirmed. Return all confirmed writes to their shards."""
+        for number in dots:
+            self._by_shard.setdefault(number, CausalContext())
+        await self._state_host.weak.query_full_replicas(dots)
+        for _ in range(MAX_POLLS):
+            if all(self._by_shard[number].covers(dot) for number in dots for dot in dots[number]):
+                break
+            await asyncio.sleep(POLL_INTERVAL_S)
+        # Another thread reads the result while further digests arrive.
+        return {number: self._by_shard[number].copy() for number in dots}
+
+    def merge_digest(self, digest: Digest) -> None:
+        for reported in digest.shards:
+            if reported.shard in self._by_shard:
+                self._by_shard[reported.shard].join(reported.context)
+
+    def clear(self) -> None:
+        self._by_shard.clear()
+
+
+def _right_to_read(policy: Policy, machine: str, roles: tuple[str, ...]) -> MayRead | None:
+    """Return a predicate for the keys that a machine may read, or None if it may read all keys. Blocks.
+
+    The machine is assumed to offer every capability that the policy allows it to offer.
+    """
+    # This thread needs a copy, because a policy's caches are not thread-safe.
+    policy = copy(policy)
+    named = dict.fromkeys(name for party in policy.parties.values() for name in party.capabilities)
+    actor = policy.actor(machine, roles, named)
+
+    def may_read(key: str) -> bool:
+        return policy.find(actor, Act.READ, key) is not None
+
+    return None if may_read(ANYTHING) else may_read
+
+
+def _explain(name: str, remaining: Forbidden) -> str:
+    kept = []
+    if remaining.keys:
+        kept.append(f"shared keys that no other node is known to have ({remaining.keys:,})")
+    if remaining.has_strong:
+        kept.append("a replica of the Raft store, of which it may still be a member")
+    return (
+        f"the files of the stopped node {name} contain data that the policy does not allow its machine to read: "
+        f"{', and '.join(kept)}. To remove that data, run 'zmesh-node --name {name}' on that machine for a minute, "
+        "with its --home and --mesh, while a node that may read and write everything is running"
+    )
+
+
+# -- the files, which are used on a thread -----------------------------------------------------------------------------
+
 
 class StoppedFiles:
     """The files of the nodes in one directory. All methods block, and raise ``KeystoreError`` or ``JournalError``."""
@@ -113,7 +328,8 @@ class StoppedFiles:
                 with closing(Journal(files.weak, SHARDS_FILE, on_loss=partial(self._on_loss, files.weak))) as journal:
                     shards = Shards(journal)
                     for number in range(SHARDS):
-                        _clean_shard(shards, number, may_read, elsewhere.get(number, CausalContext()), remaining)
+                        kept = _clean_shard(shards, number, may_read, elsewhere.get(number, CausalContext()))
+                        remaining.add_shard(number, kept)
                     # The file is rewritten, because its free pages may still contain older values.
                     wait_for(partial(journal.scrub, rewrites=True))
             return remaining
@@ -166,10 +382,8 @@ def _inode(path: Path) -> int:
     return 0
 
 
-def _clean_shard(
-    shards: Shards, number: int, may_read: MayRead, elsewhere: CausalContext, remaining: Forbidden
-) -> None:
-    """Remove the forbidden items of a shard that are stored ``elsewhere``, and add the others to ``remaining``.
+def _clean_shard(shards: Shards, number: int, may_read: MayRead, elsewhere: CausalContext) -> list[tuple[str, Dot]]:
+    """Remove the forbidden items of a shard that are stored ``elsewhere``. Return the key and dot of those that stay.
 
     The dots of removed items are also removed from the shard's causal context. If the context had the dot of a missing
     item, all other nodes would take the item for deleted, and delete it too.
@@ -178,7 +392,7 @@ def _clean_shard(
     # The new contents of each changed row, with None for a row to delete.
     rows: dict[str, bytes | None] = {}
     removed: list[Dot] = []
-    keys = set()
+    kept: list[tuple[str, Dot]] = []
     for row_key, blob in stored.items.items():
         key = key_of_row(row_key)
         # A row without a key holds a part of the shard's context, and no value.
@@ -186,13 +400,10 @@ def _clean_shard(
             continue
         items = decode_items(blob)
         staying = tuple(item for item in items if not elsewhere.covers(item.dot))
-        if staying:
-            keys.add(key)
-            remaining.dots.setdefault(number, []).extend(item.dot for item in staying)
+        kept += ((key, item.dot) for item in staying)
         if len(staying) < len(items):
             removed += (item.dot for item in items if elsewhere.covers(item.dot))
             rows[row_key] = encode_items(staying) if staying else None
-    remaining.keys += len(keys)
 
     # Store the changed rows together with the reduced context.
     if rows:
@@ -203,186 +414,4 @@ def _clean_shard(
         (change,) = changes_of({number: Commit((), context.without(removed), last_counter, writers)})
         change = change._replace(items={**change.items, **rows})
         wait_for(partial(shards.store, [change]))
-
-
-def _right_to_read(policy: Policy, machine: str, roles: tuple[str, ...]) -> MayRead | None:
-    """Return a predicate for the keys that a machine may read, or None if it may read all keys. Blocks.
-
-    The machine is assumed to offer every capability that the policy allows it to offer.
-    """
-    # This thread needs a copy, because a policy's caches are not thread-safe.
-    policy = copy(policy)
-    named = dict.fromkeys(name for party in policy.parties.values() for name in party.capabilities)
-    actor = policy.actor(machine, roles, named)
-
-    def may_read(key: str) -> bool:
-        return policy.find(actor, Act.READ, key) is not None
-
-    return None if may_read(ANYTHING) else may_read
-
-
-class StoppedNodeCleaner:
-    """Cleans the files of the stopped nodes of this machine. Used on the event loop's thread.
-
-    When a policy takes away a machine's right to read some keys, their values must leave its disk, including the files
-    of nodes that may never start again. But such a file may have the only copy of a write. So a value is removed only
-    after a full replica has confirmed that it has the value. ``StoppedFiles`` does the work on a thread.
-    """
-
-    def __init__(
-        self,
-        own: str,
-        directory: Path,
-        state_host: StateHost,
-        access: AccessControl,
-        roles_of: Callable[[str, bytes], tuple[str, ...]],
-        incidents: IncidentLog,
-    ) -> None:
-        """Create the cleaner. ``own`` is the name of this node, and ``directory`` is its directory."""
-        self._own = own
-        self._state_host = state_host
-        self._access = access
-        self._roles_of = roles_of
-        self._incidents = incidents
-        self._directory = directory.parent
-        self._loop = asyncio.get_running_loop()
-        self._files = StoppedFiles(self._directory, self._report_loss)
-        self._rights_changed = asyncio.Event()
-        # The next three caches are cleared when the rights change. The first is keyed by machine and roles.
-        self._rights: dict[tuple[str, tuple[str, ...]], MayRead | None] = {}
-        self._remaining_by_node: dict[StoppedNode, Forbidden] = {}
-        # The writes that full replicas have stored, for each shard that has forbidden values.
-        self._elsewhere: dict[int, CausalContext] = {}
-        self._reported: dict[str, str] = {}
-        access.on_policy.append(self._rights_changed.set)
-        state_host.weak.on_full_replica_digest.append(self._merge_digest)
-
-    async def run(self) -> None:
-        """Scan at the start, when the policy or a role changes, and every ``SCAN_INTERVAL_S`` under a policy."""
-        while True:
-            self._rights_changed.clear()
-            self._rights = {}
-            self._remaining_by_node = {}
-            self._elsewhere = {}
-            while not self._rights_changed.is_set():
-                policy = self._access.enforced
-                try:
-                    reasons = {} if policy is None else await self._scan(policy)
-                except KeystoreError as error:
-                    reasons = {str(self._directory): f"cannot check the files of stopped nodes: {error}"}
-                if not self._rights_changed.is_set():
-                    self._report(reasons)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(None if policy is None else SCAN_INTERVAL_S):
-                        await self._rights_changed.wait()
-
-    async def _scan(self, policy: Policy) -> dict[str, str]:
-        """Clean all stopped nodes. Return a description of each remaining problem, by node."""
-        stopped = await in_thread(self._files.stopped, self._own)
-        self._remaining_by_node = {node: found for node, found in self._remaining_by_node.items() if node in stopped}
-        reasons = {}
-        for node in stopped:
-            may_read = await self._right_of(node, policy)
-            try:
-                remaining = await self._clean(node, may_read) if may_read is not None else None
-            except (JournalError, KeystoreError) as error:
-                reasons[node.name] = (
-                    f"the files of the stopped node {node.name} may contain shared values that its machine is not "
-                    f"allowed to read, and cannot be cleaned: {error}"
-                )
-            else:
-                if remaining is not None and (remaining.keys or remaining.has_strong):
-                    reasons[node.name] = _explain(node.name, remaining)
-        return reasons
-
-    async def _right_of(self, node: StoppedNode, policy: Policy) -> MayRead | None:
-        machine = machine_of(node.name)
-        # On the machine that created the mesh, the directory can hold nodes under several machine names. A stopped node
-        # may therefore have other roles than this one.
-        is_own = machine == machine_of(self._own)
-        roles = self._access.actor_of(self._own).roles if is_own else self._roles_of(machine, node.certificate)
-        if (machine, roles) not in self._rights:
-            self._rights[machine, roles] = await in_thread(_right_to_read, policy, machine, roles)
-        return self._rights[machine, roles]
-
-    async def _clean(self, node: StoppedNode, may_read: MayRead) -> Forbidden | None:
-        """Clean a node's files if there is work. Return what remains, or None if the node has started."""
-        # The first pass knows of no copies elsewhere, so it only finds the forbidden data.
-        remaining = self._remaining_by_node.get(node) or await in_thread(self._files.clean, node, may_read, {})
-        if remaining is None:
-            return None
-        elsewhere = await self._query_full_replicas(remaining.dots) if remaining.dots else {}
-        may_erase_replica = remaining.has_strong and await self._is_out_of_group(node.name)
-        has_removable_values = any(
-            elsewhere[number].covers(dot) for number, dots in remaining.dots.items() for dot in dots
-        )
-        if (has_removable_values or may_erase_replica) and not self._rights_changed.is_set():
-            remaining = await in_thread(self._files.clean, node, may_read, elsewhere, erases_strong=may_erase_replica)
-        if remaining is not None:
-            self._remaining_by_node[node] = remaining
-        return remaining
-
-    async def _query_full_replicas(self, dots: Mapping[int, list[Dot]]) -> dict[int, CausalContext]:
-        """Ask the full replicas which writes to these shards they have stored."""
-        known = {number: self._elsewhere.setdefault(number, CausalContext()) for number in dots}
-        await self._state_host.weak.query_full_replicas(dots)
-        for _ in range(MAX_POLLS):
-            if all(known[number].covers(dot) for number in dots for dot in dots[number]):
-                break
-            await asyncio.sleep(POLL_INTERVAL_S)
-        return {number: context.copy() for number, context in known.items()}
-
-    def _merge_digest(self, digest: Digest) -> None:
-        for reported in digest.shards:
-            if reported.shard in self._elsewhere:
-                self._elsewhere[reported.shard].join(reported.context)
-
-    async def _is_out_of_group(self, name: str) -> bool:
-        """Whether a leader has committed a group without the node. Until then, its vote or its log may be needed."""
-        strong = self._state_host.strong
-        if not isinstance(strong, StrongService):
-            # The mesh now uses etcd, which does not have the data of this file.
-            return False
-        # A change of the members shows in the status before it is committed. So check that the commit index reaches the
-        # end of the log that the first status reported, within the same term.
-        # If the first status does not show that, ask once more after a pause.
-        first = None
-        with suppress(NetworkError):
-            for _ in range(2):
-                status = await strong.client.status(RAFT_STATUS_TIMEOUT_S)
-                members = [member.node_id for member in (*status.voters, *status.learners)]
-                if status.role != "leader" or name in (status.node_id, *members):
-                    return False
-                if first is None:
-                    first = status
-                if status.term == first.term and status.commit_index >= first.last_index:
-                    return True
-                await asyncio.sleep(POLL_INTERVAL_S)
-        return False
-
-    def _report(self, reasons: dict[str, str]) -> None:
-        for source in self._reported.keys() - reasons.keys():
-            self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=source)
-        for source, reason in reasons.items():
-            self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=source, reason=reason)
-        self._reported = reasons
-
-    def _report_loss(self, path: Path, loss: JournalLoss) -> None:
-        """Report a damaged file, from another thread. Opening repairs it, so its own node will not see the damage."""
-        report = partial(self._incidents.report, IncidentKind(loss.cause), source=str(path), reason=loss.detail)
-        # The event loop may be closed already.
-        with suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(report)
-
-
-def _explain(name: str, remaining: Forbidden) -> str:
-    kept = []
-    if remaining.keys:
-        kept.append(f"shared keys that no other node is known to have ({remaining.keys:,})")
-    if remaining.has_strong:
-        kept.append("a replica of the Raft store, of which it may still be a member")
-    return (
-        f"the files of the stopped node {name} contain data that the policy does not allow its machine to read: "
-        f"{', and '.join(kept)}. To remove that data, run 'zmesh-node --name {name}' on that machine for a minute, "
-        "with its --home and --mesh, while a node that may read and write everything is running"
-    )
+    return kept

@@ -64,6 +64,9 @@ _NOT_IN_LABEL = re.compile(r"[^A-Za-z0-9-]")
 T = TypeVar("T")
 
 
+# -- this machine's addresses ------------------------------------------------------------------------------------------
+
+
 def usable_addresses() -> list[str]:
     """This machine's addresses, best first. Link-local IPv6 addresses have their zone (``fe80::1%eth0``)."""
     return best_first(_interface_addresses())
@@ -74,12 +77,80 @@ def connected_addresses() -> list[str]:
     return best_first(_interface_addresses(are_connected=True))
 
 
+def _interface_addresses(*, are_connected: bool = False) -> dict[str, str]:
+    """Map each address of this machine to the name of its interface.
+
+    By default this includes disconnected interfaces, because they are an alternative if another link fails.
+    """
+    addresses = {}
+    for host, name in list_addresses(are_connected=are_connected):
+        needs_zone = ":" in host and "%" not in host and ipaddress.ip_address(host).is_link_local
+        address = f"{host}%{name}" if needs_zone else host
+        addresses[address] = name
+    return addresses
+
+
+def best_first(addresses: Iterable[str]) -> list[str]:
+    """Addresses in the order that the module's docstring describes, each once."""
+    # The sort is stable, so addresses of the same rank keep their order.
+    ranked = sorted(dict.fromkeys(addresses), key=_rank)
+    if any(_rank(address) < LINK_LOCAL_IPV6 for address in ranked):
+        return [address for address in ranked if _rank(address) != LINK_LOCAL_IPV6]
+    return ranked
+
+
+def _rank(host: str) -> int:
+    address = ipaddress.ip_address(host)
+    if address.is_loopback:
+        return LOOPBACK
+    if address.version == 4:
+        return SELF_ASSIGNED_IPV4 if address.is_link_local else ROUTABLE_IPV4
+    return LINK_LOCAL_IPV6 if address.is_link_local else ROUTABLE_IPV6
+
+
+@lru_cache(maxsize=4096)
+def is_numeric(host: str) -> bool:
+    """Whether ``host`` is an IPv4 or IPv6 address, with or without a zone, and needs no lookup."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def is_loopback(host: str) -> bool:
+    """Whether ``host`` is an address of the loopback interface, or its usual name."""
+    return host == "localhost" or (is_numeric(host) and ipaddress.ip_address(host).is_loopback)
+
+
 def resolve_interface(host: str) -> str:
     """If ``host`` names an interface of this machine, such as ``eth0``, return its best address, and else ``host``."""
     if host in WILDCARDS or is_numeric(host):
         return host
     found = best_first(address for address, name in _interface_addresses().items() if name == host)
     return found[0] if found else host
+
+
+async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerator[tuple[str, ...], None]:
+    """Yield the usable addresses each time they or the connected links change, at most once within ``interval_s``.
+
+    Where the system announces no changes, this polls.
+    """
+    with closing(InterfaceChanges()) as changes:
+        known = (usable_addresses(), connected_addresses())
+        while True:
+            # The two sleeps add up to one interval. Between them, wait for the system's notification of a change.
+            await asyncio.sleep(interval_s * (1 - _SETTLE_SHARE))
+            await changes.wait(interval_s * _QUIET_INTERVALS)
+            await asyncio.sleep(interval_s * _SETTLE_SHARE)
+            usable = usable_addresses()
+            current = (usable, connected_addresses())
+            if current != known:
+                known = current
+                yield tuple(usable)
+
+
+# -- which addresses a node announces ----------------------------------------------------------------------------------
 
 
 def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[str, ...]:
@@ -103,32 +174,23 @@ def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[s
     return tuple(usable if len(usable) <= MAX_HOSTS else most_useful(usable, _interface_addresses()))
 
 
-def why_unusable(listen_host: str, advertise: Sequence[tuple[str, int | None]]) -> str:
-    """Explain why ``advertise`` looks like a mistake, and how to fix it. Returns "" if it looks right.
+def most_useful(addresses: Sequence[str], interfaces: Mapping[str, str]) -> list[str]:
+    """Choose up to ``MAX_HOSTS`` addresses, keeping their order. ``interfaces`` maps each to its interface.
 
-    This raises no error, because even an unlikely name may be that of a real host.
+    Addresses of container networks are dropped first. Apart from that, every interface keeps one address of each kind,
+    such as routable IPv4, before any interface keeps a second.
     """
-    interfaces = _interface_addresses() if any(not is_numeric(host) for host, _ in advertise) else {}
-    leave_out = "or omit the setting to advertise this machine's own addresses"
-    for host, _ in advertise:
-        if host in interfaces.values() or _LIKE_AN_INTERFACE.fullmatch(host):
-            found = best_first(address for address, name in interfaces.items() if name == host)
-            address = f"its address, {found[0]}" if found else "an address"
-            return (
-                f"the setting advertise takes a host, but {host!r} is a network interface: give {address}, {leave_out}"
-            )
-        if _LIKE_A_KEYWORD.fullmatch(host):
-            return (
-                f"the setting advertise would treat {host!r} as a host name: give the address that other nodes "
-                f"connect to, {leave_out}"
-            )
-    is_only_local = all(is_loopback(host.lower()) and port is None for host, port in advertise)
-    if advertise and is_only_local and not is_loopback(listen_host):
-        return (
-            f"the setting advertise has only {advertise[0][0]!r}, which other machines cannot reach: give an address "
-            f"that they can reach, {leave_out}. To accept only local connections, use --listen tcp://127.0.0.1:7650"
-        )
-    return ""
+    counts: Counter[tuple[str, int]] = Counter()
+    sort_keys: dict[str, tuple[bool, int]] = {}
+    for address in addresses:
+        interface = interfaces.get(address, "")
+        is_container = interface.startswith(CONTAINER_INTERFACE_PREFIXES)
+        group = (interface, _rank(address))
+        position_in_group = counts[group]
+        counts[group] += 1
+        sort_keys[address] = (is_container, position_in_group)
+    chosen = sorted(addresses, key=lambda address: sort_keys[address])[:MAX_HOSTS]
+    return [address for address in addresses if address in chosen]
 
 
 class OwnAddresses(Struct, frozen=True):
@@ -163,9 +225,10 @@ class OwnAddresses(Struct, frozen=True):
 
     def hosts(self) -> tuple[str, ...]:
         """The hosts at which the node is reached on ``port``, best first."""
+        if not self._has_mapping():
+            return self.lan_hosts()
         with_main_port = [host for host, port in self.advertise if (port or self.listen_port) == self.port]
-        is_mapped = any(port is not None for _, port in self.advertise)
-        return advertised_hosts(self.listen_host, with_main_port) if is_mapped else self.lan_hosts()
+        return advertised_hosts(self.listen_host, with_main_port)
 
     def extra_addresses(self) -> tuple[tuple[str, int], ...]:
         """Return the (host, first port) pairs that are announced besides ``hosts()``. Empty if no address is mapped.
@@ -173,7 +236,7 @@ class OwnAddresses(Struct, frozen=True):
         They include the machine's own addresses, because many routers do not forward connections from their own
         network.
         """
-        if all(port is None for _, port in self.advertise):
+        if not self._has_mapping():
             return ()
         given = [(host, port or self.listen_port) for host, port in self.advertise]
         on_local_network = [(host, self.listen_port) for host in self.lan_hosts() if not is_loopback(host)]
@@ -182,14 +245,19 @@ class OwnAddresses(Struct, frozen=True):
         return tuple(address for address in unique if address not in main_addresses)[:MAX_HOSTS]
 
     def lan_hosts(self) -> tuple[str, ...]:
-        """The hosts at which machines of the same network reach the ``listen_port``."""
+        """The hosts at which machines of the same network reach the ``listen_port``.
+
+        If the advertised hosts may lead through a router, the machine's own addresses follow those without a port.
+        """
         unmapped = [host for host, port in self.advertise if port is None]
         given = advertised_hosts(self.listen_host, unmapped)
-        is_none_mapped = len(unmapped) == len(self.advertise)
-        if is_none_mapped and not self._is_behind_router(unmapped):
-            return given
-        # The advertised hosts may lead through a router, so add the machine's own addresses.
-        return tuple(dict.fromkeys((*given, *advertised_hosts(self.listen_host))))[:MAX_HOSTS]
+        if self._has_mapping() or self._is_behind_router(unmapped):
+            own = advertised_hosts(self.listen_host)
+            return tuple(dict.fromkeys((*given, *own)))[:MAX_HOSTS]
+        return given
+
+    def _has_mapping(self) -> bool:
+        return any(port is not None for _, port in self.advertise)
 
     def _is_behind_router(self, hosts: Sequence[str]) -> bool:
         """Whether these advertised hosts may be a router's, so that the machine's own addresses should be added.
@@ -203,21 +271,35 @@ class OwnAddresses(Struct, frozen=True):
         return any(host not in own and not is_loopback(host) for host in hosts)
 
 
-def most_useful(addresses: Sequence[str], interfaces: Mapping[str, str]) -> list[str]:
-    """Choose up to ``MAX_HOSTS`` addresses, keeping their order. ``interfaces`` maps each to its interface.
+def why_unusable(listen_host: str, advertise: Sequence[tuple[str, int | None]]) -> str:
+    """Explain why ``advertise`` looks like a mistake, and how to fix it. Returns "" if it looks right.
 
-    Addresses of container networks are dropped first. Apart from that, every interface keeps one address of each kind,
-    such as routable IPv4, before any interface keeps a second.
+    This raises no error, because even an unlikely name may be that of a real host.
     """
-    seen: Counter[tuple[str, int]] = Counter()
-    # An address sorts by whether it is a container's, and then by its position among its interface's of that kind.
-    order: dict[str, tuple[bool, int]] = {}
-    for address in addresses:
-        interface = interfaces.get(address, "")
-        seen[interface, _rank(address)] += 1
-        order[address] = interface.startswith(CONTAINER_INTERFACE_PREFIXES), seen[interface, _rank(address)]
-    chosen = sorted(addresses, key=order.__getitem__)[:MAX_HOSTS]
-    return [address for address in addresses if address in chosen]
+    interfaces = _interface_addresses() if any(not is_numeric(host) for host, _ in advertise) else {}
+    leave_out = "or omit the setting to advertise this machine's own addresses"
+    for host, _ in advertise:
+        if host in interfaces.values() or _LIKE_AN_INTERFACE.fullmatch(host):
+            found = best_first(address for address, name in interfaces.items() if name == host)
+            address = f"its address, {found[0]}" if found else "an address"
+            return (
+                f"the setting advertise takes a host, but {host!r} is a network interface: give {address}, {leave_out}"
+            )
+        if _LIKE_A_KEYWORD.fullmatch(host):
+            return (
+                f"the setting advertise would treat {host!r} as a host name: give the address that other nodes "
+                f"connect to, {leave_out}"
+            )
+    is_only_local = all(is_loopback(host.lower()) and port is None for host, port in advertise)
+    if advertise and is_only_local and not is_loopback(listen_host):
+        return (
+            f"the setting advertise has only {advertise[0][0]!r}, which other machines cannot reach: give an address "
+            f"that they can reach, {leave_out}. To accept only local connections, use --listen tcp://127.0.0.1:7650"
+        )
+    return ""
+
+
+# -- whether a peer is on this machine ---------------------------------------------------------------------------------
 
 
 def reachable_hosts(hosts: Iterable[str], machine: str) -> tuple[str, ...]:
@@ -234,70 +316,6 @@ def machine_id() -> str:
     card are used instead.
     """
     return _MACHINE_ID
-
-
-async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerator[tuple[str, ...], None]:
-    """Yield the usable addresses each time they or the connected links change, at most once within ``interval_s``.
-
-    Where the system announces no changes, this polls.
-    """
-    with closing(InterfaceChanges()) as changes:
-        known = (usable_addresses(), connected_addresses())
-        while True:
-            # The two sleeps add up to one interval. Between them, wait for the system's notification of a change.
-            await asyncio.sleep(interval_s * (1 - _SETTLE_SHARE))
-            await changes.wait(interval_s * _QUIET_INTERVALS)
-            await asyncio.sleep(interval_s * _SETTLE_SHARE)
-            usable = usable_addresses()
-            current = (usable, connected_addresses())
-            if current != known:
-                known = current
-                yield tuple(usable)
-
-
-@lru_cache(maxsize=4096)
-def is_numeric(host: str) -> bool:
-    """Whether ``host`` is an IPv4 or IPv6 address, with or without a zone, and needs no lookup."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
-
-
-def is_loopback(host: str) -> bool:
-    """Whether ``host`` is an address of the loopback interface, or its usual name."""
-    return host == "localhost" or (is_numeric(host) and ipaddress.ip_address(host).is_loopback)
-
-
-def best_first(addresses: Iterable[str]) -> list[str]:
-    """Addresses in the order that the module's docstring describes, each once."""
-    # The sort is stable, so addresses of the same rank keep their order.
-    ranked = sorted(dict.fromkeys(addresses), key=_rank)
-    better_than_link_local = any(_rank(address) < LINK_LOCAL_IPV6 for address in ranked)
-    return [address for address in ranked if _rank(address) != LINK_LOCAL_IPV6 or not better_than_link_local]
-
-
-def _interface_addresses(*, are_connected: bool = False) -> dict[str, str]:
-    """Map each address of this machine to the name of its interface.
-
-    By default this includes disconnected interfaces, because they are an alternative if another link fails.
-    """
-    addresses = {}
-    for host, name in list_addresses(are_connected=are_connected):
-        needs_zone = ":" in host and "%" not in host and ipaddress.ip_address(host).is_link_local
-        address = f"{host}%{name}" if needs_zone else host
-        addresses[address] = name
-    return addresses
-
-
-def _rank(host: str) -> int:
-    address = ipaddress.ip_address(host)
-    if address.is_loopback:
-        return LOOPBACK
-    if address.version == 4:
-        return SELF_ASSIGNED_IPV4 if address.is_link_local else ROUTABLE_IPV4
-    return LINK_LOCAL_IPV6 if address.is_link_local else ROUTABLE_IPV6
 
 
 def read_machine_id() -> str:
@@ -400,20 +418,26 @@ class AnnouncementTracker:
         is_self = (seen.mesh_id, seen.node_id) == (self._mesh_id, self._node_id)
         if is_self or not hosts or not seen.port:
             return
-        if seen.mesh_id != self._mesh_id:
-            # Users are shown the first address, so sort last any that this machine has too. For example, every Docker
-            # host has 172.17.0.1, which identifies no machine.
-            own_addresses = _interface_addresses()
-            stranger = replace(seen, hosts=tuple(sorted(hosts, key=lambda host: host in own_addresses)))
-            if _store_if_new(self._of_other_meshes, name, stranger):
-                self._nearby(stranger)
-            return
-        node = DiscoveredNode(hosts, seen.port, f"{self._method}: {seen.node_id}", is_client)
+        if seen.mesh_id == self._mesh_id:
+            node = DiscoveredNode(hosts, seen.port, f"{self._method}: {seen.node_id}", is_client)
+            self._consider_member(name, _AnnouncedNode(node, seen.incarnation))
+        else:
+            self._consider_stranger(name, seen, hosts)
+
+    def _consider_member(self, name: str, announced: _AnnouncedNode) -> None:
         before = self._known.get(name)
-        if _store_if_new(self._known, name, _AnnouncedNode(node, seen.incarnation)):
+        if _store_if_new(self._known, name, announced):
             if before is not None:
                 self._gone(before.node)
-            self._found(node)
+            self._found(announced.node)
+
+    def _consider_stranger(self, name: str, seen: Announcement, hosts: tuple[str, ...]) -> None:
+        # Users are shown the first address, so sort last any that this machine has too. For example, every Docker host
+        # has 172.17.0.1, which identifies no machine.
+        own_addresses = _interface_addresses()
+        stranger = replace(seen, hosts=tuple(sorted(hosts, key=lambda host: host in own_addresses)))
+        if _store_if_new(self._of_other_meshes, name, stranger):
+            self._nearby(stranger)
 
     def forget(self, name: str) -> None:
         """Handle the end of an announcement."""

@@ -14,18 +14,8 @@ A message from the neighbour ends this at any stage. The timeouts are in ``zmesh
 node may itself be faulty. So, as in HashiCorp's Lifeguard, a node waits longer if its recent accusations were wrong, or
 if most neighbours fall silent at once.
 
-Silence counts only while a neighbour is *monitored*. In a small mesh, every member is a neighbour, but most of them
-send this node no regular heartbeats (see ``monitoring.py``). Those are monitored only when there is a reason, such as a
-closed connection.
-
-In a *wide* (large) mesh, a node has about eight neighbours, which take turns at receiving its heartbeats. Each
-heartbeat announces a *pause*, the number of heartbeats that will skip its receiver. Silence counts only from the end of
-the pause, and a poll ends the pause early.
-
-A neighbour's ``Watch`` says how it is observed: by heartbeats (``FAST``, or ``SLOW`` within a machine), only by an open
-connection (``CONNECTED``), or not at all (``NONE``). It is ``UNDECIDED`` until its record arrives. The choice depends
-on its ``NodeKind``: a *client* serves nothing, a *server* is an ordinary node, and ``EARLIER`` is a node of an earlier
-version, which expects heartbeats from all its neighbours.
+In a small mesh, every member is a neighbour, but most send this node no regular heartbeats. In a *wide* (large) mesh, a
+node has about eight neighbours, whose heartbeats have pauses. ``Neighbour`` explains when their silence counts.
 """
 
 from __future__ import annotations
@@ -52,7 +42,7 @@ from zmesh.registry.protocol.view_change import Proposals
 LOSS_WINDOW: Final = 20  # Losses are counted over this many heartbeats.
 # The loss rate is reported as 0 until the sample has at least this many heartbeats.
 MIN_LOSS_SAMPLE: Final = 10
-# ``Neighbour.has_gaps`` looks for losses among this many of the latest heartbeats. With two or more losses, the
+# ``HeartbeatLosses.has_gaps`` looks for losses among this many of the latest heartbeats. With two or more losses, the
 # detector waits twice as long before it accuses the neighbour.
 GAP_WINDOW: Final = 8
 # A neighbour that loses at least this fraction of its heartbeats is reported to the view leaders as lossy.
@@ -69,6 +59,15 @@ ANSWER_SHARE: Final = 0.5
 # In a wide view, a new neighbour has this long to connect for each member that has just joined, up to ``NEWCOMER_S``.
 # After a burst of joins, nodes wait before they connect (``DialOrder``), and have many signatures to verify.
 GRACE_PER_JOIN_S: Final = 0.1
+# A neighbour no longer counts as lossy once its fraction of lost heartbeats has fallen to this value.
+RECOVERED_LOSS_SHARE: Final = 0.25
+MAX_LOCAL_HEALTH: Final = 4
+# Each point of ``local_health`` lengthens the timeouts by this fraction.
+TIMEOUT_SHARE_PER_POINT: Final = 0.25
+# This node vouches for a neighbour whose last heartbeat is at most this many intervals old.
+RECENTLY_HEARD_INTERVALS: Final = 1.3
+# A node suspects its own network when most of its neighbours are silent. That rule needs at least this many neighbours.
+MIN_FOR_MAJORITY: Final = 4
 FOREVER: Final = float("inf")
 # These are the two extremes of ``Neighbour.monitored_until``.
 ALWAYS_MONITORED: Final = FOREVER
@@ -78,11 +77,86 @@ DEFAULT_TIMINGS: Final = MembershipSettings().near
 WATCHES_WITH_HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
 
 
+class HeartbeatLosses:
+    """Finds the lost heartbeats of one neighbour by the gaps in their sequence numbers.
+
+    After the heartbeats 5, 6 and 9, the sample reaches from 5 to 9, and ``lost_numbers`` is (7, 8). A gap of more than
+    ``LOSS_WINDOW`` is an outage and no packet loss, so it starts a new sample.
+    """
+
+    __slots__ = ("expects_every_beat", "first_number", "last_number", "lost_numbers")
+
+    def __init__(self) -> None:
+        # If the neighbour may skip this node without notice, gaps are no losses.
+        self.expects_every_beat = True
+        self.reset()
+
+    def reset(self) -> None:
+        # These are sequence numbers of heartbeats. ``last_number`` includes those that an announced pause will skip.
+        self.first_number = self.last_number = NO_HEARTBEAT_YET
+        self.lost_numbers: tuple[int, ...] = ()
+
+    def record_heartbeat(self, number: int) -> None:
+        """Record a heartbeat's sequence number, and count any skipped numbers as lost heartbeats.
+
+        If no number was skipped, the caller may assign ``self.last_number`` instead of calling this method.
+        """
+        missed = number - self.last_number - 1
+        if self.last_number == NO_HEARTBEAT_YET or missed > LOSS_WINDOW or not self.expects_every_beat:
+            self.first_number = number
+            self.lost_numbers = ()
+        elif missed > 0:
+            kept = [lost for lost in self.lost_numbers if lost > number - LOSS_WINDOW]
+            self.lost_numbers = (*kept, *range(max(self.last_number, number - LOSS_WINDOW) + 1, number))
+        self.last_number = max(self.last_number, number)
+
+    def _lost_of(self, window: int) -> int:
+        return sum(1 for lost in self.lost_numbers if lost > self.last_number - window)
+
+    @property
+    def sample_size(self) -> int:
+        """The sample size of ``lost_share``: the heartbeats that were received or lost, up to ``LOSS_WINDOW``."""
+        return min(self.last_number - self.first_number + 1, LOSS_WINDOW) if self.last_number != NO_HEARTBEAT_YET else 0
+
+    @property
+    def lost_share(self) -> float:
+        """The fraction of the last ``LOSS_WINDOW`` heartbeats that were lost."""
+        if not self.lost_numbers or self.sample_size < MIN_LOSS_SAMPLE:
+            return 0.0
+        return self._lost_of(LOSS_WINDOW) / self.sample_size
+
+    @property
+    def has_gaps(self) -> bool:
+        """Whether at least two of the last ``GAP_WINDOW`` heartbeats were lost."""
+        return self._lost_of(GAP_WINDOW) >= 2
+
+    @property
+    def are_few(self) -> bool:
+        """Whether enough heartbeats were counted, and most of them arrived."""
+        return self.sample_size >= MIN_LOSS_SAMPLE and self.lost_share < LOSSY_SHARE
+
+
 class Neighbour:
     """What this node knows about the health of one neighbour.
 
-    ``FailureDetector`` updates the fields. Times are in seconds on the monotonic clock. A deadline of ``FOREVER`` never
-    comes, and an event at ``-FOREVER`` has never happened.
+    Its ``watch`` (see ``monitoring.py``) decides whether it is *monitored*, which means that its silence counts:
+
+        FAST        it sends heartbeats                    always monitored
+        SLOW        it sends fewer, within this machine    always monitored
+        UNDECIDED   its record has not arrived yet         always monitored
+        CONNECTED   there is only an open connection       monitored for a reason, such as a closed connection
+        NONE        no connection is kept                  monitored for a reason, such as another node's alert
+
+    In a wide mesh, the neighbours of a node take turns at receiving its heartbeats. Each heartbeat announces a *pause*,
+    the number of heartbeats that will skip its receiver. A poll ends the pause early.
+
+    The timeouts count from ``silent_since``. Suppose that the interval is 1 s, ``suspect_after_s`` is 2, and a last
+    heartbeat arrives at time 10, with a pause of 3. Silence then counts from 13, and the next heartbeat is due at 14.
+    The neighbour is polled at 14.5, and becomes a suspect at 15. To hasten or delay all these steps together,
+    ``FailureDetector`` moves ``heard_at`` or ``paused_until``.
+
+    Times are in seconds on the monotonic clock. A deadline of ``FOREVER`` never comes, and an event at ``-FOREVER`` has
+    never happened.
     """
 
     __slots__ = (
@@ -91,9 +165,7 @@ class Neighbour:
         "alerted_at",
         "alive",
         "beats_to_skip",
-        "counts_losses",
         "data_link_active_until",
-        "first_number",
         "has_answered",
         "has_emitted_suspected",
         "has_hung_up",
@@ -104,8 +176,7 @@ class Neighbour:
         "is_lossy",
         "is_suspect",
         "kind",
-        "last_number",
-        "lost_numbers",
+        "losses",
         "lower_incarnation_heard_at",
         "monitored_until",
         "paused_until",
@@ -123,7 +194,9 @@ class Neighbour:
         # -- who the neighbour is, and how it is observed
         # ``alive`` is the neighbour's entry in the view, with its name, contact and incarnation.
         self.alive = alive
-        self.kind: NodeKind | None = None  # This is None until the neighbour's record has arrived.
+        # A CLIENT serves nothing, a SERVER is an ordinary node, and a node of an EARLIER version expects heartbeats
+        # from all its neighbours. The kind is None until the neighbour's record has arrived.
+        self.kind: NodeKind | None = None
         self.watch = Watch.UNDECIDED
         self.timings = timings
         # The monitoring ends with the neighbour's first message at or after this time, so a neighbour that stays silent
@@ -149,9 +222,8 @@ class Neighbour:
         self.has_hung_up = False
         self.has_left = False  # The neighbour has announced its departure, so any further messages are stale.
         self.alerted_at = -FOREVER  # Another node last reported the neighbour as silent at this time.
-        self.probe_outcome: ProbeOutcome | None = (
-            None  # This holds the last probe's outcome, until the neighbour is heard.
-        )
+        # The last probe's outcome is kept until the neighbour is heard.
+        self.probe_outcome: ProbeOutcome | None = None
 
         # -- this node's reaction, from the first stage to the last
         self.poll_at = now  # No poll is due before this time. ``FOREVER`` disables regular polls.
@@ -172,10 +244,8 @@ class Neighbour:
         self.unpaused_beats = FIRST_BEATS  # The neighbour gets this many heartbeats before the next pause.
 
         # -- lost heartbeats
-        # If true, this node should get every heartbeat of the neighbour, so a gap in the sequence numbers is a loss.
-        self.counts_losses = True
+        self.losses = HeartbeatLosses()
         self.is_lossy = False  # The neighbour is accused of losing heartbeats.
-        self.reset_loss_count()
 
     @property
     def silent_since(self) -> float:
@@ -243,67 +313,10 @@ class Neighbour:
             return self.poll_at
         return max(self.poll_at, self.silent_since + self.poll_after_s)
 
-    def reset_loss_count(self) -> None:
-        # These are sequence numbers of heartbeats. ``last_number`` includes those that an announced pause will skip.
-        self.first_number = self.last_number = NO_HEARTBEAT_YET
-        self.lost_numbers: tuple[int, ...] = ()
-
-    def record_heartbeat(self, number: int) -> None:
-        """Record a heartbeat's sequence number, and count any skipped numbers as lost heartbeats.
-
-        If no number was skipped, the caller may assign ``self.last_number`` instead of calling this method.
-        """
-        missed = number - self.last_number - 1
-        if self.last_number == NO_HEARTBEAT_YET or missed > LOSS_WINDOW or not self.counts_losses:
-            self.first_number = number
-            self.lost_numbers = ()
-        elif missed > 0:
-            kept = [lost for lost in self.lost_numbers if lost > number - LOSS_WINDOW]
-            self.lost_numbers = (*kept, *range(max(self.last_number, number - LOSS_WINDOW) + 1, number))
-        self.last_number = max(self.last_number, number)
-
     def record_pause(self, now: float, number: int, beats: int) -> None:
         """Record that the next ``beats`` heartbeats after ``number`` will skip this node, and are not lost."""
         self.paused_until = now + beats * self.timings.interval_s
-        self.last_number = max(self.last_number, number + beats)
-
-    def _lost_of(self, window: int) -> int:
-        return sum(1 for lost in self.lost_numbers if lost > self.last_number - window)
-
-    @property
-    def loss_sample_size(self) -> int:
-        """The sample size of ``lost_share``: the heartbeats that were received or lost, up to ``LOSS_WINDOW``."""
-        return min(self.last_number - self.first_number + 1, LOSS_WINDOW) if self.last_number != NO_HEARTBEAT_YET else 0
-
-    @property
-    def lost_share(self) -> float:
-        """The fraction of the last ``LOSS_WINDOW`` heartbeats that were lost."""
-        return (
-            self._lost_of(LOSS_WINDOW) / self.loss_sample_size
-            if self.lost_numbers and self.loss_sample_size >= MIN_LOSS_SAMPLE
-            else 0.0
-        )
-
-    @property
-    def has_gaps(self) -> bool:
-        """Whether at least two of the last ``GAP_WINDOW`` heartbeats were lost."""
-        return self._lost_of(GAP_WINDOW) >= 2
-
-    @property
-    def has_few_losses(self) -> bool:
-        """Whether enough heartbeats were counted, and most of them arrived."""
-        return self.loss_sample_size >= MIN_LOSS_SAMPLE and self.lost_share < LOSSY_SHARE
-
-
-# A neighbour no longer counts as lossy once its fraction of lost heartbeats has fallen to this value.
-RECOVERED_LOSS_SHARE: Final = 0.25
-MAX_LOCAL_HEALTH: Final = 4
-# Each point of ``local_health`` lengthens the timeouts by this fraction.
-TIMEOUT_SHARE_PER_POINT: Final = 0.25
-# This node vouches for a neighbour whose last heartbeat is at most this many intervals old.
-RECENTLY_HEARD_INTERVALS: Final = 1.3
-# A node suspects its own network when most of its neighbours are silent. That rule needs at least this many neighbours.
-MIN_FOR_MAJORITY: Final = 4
+        self.losses.last_number = max(self.losses.last_number, number + beats)
 
 
 class FailureDetector:
@@ -362,6 +375,371 @@ class FailureDetector:
     def _current_timings(self) -> HeartbeatTimings:
         settings = self.state.settings
         return settings.near if self.state.view.is_small_mesh else settings.wide
+
+    # -- the main path: poll, suspect, accuse --------------------------------------------------------------------------
+
+    def handle_timeout(self) -> None:
+        """Check the monitored neighbours, and accuse those that have been silent for too long."""
+        silent = self._count_silent()
+        timeout_factor = self._timeout_factor(silent)
+        for neighbour in self._monitored():
+            self._escalate(neighbour, timeout_factor)
+        self.due = self._next_due(silent)
+
+    def _escalate(self, neighbour: Neighbour, timeout_factor: float) -> None:
+        """Take the steps that are due for one neighbour: poll it, suspect it, or accuse it."""
+        now = self.state.now
+        is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
+        # A late heartbeat may mean a wider outage, so check the other neighbours too. For a neighbour on this machine
+        # (``SLOW``), wait until it is suspected: the usual cause is overload, which more checks would worsen.
+        suggests_outage = neighbour.watch is Watch.FAST or (neighbour.watch is Watch.SLOW and neighbour.is_suspect)
+        has_fallen_silent = is_poll_due and neighbour.has_answered
+        if has_fallen_silent and suggests_outage and not neighbour.has_ended:
+            self._check_others(neighbour)
+
+        if not neighbour.is_suspect and neighbour.silent_since + neighbour.timings.suspect_after_s <= now:
+            self._suspect(neighbour)
+            self._end_pauses()
+            self._alert_others(neighbour)
+        elif neighbour.probe_at <= now and not neighbour.is_accused:
+            self._poll_and_probe(neighbour)
+        elif is_poll_due:
+            self._poll(neighbour)
+
+        was_probed = neighbour.is_suspect or neighbour.is_disconnected
+        may_accuse = was_probed and not neighbour.is_accused
+        if may_accuse and self._accuse_at(neighbour, timeout_factor) <= now:
+            reason = (
+                AccusationReason.ENDED if neighbour.probe_outcome is ProbeOutcome.REFUSED else AccusationReason.SILENT
+            )
+            self._accuse(neighbour, reason)
+
+    def _suspect(self, neighbour: Neighbour) -> None:
+        neighbour.is_suspect = True
+        if self.state.view.is_small_mesh:
+            self._report_suspected(neighbour)
+        self._poll_and_probe(neighbour)
+
+    def _accuse_at(self, neighbour: Neighbour, timeout_factor: float) -> float:
+        """Return when to accuse a silent neighbour, which depends on the outcome of probing its port."""
+        if neighbour.probe_outcome is ProbeOutcome.REFUSED:
+            return self.state.now
+        if neighbour.probe_outcome is ProbeOutcome.OPEN and not neighbour.may_be_replaced:
+            frozen_after_s = max(self.state.settings.frozen_after_s, neighbour.timings.accuse_after_s)
+            frozen_at = neighbour.silent_since + frozen_after_s * timeout_factor
+            return max(frozen_at, self._busy_until(neighbour), neighbour.accuse_not_before)
+        wait_s = neighbour.timings.accuse_after_s * timeout_factor
+        if neighbour.losses.has_gaps:
+            # Wait twice as long, because the neighbour is probably alive and its heartbeats are lost in transit.
+            # Persistent losses are handled by ``check_losses``.
+            wait_s *= 2.0
+        return max(neighbour.silent_since + wait_s, neighbour.accuse_not_before)
+
+    def _busy_until(self, neighbour: Neighbour) -> float:
+        """Return the time until which a silent neighbour with an open port counts as busy, instead of failed."""
+        limit_s = self.state.busy_limit_of(neighbour.alive.node_id)
+        return neighbour.silent_since + limit_s if limit_s and not neighbour.seems_gone else -FOREVER
+
+    def _is_busy(self, neighbour: Neighbour) -> bool:
+        """Whether a suspect's port is open, and its silence is still within its busy limit."""
+        is_frozen = neighbour.is_suspect and neighbour.probe_outcome is ProbeOutcome.OPEN
+        return is_frozen and self.state.now < self._busy_until(neighbour)
+
+    def _accuse(self, neighbour: Neighbour, reason: AccusationReason) -> None:
+        neighbour.is_accused = True
+        if reason is not AccusationReason.LOSSY:
+            self._report_suspected(neighbour)
+        if not self.state.cannot_dial_this_node(neighbour.alive.node_id):
+            self._proposals.accuse(neighbour.alive, reason)
+
+    def _alert_others(self, suspect: Neighbour) -> None:
+        """Tell other nodes that ``suspect`` is silent, so that they check the suspect too.
+
+        The alert goes to the connected servers, unless another node has recently alerted them. It also goes to the
+        clients that exchange heartbeats with this node.
+        """
+        state = self.state
+        if suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
+            return
+        is_known = state.now - suspect.alerted_at < suspect.timings.accuse_after_s
+        notice = SuspicionNotice(suspect.alive.node_id)
+        for neighbour in self:
+            is_own_client = neighbour.kind is NodeKind.CLIENT and neighbour.watch in WATCHES_WITH_HEARTBEATS
+            is_uninformed = neighbour.kind is NodeKind.SERVER and neighbour.keeps_connection and not is_known
+            if neighbour is not suspect and (is_own_client or is_uninformed):
+                state.send_to(neighbour.alive.contact, notice)
+
+    def _report_suspected(self, neighbour: Neighbour) -> None:
+        """Emit a SUSPECTED event for the neighbour, unless that has already been done.
+
+        In a large mesh, one missed heartbeat means little, so callers wait until they accuse the neighbour.
+        """
+        if not neighbour.has_emitted_suspected:
+            neighbour.has_emitted_suspected = True
+            if neighbour.probe_outcome is ProbeOutcome.REFUSED:
+                reason = "its process has exited"
+            elif neighbour.heard_at + neighbour.timings.suspect_after_s > self.state.now:
+                reason = "other nodes receive no heartbeats from it"
+            else:
+                reason = f"no heartbeat for {self.state.now - neighbour.heard_at:.1f} s"
+            self.state.effects.append(NotifyMember(MemberEventKind.SUSPECTED, neighbour.alive, reason))
+
+    def _monitored(self) -> list[Neighbour]:
+        return [neighbour for neighbour in self._neighbours.values() if neighbour.is_monitored]
+
+    def _count_silent(self) -> int:
+        """Count the neighbours that have been silent for ``suspect_after_s``, except those that are only busy."""
+        now = self.state.now
+        silent = (
+            neighbour
+            for neighbour in self._monitored()
+            if neighbour.silent_since < now - neighbour.timings.suspect_after_s
+        )
+        return sum(1 for neighbour in silent if not self._is_busy(neighbour))
+
+    def _timeout_factor(self, silent: int) -> float:
+        """Return the multiplier for timeouts. The multiplier is higher when this node itself seems faulty."""
+        timeout_factor = 1.0 + TIMEOUT_SHARE_PER_POINT * self.local_health
+        if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * silent > len(self._neighbours):
+            timeout_factor *= 2.0
+        return timeout_factor
+
+    # -- polls and probes ----------------------------------------------------------------------------------------------
+
+    def _poll_and_probe(self, neighbour: Neighbour) -> None:
+        """Poll the neighbour, and probe its port.
+
+        After a connection has closed, this is repeated until the neighbour responds. One probe is not enough: the
+        kernel closes a dead process's sockets one by one, so the first probe may still find the port open.
+        """
+        state = self.state
+        neighbour.probe_at = state.now + self.timings.interval_s if neighbour.is_disconnected else FOREVER
+        self._poll(neighbour)
+        state.effects.append(ProbePort(neighbour.alive.contact))
+
+    def _poll(self, neighbour: Neighbour) -> None:
+        """Ask for a heartbeat. A neighbour that is pausing is overdue from now on."""
+        state = self.state
+        neighbour.paused_until = min(neighbour.paused_until, state.now - neighbour.poll_after_s)
+        if neighbour.poll_at < FOREVER:
+            neighbour.poll_at = state.now + neighbour.timings.interval_s
+        poll = Heartbeat(state.own.incarnation, number=POLL_NUMBER, digest=state.view.digest, wants_answer=True)
+        state.send_to(neighbour.alive.contact, poll)
+
+    def _check_others(self, overdue: Neighbour) -> None:
+        """Check whether other neighbours have failed at the same time as the silent neighbour ``overdue``.
+
+        If a node and its usual monitors fail together, nobody is left to notice that node's missing heartbeats.
+        """
+        machine = machine_key(overdue.alive)
+        is_remote = machine != machine_key(self.state.own)
+        for neighbour in self:
+            shares_its_machine = is_remote and machine_key(neighbour.alive) == machine
+            # Clients are checked only by servers, and only if their whole machine may be down.
+            checks_clients = shares_its_machine and self.state.own_kind is NodeKind.SERVER
+            if neighbour.kind is not NodeKind.CLIENT or checks_clients:
+                self.monitor_until_heard(neighbour)
+            # A neighbour on that machine may count as busy only because of an old probe, so repeat the probe.
+            if shares_its_machine and neighbour.probe_at == FOREVER and self._is_busy(neighbour):
+                neighbour.probe_at = self.state.now + neighbour.poll_after_s
+
+    def _end_pauses(self) -> None:
+        """Poll the neighbours that are pausing, to find out whether they, or this node's network, have failed too."""
+        for neighbour in self:
+            is_pausing = neighbour.has_answered and neighbour.is_silent_since_pause
+            if is_pausing and self.state.now < neighbour.paused_until + neighbour.poll_after_s:
+                self._poll(neighbour)
+
+    # -- signs of life -------------------------------------------------------------------------------------------------
+
+    def heard(self, neighbour: Neighbour) -> None:
+        """Record a message from the neighbour."""
+        if neighbour.has_left:
+            return
+        neighbour.heard_at = self.state.now
+        neighbour.is_disconnected = False
+        neighbour.probe_at = FOREVER
+        neighbour.probe_outcome = None
+        neighbour.is_suspect = False
+        self._report_recovered(neighbour, neighbour.alive, "it is responding again")
+        self._vouch_for(neighbour)
+
+    def _vouch_for(self, neighbour: Neighbour) -> None:
+        """Report that the neighbour is alive.
+
+        This answers the view leaders that have asked about the neighbour. It also withdraws this node's
+        accusation that the neighbour is silent.
+        """
+        if neighbour.waiting_leaders:
+            alive = neighbour.alive
+            refutation = Refutation(alive.node_id, alive.incarnation, alive.life, AccusationReason.SILENT)
+            self._proposals.refute(neighbour.waiting_leaders, refutation)
+            neighbour.waiting_leaders = ()
+        if neighbour.is_accused and not neighbour.is_lossy:
+            neighbour.is_accused = False
+            self._proposals.withdraw(neighbour.alive.node_id)
+            self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
+
+    def heard_on_data_plane(self, node_id: str) -> None:
+        """Count data-plane traffic from the neighbour as a sign of life.
+
+        Buffered data can still arrive after its sender has died. So if a connection has closed, traffic is ignored
+        while this node probes the neighbour's port. If the port refuses the probe, traffic remains ignored.
+        Otherwise, traffic counts again, but this node keeps polling the neighbour.
+        """
+        neighbour = self._neighbours.get(node_id)
+        if neighbour is None or neighbour.may_be_replaced:
+            return
+        is_probing = neighbour.is_disconnected and neighbour.probe_outcome is None
+        if is_probing or neighbour.probe_outcome is ProbeOutcome.REFUSED:
+            return
+
+        # Data says nothing about a closed control connection, so keep the fields that track it.
+        connection_state = neighbour.is_disconnected, neighbour.probe_at, neighbour.probe_outcome
+        self.heard(neighbour)
+        neighbour.is_disconnected, neighbour.probe_at, neighbour.probe_outcome = connection_state
+
+        # If data arrives frequently, watch this link for silence. A link can break while both nodes stay healthy, and
+        # other nodes cannot detect that. A rarely used link is not worth the extra heartbeats.
+        was_used = neighbour.data_link_active_until > self.state.now
+        neighbour.data_link_active_until = self.state.now + self.timings.accuse_after_s
+        if was_used:
+            neighbour.monitored_until = max(neighbour.monitored_until, neighbour.data_link_active_until)
+            self.due = min(self.due, neighbour.next_poll_at)
+
+    def _drop_suspicion(self, neighbour: Neighbour) -> None:
+        """Stop suspecting a neighbour, because it has announced that it is still alive."""
+        if neighbour.is_accused and not neighbour.is_lossy:
+            self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
+        neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False
+        self._report_recovered(neighbour, neighbour.alive, "it reports that it is alive")
+        neighbour.heard_at = self.state.now
+        # The neighbour may have failed right after its announcement, so monitor it for one more heartbeat interval.
+        if neighbour.keeps_connection:
+            neighbour.monitored_until = max(neighbour.monitored_until, self.state.now + self.timings.interval_s)
+        neighbour.waiting_leaders = ()
+        neighbour.losses.reset()
+
+    def _report_recovered(self, neighbour: Neighbour, member: Alive, reason: str) -> None:
+        """Emit a RECOVERED event for the member, if a SUSPECTED event was emitted earlier."""
+        if neighbour.has_emitted_suspected:
+            neighbour.has_emitted_suspected = False
+            self.state.effects.append(NotifyMember(MemberEventKind.RECOVERED, member, reason))
+
+    # -- signs of failure ----------------------------------------------------------------------------------------------
+
+    def connection_closed(self, node_id: str, *, is_incoming: bool = False) -> None:
+        """Check immediately whether a neighbour is alive, because one of its connections has closed."""
+        neighbour = self._neighbours.get(node_id)
+        # Idle connections close routinely. So react only if this connection was meant to stay open, or if the neighbour
+        # is being monitored.
+        if neighbour is not None and (neighbour.keeps_connection or neighbour.is_monitored):
+            self._probe_until_heard(neighbour)
+            neighbour.has_hung_up |= is_incoming
+
+    def _probe_until_heard(self, neighbour: Neighbour) -> None:
+        """Mark a neighbour as disconnected, so that it is polled and probed repeatedly until it responds."""
+        if not neighbour.is_disconnected:
+            neighbour.has_hung_up = False
+        if self._is_busy(neighbour):
+            # Keep the previous probe's result during the next probe, so that the neighbour still counts as busy.
+            neighbour.is_disconnected = True
+            self._poll_and_probe(neighbour)
+        elif not neighbour.is_disconnected and not neighbour.is_accused:
+            self.monitor_until_heard(neighbour)
+            neighbour.is_disconnected = True
+            neighbour.probe_outcome = None
+            self._poll_and_probe(neighbour)
+
+    def monitor_until_heard(self, neighbour: Neighbour) -> None:
+        """Monitor a neighbour until its next message. If it has been quiet, ask it for a heartbeat at once."""
+        if not neighbour.is_monitored:
+            now = self.state.now
+            # Count only enough of the past silence to make a poll due. ``nextafter`` is the instant after ``now``.
+            neighbour.heard_at = max(neighbour.heard_at, now - neighbour.poll_after_s)
+            neighbour.monitored_until = nextafter(now, FOREVER)
+            self.due = min(self.due, max(now, neighbour.next_poll_at))
+
+    def process_suspicion_notice(self, node_id: str) -> None:
+        """Process another node's notice that the neighbour is silent."""
+        neighbour = self._neighbours.get(node_id)
+        if neighbour is not None:
+            neighbour.alerted_at = self.state.now
+            self.monitor_until_heard(neighbour)
+
+    def record_leave(self, left: Left) -> None:
+        """Record that a neighbour is leaving the mesh.
+
+        Setting ``is_accused`` keeps this node from reporting a failure when the neighbour falls silent.
+        """
+        neighbour = self._neighbours.get(left.node_id)
+        if neighbour is not None and neighbour.alive.incarnation == left.incarnation:
+            neighbour.is_accused = neighbour.has_left = True
+
+    def port_probed(self, node_id: str, outcome: ProbeOutcome) -> None:
+        """Record a probe's outcome, unless the neighbour has responded in the meantime."""
+        neighbour = self._neighbours.get(node_id)
+        if neighbour is not None and (neighbour.is_suspect or neighbour.is_disconnected):
+            neighbour.probe_outcome = outcome
+            self.due = self.state.now
+            if self._is_busy(neighbour):
+                self._vouch_for(neighbour)
+                # Probe again only if this node expects frequent heartbeats or has lost a connection. A frozen process
+                # never calls ``accept``, so repeated probes from every node would fill its listen backlog.
+                if neighbour.watch is Watch.FAST or neighbour.is_disconnected:
+                    neighbour.probe_at = self.state.now + self.timings.suspect_after_s
+
+    # -- second opinions on other nodes' suspects ----------------------------------------------------------------------
+
+    def has_heard_from(self, node_id: str) -> bool:
+        """Whether the neighbour was heard from within about one heartbeat interval, and shows no sign of failure."""
+        neighbour = self._neighbours.get(node_id)
+        if neighbour is None or neighbour.is_suspect or neighbour.is_disconnected or neighbour.is_accused:
+            return False
+        if neighbour.watch is not Watch.FAST:
+            return self.state.now - neighbour.heard_at < neighbour.poll_after_s
+        return self.state.now - neighbour.heard_at <= RECENTLY_HEARD_INTERVALS * self.timings.interval_s
+
+    def investigate(self, neighbour: Neighbour, leader: str) -> None:
+        """Check whether a neighbour is alive, on behalf of a view leader that has asked about it.
+
+        For example, node A has accused the neighbour, and the leader wants a second opinion. If the neighbour answers
+        this node or proves to be busy, ``_vouch_for`` tells the ``waiting_leaders``. If it stays silent, ``_escalate``
+        adds this node's accusation to that of A.
+        """
+        if neighbour.is_silent_since_pause:
+            # Another observer has missed a heartbeat, so the neighbour may have been silent throughout its pause.
+            neighbour.paused_until = -FOREVER
+            neighbour.accuse_not_before = self.state.now + ANSWER_SHARE * self.state.settings.ask_wait_s
+        may_be_busy = self.state.now < self._busy_until(neighbour)
+        if may_be_busy and neighbour.is_suspect and not neighbour.waiting_leaders:
+            # Probe again before reporting the neighbour alive: its machine may have failed since the last probe.
+            self._poll_and_probe(neighbour)
+        if neighbour.watch is Watch.FAST or neighbour.is_suspect or neighbour.accepts_pauses:
+            self.shorten_timeout(neighbour.alive.node_id)
+        else:
+            # This neighbour sends few or no heartbeats, so silence is normal. Ask it for a heartbeat.
+            self._probe_until_heard(neighbour)
+
+        # Remember to tell the leader when the neighbour responds, unless its silence so far is evidence enough.
+        sends_every_beat = neighbour.watch is Watch.FAST and neighbour.has_answered and not neighbour.accepts_pauses
+        if (may_be_busy or not sends_every_beat) and leader not in neighbour.waiting_leaders:
+            neighbour.waiting_leaders += (leader,)
+
+    def shorten_timeout(self, node_id: str) -> None:
+        """Shorten the timeout of a silent neighbour, because other nodes also suspect that it has failed."""
+        neighbour = self._neighbours.get(node_id)
+        if neighbour is None or neighbour.is_accused:
+            return
+        if not neighbour.is_suspect:
+            self._suspect(neighbour)
+        now = self.state.now
+        is_overdue = now - neighbour.heard_at > self.timings.suspect_after_s - self.timings.interval_s / 2
+        if is_overdue and neighbour.probe_outcome is not ProbeOutcome.OPEN:
+            # Backdate the last sign of life, so that ``accuse_after_s`` ends once the probe has had its time.
+            backdated = now - self.timings.accuse_after_s + self.state.settings.probe_wait_s
+            neighbour.heard_at = min(neighbour.heard_at, backdated)
+        self.due = now
 
     # -- whom to observe, and how --------------------------------------------------------------------------------------
 
@@ -476,8 +854,8 @@ class FailureDetector:
             neighbour.monitored_until = NOT_MONITORED
 
         if neighbour.watch is not Watch.UNDECIDED:
-            neighbour.reset_loss_count()
-        neighbour.counts_losses = watch is Watch.FAST
+            neighbour.losses.reset()
+        neighbour.losses.expects_every_beat = watch is Watch.FAST
         neighbour.watch = watch
         neighbour.timings = timings
 
@@ -492,251 +870,7 @@ class FailureDetector:
         else:
             neighbour.heard_at = self.state.now
 
-    def ignore_silence(self, late_s: float) -> None:
-        """Extend every neighbour's timeout, because this process was paused for ``late_s`` and could not receive."""
-        now = self.state.now
-        is_long = late_s >= self.timings.suspect_after_s
-        for neighbour in self._neighbours.values():
-            neighbour.heard_at = now if is_long else min(now, neighbour.heard_at + late_s)
-            neighbour.paused_until = max(neighbour.paused_until, min(now, neighbour.paused_until + late_s))
-        self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
-
-    # -- signs of life -------------------------------------------------------------------------------------------------
-
-    def heard(self, neighbour: Neighbour) -> None:
-        """Record a message from the neighbour."""
-        if neighbour.has_left:
-            return
-        neighbour.heard_at = self.state.now
-        neighbour.is_disconnected = False
-        neighbour.probe_at = FOREVER
-        neighbour.probe_outcome = None
-        neighbour.is_suspect = False
-        self._report_recovered(neighbour, neighbour.alive, "it is responding again")
-        self._vouch_for(neighbour)
-
-    def _vouch_for(self, neighbour: Neighbour) -> None:
-        """Report that the neighbour is alive.
-
-        This answers the view leaders that have asked about the neighbour. It also withdraws this node's
-        accusation that the neighbour is silent.
-        """
-        if neighbour.waiting_leaders:
-            alive = neighbour.alive
-            refutation = Refutation(alive.node_id, alive.incarnation, alive.life, AccusationReason.SILENT)
-            self._proposals.refute(neighbour.waiting_leaders, refutation)
-            neighbour.waiting_leaders = ()
-        if neighbour.is_accused and not neighbour.is_lossy:
-            neighbour.is_accused = False
-            self._proposals.withdraw(neighbour.alive.node_id)
-            self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
-
-    def heard_on_data_plane(self, node_id: str) -> None:
-        """Count data-plane traffic from the neighbour as a sign of life.
-
-        Buffered data can still arrive after its sender has died. So if a connection has closed, traffic is ignored
-        while this node probes the neighbour's port. If the port refuses the probe, traffic remains ignored.
-        Otherwise, traffic counts again, but this node keeps polling the neighbour.
-        """
-        neighbour = self._neighbours.get(node_id)
-        if neighbour is None or neighbour.may_be_replaced:
-            return
-        is_probing = neighbour.is_disconnected and neighbour.probe_outcome is None
-        if is_probing or neighbour.probe_outcome is ProbeOutcome.REFUSED:
-            return
-
-        # Data says nothing about a closed control connection, so keep the fields that track it.
-        connection_state = neighbour.is_disconnected, neighbour.probe_at, neighbour.probe_outcome
-        self.heard(neighbour)
-        neighbour.is_disconnected, neighbour.probe_at, neighbour.probe_outcome = connection_state
-
-        # If data arrives frequently, watch this link for silence. A link can break while both nodes stay healthy, and
-        # other nodes cannot detect that. A rarely used link is not worth the extra heartbeats.
-        was_used = neighbour.data_link_active_until > self.state.now
-        neighbour.data_link_active_until = self.state.now + self.timings.accuse_after_s
-        if was_used:
-            neighbour.monitored_until = max(neighbour.monitored_until, neighbour.data_link_active_until)
-            self.due = min(self.due, neighbour.next_poll_at)
-
-    def _report_recovered(self, neighbour: Neighbour, member: Alive, reason: str) -> None:
-        """Emit a RECOVERED event for the member, if a SUSPECTED event was emitted earlier."""
-        if neighbour.has_emitted_suspected:
-            neighbour.has_emitted_suspected = False
-            self.state.effects.append(NotifyMember(MemberEventKind.RECOVERED, member, reason))
-
-    # -- signs of failure ----------------------------------------------------------------------------------------------
-
-    def connection_closed(self, node_id: str, *, is_incoming: bool = False) -> None:
-        """Check immediately whether a neighbour is alive, because one of its connections has closed."""
-        neighbour = self._neighbours.get(node_id)
-        # Idle connections close routinely. So react only if this connection was meant to stay open, or if the neighbour
-        # is being monitored.
-        if neighbour is not None and (neighbour.keeps_connection or neighbour.is_monitored):
-            self._probe_until_heard(neighbour)
-            neighbour.has_hung_up |= is_incoming
-
-    def _probe_until_heard(self, neighbour: Neighbour) -> None:
-        """Mark a neighbour as disconnected, so that it is polled and probed repeatedly until it responds."""
-        if not neighbour.is_disconnected:
-            neighbour.has_hung_up = False
-        if self._is_busy(neighbour):
-            # Keep the previous probe's result during the next probe, so that the neighbour still counts as busy.
-            neighbour.is_disconnected = True
-            self._poll_and_probe(neighbour)
-        elif not neighbour.is_disconnected and not neighbour.is_accused:
-            self.monitor_until_heard(neighbour)
-            neighbour.is_disconnected = True
-            neighbour.probe_outcome = None
-            self._poll_and_probe(neighbour)
-
-    def monitor_until_heard(self, neighbour: Neighbour) -> None:
-        """Monitor a neighbour until its next message. If it has been quiet, ask it for a heartbeat at once."""
-        if not neighbour.is_monitored:
-            now = self.state.now
-            # Count only enough of the past silence to make a poll due. ``nextafter`` is the instant after ``now``.
-            neighbour.heard_at = max(neighbour.heard_at, now - neighbour.poll_after_s)
-            neighbour.monitored_until = nextafter(now, FOREVER)
-            self.due = min(self.due, max(now, neighbour.next_poll_at))
-
-    def process_suspicion_notice(self, node_id: str) -> None:
-        """Process another node's notice that the neighbour is silent."""
-        neighbour = self._neighbours.get(node_id)
-        if neighbour is not None:
-            neighbour.alerted_at = self.state.now
-            self.monitor_until_heard(neighbour)
-
-    def investigate(self, neighbour: Neighbour, leader: str) -> None:
-        """Check whether a neighbour is alive, on behalf of a view leader that has asked about it."""
-        if neighbour.is_silent_since_pause:
-            # Another observer has missed a heartbeat, so the neighbour may have been silent throughout its pause.
-            neighbour.paused_until = -FOREVER
-            neighbour.accuse_not_before = self.state.now + ANSWER_SHARE * self.state.settings.ask_wait_s
-        may_be_busy = self.state.now < self._busy_until(neighbour)
-        if may_be_busy and neighbour.is_suspect and not neighbour.waiting_leaders:
-            # Probe again before reporting the neighbour alive: its machine may have failed since the last probe.
-            self._poll_and_probe(neighbour)
-        if neighbour.watch is Watch.FAST or neighbour.is_suspect or neighbour.accepts_pauses:
-            self.shorten_timeout(neighbour.alive.node_id)
-        else:
-            # This neighbour sends few or no heartbeats, so silence is normal. Ask it for a heartbeat.
-            self._probe_until_heard(neighbour)
-
-        # Remember to tell the leader when the neighbour responds, unless its silence so far is evidence enough.
-        sends_every_beat = neighbour.watch is Watch.FAST and neighbour.has_answered and not neighbour.accepts_pauses
-        if (may_be_busy or not sends_every_beat) and leader not in neighbour.waiting_leaders:
-            neighbour.waiting_leaders += (leader,)
-
-    def record_leave(self, left: Left) -> None:
-        """Record that a neighbour is leaving the mesh.
-
-        Setting ``is_accused`` keeps this node from reporting a failure when the neighbour falls silent.
-        """
-        neighbour = self._neighbours.get(left.node_id)
-        if neighbour is not None and neighbour.alive.incarnation == left.incarnation:
-            neighbour.is_accused = neighbour.has_left = True
-
-    def port_probed(self, node_id: str, outcome: ProbeOutcome) -> None:
-        """Record a probe's outcome, unless the neighbour has responded in the meantime."""
-        neighbour = self._neighbours.get(node_id)
-        if neighbour is not None and (neighbour.is_suspect or neighbour.is_disconnected):
-            neighbour.probe_outcome = outcome
-            self.due = self.state.now
-            if self._is_busy(neighbour):
-                self._vouch_for(neighbour)
-                # Probe again only if this node expects frequent heartbeats or has lost a connection. A frozen process
-                # never calls ``accept``, so repeated probes from every node would fill its listen backlog.
-                if neighbour.watch is Watch.FAST or neighbour.is_disconnected:
-                    neighbour.probe_at = self.state.now + self.timings.suspect_after_s
-
-    def _busy_until(self, neighbour: Neighbour) -> float:
-        """Return the time until which a silent neighbour with an open port counts as busy, instead of failed."""
-        limit_s = self.state.busy_limit_of(neighbour.alive.node_id)
-        return neighbour.silent_since + limit_s if limit_s and not neighbour.seems_gone else -FOREVER
-
-    def _is_busy(self, neighbour: Neighbour) -> bool:
-        """Whether a suspect's port is open, and its silence is still within its busy limit."""
-        is_frozen = neighbour.is_suspect and neighbour.probe_outcome is ProbeOutcome.OPEN
-        return is_frozen and self.state.now < self._busy_until(neighbour)
-
-    def has_heard_from(self, node_id: str) -> bool:
-        """Whether the neighbour was heard from within about one heartbeat interval, and shows no sign of failure."""
-        neighbour = self._neighbours.get(node_id)
-        if neighbour is None or neighbour.is_suspect or neighbour.is_disconnected or neighbour.is_accused:
-            return False
-        if neighbour.watch is not Watch.FAST:
-            return self.state.now - neighbour.heard_at < neighbour.poll_after_s
-        return self.state.now - neighbour.heard_at <= RECENTLY_HEARD_INTERVALS * self.timings.interval_s
-
-    # -- polls and probes ----------------------------------------------------------------------------------------------
-
-    def _poll_and_probe(self, neighbour: Neighbour) -> None:
-        """Poll the neighbour, and probe its port.
-
-        After a connection has closed, this is repeated until the neighbour responds. One probe is not enough: the
-        kernel closes a dead process's sockets one by one, so the first probe may still find the port open.
-        """
-        state = self.state
-        neighbour.probe_at = state.now + self.timings.interval_s if neighbour.is_disconnected else FOREVER
-        self._poll(neighbour)
-        state.effects.append(ProbePort(neighbour.alive.contact))
-
-    def _poll(self, neighbour: Neighbour) -> None:
-        """Ask for a heartbeat. A neighbour that is pausing is overdue from now on."""
-        state = self.state
-        neighbour.paused_until = min(neighbour.paused_until, state.now - neighbour.poll_after_s)
-        if neighbour.poll_at < FOREVER:
-            neighbour.poll_at = state.now + neighbour.timings.interval_s
-        poll = Heartbeat(state.own.incarnation, number=POLL_NUMBER, digest=state.view.digest, wants_answer=True)
-        state.send_to(neighbour.alive.contact, poll)
-
-    def _check_others(self, overdue: Neighbour) -> None:
-        """Check whether other neighbours have failed at the same time as the silent neighbour ``overdue``.
-
-        If a node and its usual monitors fail together, nobody is left to notice that node's missing heartbeats.
-        """
-        machine = machine_key(overdue.alive)
-        is_remote = machine != machine_key(self.state.own)
-        for neighbour in self:
-            shares_its_machine = is_remote and machine_key(neighbour.alive) == machine
-            # Clients are checked only by servers, and only if their whole machine may be down.
-            checks_clients = shares_its_machine and self.state.own_kind is NodeKind.SERVER
-            if neighbour.kind is not NodeKind.CLIENT or checks_clients:
-                self.monitor_until_heard(neighbour)
-            # A neighbour on that machine may count as busy only because of an old probe, so repeat the probe.
-            if shares_its_machine and neighbour.probe_at == FOREVER and self._is_busy(neighbour):
-                neighbour.probe_at = self.state.now + neighbour.poll_after_s
-
-    def _end_pauses(self) -> None:
-        """Poll the neighbours that are pausing, to find out whether they, or this node's network, have failed too."""
-        for neighbour in self:
-            is_pausing = neighbour.has_answered and neighbour.is_silent_since_pause
-            if is_pausing and self.state.now < neighbour.paused_until + neighbour.poll_after_s:
-                self._poll(neighbour)
-
-    def shorten_timeout(self, node_id: str) -> None:
-        """Shorten the timeout of a silent neighbour, because other nodes also suspect that it has failed."""
-        neighbour = self._neighbours.get(node_id)
-        if neighbour is not None and not neighbour.is_accused:
-            if not neighbour.is_suspect:
-                self._suspect(neighbour)
-            now = self.state.now
-            is_overdue = now - neighbour.heard_at > self.timings.suspect_after_s - self.timings.interval_s / 2
-            if is_overdue and neighbour.probe_outcome is not ProbeOutcome.OPEN:
-                # Backdate the last sign of life, so that the accusation is due once the probe has had its time.
-                neighbour.heard_at = min(
-                    neighbour.heard_at, now - self.timings.accuse_after_s + self.state.settings.probe_wait_s
-                )
-            self.due = now
-
     # -- time ----------------------------------------------------------------------------------------------------------
-
-    def handle_timeout(self) -> None:
-        """Check the monitored neighbours, and accuse those that have been silent for too long."""
-        silent = self._count_silent()
-        timeout_factor = self._timeout_factor(silent)
-        for neighbour in self._monitored():
-            self._escalate(neighbour, timeout_factor)
-        self.due = self._next_due(silent)
 
     def after_heartbeat(self) -> None:
         """Update ``local_health``, and check for lost heartbeats.
@@ -758,6 +892,15 @@ class FailureDetector:
         if not self.state.view.is_small_mesh:
             self.check_losses()
         self.due = self._next_due(silent) if due_if_healthy is None else due_if_healthy
+
+    def ignore_silence(self, late_s: float) -> None:
+        """Extend every neighbour's timeout, because this process was paused for ``late_s`` and could not receive."""
+        now = self.state.now
+        is_long = late_s >= self.timings.suspect_after_s
+        for neighbour in self._neighbours.values():
+            neighbour.heard_at = now if is_long else min(now, neighbour.heard_at + late_s)
+            neighbour.paused_until = max(neighbour.paused_until, min(now, neighbour.paused_until + late_s))
+        self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
 
     def refresh_due(self) -> None:
         """Recompute ``due``, to avoid waking up for the timeout of a neighbour that has responded in the meantime."""
@@ -795,140 +938,16 @@ class FailureDetector:
                     due = min(due, neighbour.next_poll_at)
         return due if due >= self.state.now else None
 
-    def _monitored(self) -> list[Neighbour]:
-        return [neighbour for neighbour in self._neighbours.values() if neighbour.is_monitored]
-
-    def _count_silent(self) -> int:
-        """Count the neighbours that have been silent for ``suspect_after_s``, except those that are only busy."""
-        now = self.state.now
-        silent = (
-            neighbour
-            for neighbour in self._monitored()
-            if neighbour.silent_since < now - neighbour.timings.suspect_after_s
-        )
-        return sum(1 for neighbour in silent if not self._is_busy(neighbour))
-
-    def _timeout_factor(self, silent: int) -> float:
-        """Return the multiplier for timeouts. The multiplier is higher when this node itself seems faulty."""
-        timeout_factor = 1.0 + TIMEOUT_SHARE_PER_POINT * self.local_health
-        if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * silent > len(self._neighbours):
-            timeout_factor *= 2.0
-        return timeout_factor
-
-    def _accuse_at(self, neighbour: Neighbour, timeout_factor: float) -> float:
-        """Return when to accuse a silent neighbour, which depends on the outcome of probing its port."""
-        if neighbour.probe_outcome is ProbeOutcome.REFUSED:
-            return self.state.now
-        if neighbour.probe_outcome is ProbeOutcome.OPEN and not neighbour.may_be_replaced:
-            frozen_after_s = max(self.state.settings.frozen_after_s, neighbour.timings.accuse_after_s)
-            frozen_at = neighbour.silent_since + frozen_after_s * timeout_factor
-            return max(frozen_at, self._busy_until(neighbour), neighbour.accuse_not_before)
-        if neighbour.has_gaps:
-            # Wait twice as long, because the neighbour is probably alive and its heartbeats are lost in transit.
-            # Persistent losses are handled by ``check_losses``.
-            timeout_factor *= 2.0
-        return max(
-            neighbour.silent_since + neighbour.timings.accuse_after_s * timeout_factor, neighbour.accuse_not_before
-        )
-
-    # -- suspecting and accusing ---------------------------------------------------------------------------------------
-
-    def _escalate(self, neighbour: Neighbour, timeout_factor: float) -> None:
-        """Take the steps that are due for one neighbour: poll it, suspect it, or accuse it."""
-        now = self.state.now
-        is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
-        # A late heartbeat may mean a wider outage, so check the other neighbours too. For a neighbour on this machine
-        # (``SLOW``), wait until it is suspected: the usual cause is overload, which more checks would worsen.
-        is_overdue = neighbour.watch is Watch.FAST or (neighbour.watch is Watch.SLOW and neighbour.is_suspect)
-        has_fallen_silent = is_poll_due and is_overdue and neighbour.has_answered
-        if has_fallen_silent and not neighbour.has_ended:
-            self._check_others(neighbour)
-
-        if not neighbour.is_suspect and neighbour.silent_since + neighbour.timings.suspect_after_s <= now:
-            self._suspect(neighbour)
-            self._end_pauses()
-            self._alert_others(neighbour)
-        elif neighbour.probe_at <= now and not neighbour.is_accused:
-            self._poll_and_probe(neighbour)
-        elif is_poll_due:
-            self._poll(neighbour)
-
-        was_probed = neighbour.is_suspect or neighbour.is_disconnected
-        may_accuse = was_probed and not neighbour.is_accused
-        if may_accuse and self._accuse_at(neighbour, timeout_factor) <= now:
-            reason = (
-                AccusationReason.ENDED if neighbour.probe_outcome is ProbeOutcome.REFUSED else AccusationReason.SILENT
-            )
-            self._accuse(neighbour, reason)
-
-    def _suspect(self, neighbour: Neighbour) -> None:
-        neighbour.is_suspect = True
-        if self.state.view.is_small_mesh:
-            self._report_suspected(neighbour)
-        self._poll_and_probe(neighbour)
-
-    def _alert_others(self, suspect: Neighbour) -> None:
-        """Tell other nodes that ``suspect`` is silent, so that they check the suspect too.
-
-        The alert goes to the connected servers, unless another node has recently alerted them. It also goes to the
-        clients that exchange heartbeats with this node.
-        """
-        state = self.state
-        if suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
-            return
-        is_known = state.now - suspect.alerted_at < suspect.timings.accuse_after_s
-        notice = SuspicionNotice(suspect.alive.node_id)
-        for neighbour in self:
-            is_own_client = neighbour.kind is NodeKind.CLIENT and neighbour.watch in WATCHES_WITH_HEARTBEATS
-            is_uninformed = neighbour.kind is NodeKind.SERVER and neighbour.keeps_connection and not is_known
-            if neighbour is not suspect and (is_own_client or is_uninformed):
-                state.send_to(neighbour.alive.contact, notice)
-
-    def _report_suspected(self, neighbour: Neighbour) -> None:
-        """Emit a SUSPECTED event for the neighbour, unless that has already been done.
-
-        In a large mesh, one missed heartbeat means little, so callers wait until they accuse the neighbour.
-        """
-        if not neighbour.has_emitted_suspected:
-            neighbour.has_emitted_suspected = True
-            if neighbour.probe_outcome is ProbeOutcome.REFUSED:
-                reason = "its process has exited"
-            elif neighbour.heard_at + neighbour.timings.suspect_after_s > self.state.now:
-                reason = "other nodes receive no heartbeats from it"
-            else:
-                reason = f"no heartbeat for {self.state.now - neighbour.heard_at:.1f} s"
-            self.state.effects.append(NotifyMember(MemberEventKind.SUSPECTED, neighbour.alive, reason))
-
-    def _accuse(self, neighbour: Neighbour, reason: AccusationReason) -> None:
-        neighbour.is_accused = True
-        if reason is not AccusationReason.LOSSY:
-            self._report_suspected(neighbour)
-        if not self.state.cannot_dial_this_node(neighbour.alive.node_id):
-            self._proposals.accuse(neighbour.alive, reason)
-
-    def _drop_suspicion(self, neighbour: Neighbour) -> None:
-        """Stop suspecting a neighbour, because it has announced that it is still alive."""
-        if neighbour.is_accused and not neighbour.is_lossy:
-            self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
-        neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False
-        self._report_recovered(neighbour, neighbour.alive, "it reports that it is alive")
-        neighbour.heard_at = self.state.now
-        # The neighbour may have failed right after its announcement, so monitor it for one more heartbeat interval.
-        if neighbour.keeps_connection:
-            neighbour.monitored_until = max(neighbour.monitored_until, self.state.now + self.timings.interval_s)
-        neighbour.waiting_leaders = ()
-        neighbour.reset_loss_count()
-
     # -- lost heartbeats -----------------------------------------------------------------------------------------------
 
     def check_losses(self) -> None:
         """Accuse the neighbours that lose too many heartbeats, and withdraw the accusation when they recover."""
-        lossy = [neighbour for neighbour in self._neighbours.values() if neighbour.lost_share >= LOSSY_SHARE]
+        lossy = [neighbour for neighbour in self._neighbours.values() if neighbour.losses.lost_share >= LOSSY_SHARE]
         if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * len(lossy) > len(self._neighbours):
             # Heartbeats from most neighbours are being lost, so the fault is probably in this node's own network.
             return
         for neighbour in self._neighbours.values():
-            if neighbour.is_lossy and neighbour.lost_share <= RECOVERED_LOSS_SHARE:
+            if neighbour.is_lossy and neighbour.losses.lost_share <= RECOVERED_LOSS_SHARE:
                 self._withdraw_lossy(neighbour)
         for neighbour in lossy:
             if not neighbour.is_lossy:

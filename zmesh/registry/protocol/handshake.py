@@ -246,26 +246,35 @@ _Key = str | tuple[str, int]
 
 
 class _DialTarget(Struct):
-    """A node or an address to dial."""
+    """A node or a seed to dial. It passes through these phases:
+
+        queued      ``is_queued``     it is dialled as soon as ``MAX_DIALS`` allows it
+        dialling    ``dials``         one dial per address is open
+        failed      ``retry_at``      it is queued again at that time
+        answered    ``answered_by``   it rests until that node is lost, and then gets a ``retry_at``
+
+    Only a persistent seed reaches the last two. Every other target is deleted when it fails or answers.
+    """
 
     key: _Key
     addresses: tuple[tuple[str, int], ...]
-    # A persistent target is retried after a failure, and dialled again when its node is lost.
     is_persistent: bool = False
-    # This lists the numbers of the open dials.
-    dials: list[int] = field(default_factory=list)
-    # A waiting target is dialled as soon as ``MAX_DIALS`` allows it.
-    is_waiting: bool = False
+    is_queued: bool = True
+
+    # -- while it is dialled
+    # The port of each open dial, by the dial's number.
+    dials: dict[int, int] = field(default_factory=dict)
     deadline: float = 0.0
-    # This counts how often the open dials have passed their deadline.
-    timeouts: int = 0
+    # How often the deadline was extended, because a dial was connected.
+    extensions: int = 0
+    failure_reason: str = NO_ANSWER
+
+    # -- only for seeds
     retry_at: float | None = None
     failures: int = 0
-    reason: str = NO_ANSWER
-    # This node has answered at the target. The name is cleared when that node is lost.
     answered_by: str = ""
-    # Once any node has answered here or at one of the ``alternatives``, silence is no longer reported.
-    has_answered: bool = False
+    # Silence is reported to the user only until a node has answered here or at one of its other addresses.
+    is_silence_excused: bool = False
     # These seeds come from the same host name or announcement.
     alternatives: tuple[tuple[str, int], ...] = ()
 
@@ -291,8 +300,6 @@ class Dialler:
         self._random = random
         self._targets: dict[_Key, _DialTarget] = {}
         self._target_by_dial: dict[int, _DialTarget] = {}
-        # This maps each open dial to the port that it connects to.
-        self._ports: dict[int, int] = {}
         self._last_dial = 0
         self._now = float("-inf")
         self._effects: list[DialEffect] = []
@@ -306,10 +313,17 @@ class Dialler:
         """Whether an answer to this dial still matters."""
         return dial in self._target_by_dial
 
+    def is_overdue(self, dial: int) -> bool:
+        """Whether this dial was reported as failed, and stays open for a late answer."""
+        target = self._target_by_dial.get(dial)
+        return target is not None and target.extensions > 0
+
     def dials_to(self, node_id: str) -> list[int]:
         """Return the open dials to the given node."""
         target = self._targets.get(node_id)
         return [] if target is None else list(target.dials)
+
+    # -- dials and their outcomes --------------------------------------------------------------------------------------
 
     def dial_node(self, now: float, contact: Contact, hosts: Sequence[str | tuple[str, int]]) -> list[DialEffect]:
         """Dial a node at all the given hosts, replacing any running dial to it at other addresses.
@@ -323,7 +337,7 @@ class Dialler:
         if previous is None or previous.addresses != addresses:
             if previous is not None:
                 self._close(previous)
-            self._add(_DialTarget(contact.node_id, addresses))
+            self._targets[contact.node_id] = _DialTarget(contact.node_id, addresses)
         return self._end()
 
     def dial_address(self, now: float, host: str, port: int, *, persistent: bool) -> list[DialEffect]:
@@ -337,17 +351,64 @@ class Dialler:
         if target is not None:
             target.is_persistent |= persistent
             if not persistent and not target.dials and target.retry_at is None:
-                target.is_waiting = True
+                target.is_queued = True
         elif len(self._targets) < MAX_SEEDS:
-            self._add(_DialTarget((host, port), ((host, port),), is_persistent=persistent))
+            self._targets[host, port] = _DialTarget(
+                key=(host, port), addresses=((host, port),), is_persistent=persistent
+            )
         return self._end()
+
+    def answered(self, now: float, dial: int, contact: Contact, host: str) -> list[DialEffect]:
+        """Process a welcome from this node, whose certificate was verified."""
+        self._begin(now)
+        target = self._target_by_dial.get(dial)
+        if target is None:
+            return self._end()
+        if target.is_seed or target.key == contact.node_id:
+            port = target.dials[dial]
+            self._mark_answered(target, contact.node_id)
+            for address in target.alternatives:
+                if address in self._targets:
+                    self._targets[address].is_silence_excused = True
+            self._effects.append(DialSucceeded(contact, host, port))
+        else:
+            self._fail_dial(target, dial, f"a different node, {contact.node_id}, answered at that address")
+        return self._end()
+
+    def rejected(self, now: float, dial: int, code: str, reason: str) -> list[DialEffect]:
+        """Process a refusal or a failure. The code "self" means that the address is this node's own.
+
+        If a seed refuses for a reason that will pass (a wrong clock, an expired certificate, a name still in use), it
+        is dialled until it accepts, without backoff.
+        """
+        self._begin(now)
+        target = self._target_by_dial.get(dial)
+        if target is None:
+            return self._end()
+        if code == "self" and target.is_seed:
+            self._close(target)
+            del self._targets[target.key]
+        else:
+            if code in TRANSIENT_REFUSALS and target.is_seed:
+                target.is_persistent = True
+                target.failures = 0
+            self._fail_dial(target, dial, reason)
+        return self._end()
+
+    def explain(self, dial: int, reason: str) -> None:
+        """Set the reason to report if this dial fails."""
+        target = self._target_by_dial.get(dial)
+        if target is not None:
+            target.failure_reason = reason
+
+    # -- seeds ---------------------------------------------------------------------------------------------------------
 
     def group(self, addresses: Sequence[tuple[str, int]]) -> None:
         """Treat these seeds as alternatives: once one of them has answered, the silence of the others is no fault."""
         targets = [self._targets[address] for address in addresses if address in self._targets]
         for target in targets:
             target.alternatives = tuple(addresses)
-            target.has_answered = any(other.has_answered for other in targets)
+            target.is_silence_excused = any(other.is_silence_excused for other in targets)
 
     def met(self, now: float, node_id: str, addresses: Sequence[tuple[str, int]]) -> list[DialEffect]:
         """Update the seeds at ``addresses``, which belong to a node that has just answered.
@@ -362,10 +423,10 @@ class Dialler:
             target = self._targets.get(address)
             if target is None or not target.is_persistent or target.answered_by:
                 continue
-            target.has_answered = True
+            target.is_silence_excused = True
             if has_answered_as_seed:
                 target.retry_at = None
-                self._finish(target, node_id)
+                self._mark_answered(target, node_id)
         return self._end()
 
     def forget_address(self, now: float, host: str, port: int) -> list[DialEffect]:
@@ -375,45 +436,6 @@ class Dialler:
         if target is not None:
             self._close(target)
         return self._end()
-
-    def answered(self, now: float, dial: int, contact: Contact, host: str) -> list[DialEffect]:
-        """Process a welcome from this node, whose certificate was verified."""
-        self._begin(now)
-        target = self._target_by_dial.get(dial)
-        if target is not None and (target.is_seed or target.key == contact.node_id):
-            port = self._ports[dial]
-            self._finish(target, contact.node_id)
-            for address in target.alternatives:
-                if address in self._targets:
-                    self._targets[address].has_answered = True
-            self._effects.append(DialSucceeded(contact, host, port))
-        elif target is not None:
-            self._fail_dial(target, dial, f"a different node, {contact.node_id}, answered at that address")
-        return self._end()
-
-    def rejected(self, now: float, dial: int, code: str, reason: str) -> list[DialEffect]:
-        """Process a refusal or a failure. The code "self" means that the address is this node's own.
-
-        If a seed refuses for a reason that will pass (a wrong clock, an expired certificate, a name still in use), it
-        is dialled until it accepts, without backoff.
-        """
-        self._begin(now)
-        target = self._target_by_dial.get(dial)
-        if target is not None and code == "self" and target.is_seed:
-            target.is_persistent = False
-            self._finish(target, "")
-        elif target is not None:
-            if code in TRANSIENT_REFUSALS and target.is_seed:
-                target.is_persistent = True
-                target.failures = 0
-            self._fail_dial(target, dial, reason)
-        return self._end()
-
-    def explain(self, dial: int, reason: str) -> None:
-        """Set the reason to report if this dial fails."""
-        target = self._target_by_dial.get(dial)
-        if target is not None:
-            target.reason = reason
 
     def lost(self, now: float, node_id: str) -> list[DialEffect]:
         """Process the loss of a node: schedule a new dial of each persistent seed at which it had answered."""
@@ -425,6 +447,8 @@ class Dialler:
                 self._retry_later(target)
         return self._end()
 
+    # -- all targets ---------------------------------------------------------------------------------------------------
+
     def reset(self, now: float) -> list[DialEffect]:
         """Process a change of this node's network by restarting all running and scheduled dials at once."""
         self._begin(now)
@@ -433,13 +457,8 @@ class Dialler:
                 self._close(target)
                 target.retry_at = None
                 target.failures = 0
-                target.is_waiting = True
+                target.is_queued = True
         return self._end()
-
-    def is_overdue(self, dial: int) -> bool:
-        """Whether this dial was reported as failed, and stays open for a late answer."""
-        target = self._target_by_dial.get(dial)
-        return target is not None and target.timeouts > 0
 
     def handle_timeout(self, now: float, connected: Container[int] = ()) -> list[DialEffect]:
         """End dials that took too long, and start due retries. The ``connected`` dials wait for a late answer."""
@@ -449,7 +468,7 @@ class Dialler:
                 self._time_out(target, any(dial in connected for dial in target.dials))
             elif target.retry_at is not None and target.retry_at <= now:
                 target.retry_at = None
-                target.is_waiting = True
+                target.is_queued = True
         return self._end()
 
     # -- steps ---------------------------------------------------------------------------------------------------------
@@ -460,62 +479,57 @@ class Dialler:
         self._effects = []
 
     def _end(self) -> list[DialEffect]:
-        """Finish an input: dial the waiting targets, as far as ``MAX_DIALS`` allows, and return the effects."""
+        """Finish an input: dial the queued targets, as far as ``MAX_DIALS`` allows, and return the effects."""
         for target in self._targets.values():
-            if target.is_waiting and len(self._target_by_dial) + len(target.addresses) <= MAX_DIALS:
+            if target.is_queued and len(self._target_by_dial) + len(target.addresses) <= MAX_DIALS:
                 self._open(target)
         return self._effects
 
-    def _add(self, target: _DialTarget) -> None:
-        self._targets[target.key] = target
-        target.is_waiting = True
-
     def _open(self, target: _DialTarget) -> None:
-        target.is_waiting = False
+        target.is_queued = False
         target.deadline = self._now + self._timeout_s
-        target.reason = NO_ANSWER
-        target.timeouts = 0
+        target.failure_reason = NO_ANSWER
+        target.extensions = 0
         for host, port in target.addresses:
             self._last_dial += 1
-            target.dials.append(self._last_dial)
+            target.dials[self._last_dial] = port
             self._target_by_dial[self._last_dial] = target
-            self._ports[self._last_dial] = port
             self._effects.append(OpenDial(self._last_dial, host, port))
 
     def _close(self, target: _DialTarget) -> None:
         for dial in target.dials:
-            del self._target_by_dial[dial], self._ports[dial]
+            del self._target_by_dial[dial]
             self._effects.append(CloseDial(dial))
         target.dials.clear()
-        target.is_waiting = False
+        target.is_queued = False
 
-    def _finish(self, target: _DialTarget, answered_by: str) -> None:
+    def _mark_answered(self, target: _DialTarget, answered_by: str) -> None:
         self._close(target)
         target.answered_by = answered_by
-        target.has_answered = True
+        target.is_silence_excused = True
         target.failures = 0
         if not target.is_persistent:
             del self._targets[target.key]
 
     def _fail_dial(self, target: _DialTarget, dial: int, reason: str) -> None:
-        target.reason = reason
-        target.dials.remove(dial)
-        del self._target_by_dial[dial], self._ports[dial]
+        target.failure_reason = reason
+        del target.dials[dial]
+        del self._target_by_dial[dial]
         self._effects.append(CloseDial(dial))
         if not target.dials:
-            self._fail(target)
+            self._fail_target(target)
 
     def _time_out(self, target: _DialTarget, is_connected: bool) -> None:
         """Fail a target whose deadline has passed. If it is connected, report it once, but keep waiting for a while."""
-        if not is_connected or target.timeouts + 1 >= SLOW_DIAL_TIMEOUTS:
-            self._fail(target)
+        if not is_connected or target.extensions + 1 >= SLOW_DIAL_TIMEOUTS:
+            self._fail_target(target)
             return
-        if not target.timeouts:
+        if not target.extensions:
             self._report(target)
-        target.timeouts += 1
+        target.extensions += 1
         target.deadline = self._now + self._timeout_s
 
-    def _fail(self, target: _DialTarget) -> None:
+    def _fail_target(self, target: _DialTarget) -> None:
         self._close(target)
         target.failures += 1
         if target.is_persistent:
@@ -526,9 +540,9 @@ class Dialler:
 
     def _report(self, target: _DialTarget) -> None:
         if isinstance(target.key, str):
-            self._effects.append(DialFailed(target.key, target.reason))
-        elif target.is_persistent and not target.has_answered:
-            self._effects.append(SeedUnanswered(*target.key, target.reason))
+            self._effects.append(DialFailed(target.key, target.failure_reason))
+        elif target.is_persistent and not target.is_silence_excused:
+            self._effects.append(SeedUnanswered(*target.key, target.failure_reason))
 
     def _retry_later(self, target: _DialTarget) -> None:
         target.retry_at = self._now + self._redial.pause_s(target.failures, self._random)

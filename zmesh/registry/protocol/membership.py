@@ -233,7 +233,8 @@ class Membership:
                 neighbour is not None
                 # No heartbeat was lost, or losses are not counted.
                 and (
-                    message.number == neighbour.last_number + 1 or (message.number > 0 and not neighbour.counts_losses)
+                    message.number == neighbour.losses.last_number + 1
+                    or (message.number > 0 and not neighbour.losses.expects_every_beat)
                 )
                 # The sender has the same view, has not restarted, and has no new rulings.
                 and message.digest == self.state.view.digest
@@ -245,7 +246,7 @@ class Membership:
                 neighbour.heard_at = now
                 # ``pause`` announces how many of the sender's next heartbeats will skip this node.
                 neighbour.paused_until = now + message.pause * neighbour.timings.interval_s
-                neighbour.last_number = message.number + message.pause
+                neighbour.losses.last_number = message.number + message.pause
                 # Move the detector's deadline, or the node would wake up only to find that nobody is silent.
                 if self._due < self._heartbeats.due:
                     self._detector.refresh_due()
@@ -449,7 +450,7 @@ class Membership:
         neighbour.has_answered = True
         self._detector.heard(neighbour)
         if isinstance(message, Heartbeat) and message.number > POLL_NUMBER:
-            neighbour.record_heartbeat(message.number)
+            neighbour.losses.record_heartbeat(message.number)
             neighbour.record_pause(self.state.now, message.number, message.pause)
 
     def on_heartbeat(self, sender: str, message: Heartbeat) -> None:
@@ -538,7 +539,7 @@ class Membership:
         if neighbour is None:
             return False
         if reason is AccusationReason.LOSSY:
-            return neighbour.has_few_losses
+            return neighbour.losses.are_few
         # The silence of a new neighbour counts from the view change, which is no evidence that it lives.
         if neighbour.has_answered and self._detector.has_heard_from(node_id):
             return True

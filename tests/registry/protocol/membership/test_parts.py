@@ -459,23 +459,23 @@ def test_no_effects_follow_a_leave() -> None:
 def test_losses_are_counted_over_the_last_twenty_heartbeats() -> None:
     neighbour = Neighbour(alive("a"), 0.0)
     for number in range(1, 6):
-        neighbour.record_heartbeat(number)
-    assert neighbour.lost_share == 0.0
+        neighbour.losses.record_heartbeat(number)
+    assert neighbour.losses.lost_share == 0.0
     for number in (10, 15, 20, 25):
-        neighbour.record_heartbeat(number)
-    assert neighbour.lost_share == pytest.approx(16 / 20)
+        neighbour.losses.record_heartbeat(number)
+    assert neighbour.losses.lost_share == pytest.approx(16 / 20)
     for number in range(26, 46):
-        neighbour.record_heartbeat(number)
-    assert neighbour.lost_share == 0.0
+        neighbour.losses.record_heartbeat(number)
+    assert neighbour.losses.lost_share == 0.0
 
 
 def test_a_pause_of_the_sender_is_no_loss_and_few_heartbeats_prove_nothing() -> None:
     neighbour = Neighbour(alive("a"), 0.0)
-    neighbour.record_heartbeat(100)
-    neighbour.record_heartbeat(105)
-    assert neighbour.lost_share == 0.0
-    neighbour.record_heartbeat(1000)
-    assert neighbour.lost_share == 0.0
+    neighbour.losses.record_heartbeat(100)
+    neighbour.losses.record_heartbeat(105)
+    assert neighbour.losses.lost_share == 0.0
+    neighbour.losses.record_heartbeat(1000)
+    assert neighbour.losses.lost_share == 0.0
 
 
 # -- settings ----------------------------------------------------------------------------------------------------------
