@@ -226,7 +226,8 @@ class QuorumMonitor:
         if status is not None and status.leader and status.configuration.voters:
             return True
         # A voter would have heard from the leader directly, so it does not rely on the records.
-        if status is not None and member in self.voters:
+        is_voter = status is not None and member in self.voters
+        if is_voter or not members:
             return False
         leaders = [record for record in members if record.voters]
         # A leader of an earlier version does not list the voters, so any member of such a version may lead.
