@@ -285,7 +285,7 @@ class Agent:
         elif (capability_route := self._by_capability.get(to)) is not None:
             receipt = capability_route.send(payload, options, None)
         else:
-            # Unlike step 1, this is not inlined, and is not limited to the options of ``_by_agent[to]``.
+            # Unlike step 1, this also takes a message whose options differ from those of the cached route.
             receipt = self.route_cache.try_send(self.agent_id, to, payload, options)
 
         # Step 4: the slow path finds the route, and waits for credit.

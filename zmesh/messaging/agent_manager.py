@@ -11,8 +11,6 @@ These terms recur below:
   waits.
 - A payload above the outbox's ``max_unchunked_bytes`` is split into *chunks*, each of which waits for room.
 - A *label* is a message id and a timestamp that the user chose.
-- A *sealed* message is encrypted end to end.
-- An agent's *home* is the node that it runs on.
 """
 
 from __future__ import annotations
@@ -82,6 +80,7 @@ from zmesh.messaging.routes.router import COUNTED, KEYED, RouteInfo, Router, has
 from zmesh.messaging.rpc.requester import Requester
 from zmesh.messaging.rpc.slot_requests import SlotRequester
 from zmesh.messaging.rpc.slots import SlotServer
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import (
     SendOptions,
     check_agent_id,
@@ -115,13 +114,6 @@ SYSTEM_AGENT: Final = 0
 # The coroutine of a send, which does nothing until it is awaited.
 Sending = Coroutine[Any, Any, Receipt]
 SendMethod = Callable[[Agent, int | Capability, bytes, SendOptions], Sending]
-
-
-class _UnlistedSender(NamedTuple):
-    """An agent whose first message has arrived before the registry lists the agent."""
-
-    node_id: str
-    expires_at: float
 
 
 class AgentManager:
@@ -181,12 +173,11 @@ class AgentManager:
         self.queues = Queues(plane, registry, self.router, cycles, self._append)
         self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers)
         self.denials = Denials(runtime, registry, self.groups.memberships)
-        # The pacer decides whether a message is flushed at once: if so, ``take_token`` returns True. During a burst,
-        # messages share a frame instead. ``batching_thread`` is then the id of the event loop's thread, and otherwise
-        # 0.
+        # The docstring of ``agent.py`` explains how senders ask the pacer whether to flush at once.
         self.pacer = plane.links.pacer
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}
+        self._homes = _AgentHomes(runtime, registry, self._agents)
         self.recipients = Recipients(
             plane, registry, self.router, self.groups, durable, directory, self._agents, member_absence_s
         )
@@ -194,7 +185,6 @@ class AgentManager:
 
         # These are the registry entries of this node's agents, which ``announce`` keeps up to date.
         self._records: dict[int, AgentRecord] = {}
-        self._unlisted_senders: dict[int, _UnlistedSender] = {}
         self._announce_timer: asyncio.TimerHandle | None = None
         self._announced_at = 0.0
         # This timer discards the cached session keys of end-to-end encrypted messages.
@@ -208,7 +198,7 @@ class AgentManager:
         self._handler_concurrency = handler_concurrency
         self._agents_changed = agents_changed
         self._has_left = False
-        runtime.access.on_sender.append(self._remember_sender)
+        runtime.access.on_sender.append(self._homes.remember_sender)
 
     # -- agents --------------------------------------------------------------------------------------------------------
 
@@ -303,34 +293,12 @@ class AgentManager:
         if self._agents.get(agent.agent_id) is not agent:
             raise UnknownAgent(f"{agent!r} is closed: register it again")
 
-    async def _wait_for_discovery(self, agent: Agent, to: int | Capability, timeout_s: float = inf) -> float:
-        """If this node has just started, wait for it to discover the destination ``to``. Returns the seconds waited.
-
-        The node stops looking once every peer has announced its agents. Raises an error if ``agent`` was closed
-        meanwhile.
-        """
-        check_destination(to)
-        if self._initial_sync.is_synced or to in self._unlisted_senders:
-            return 0.0
-        began = self._runtime.clock()
-        await self._initial_sync.wait_for_agent(to, timeout_s)
-        self.check_open(agent)
-        return self._runtime.clock() - began
-
-    async def _options_after_discovery(self, agent: Agent, to: int | Capability, options: SendOptions) -> SendOptions:
-        """Wait for this node to discover the destination ``to``, and return the options with the TTL that is left."""
-        ttl_ms = options.ttl_ms
-        waited_s = await self._wait_for_discovery(agent, to, ttl_ms / 1000 if ttl_ms else inf)
-        if ttl_ms and waited_s:
-            return replace(options, ttl_ms=max(1, ttl_ms - int(waited_s * 1000)))
-        return options
-
     def requester_of(self, agent: Agent) -> Requester:
         """Create the ``Requester`` that sends the requests of a new agent."""
 
         def outbox_to(to: int) -> Outbox:
             outbox = self._outbox_to(to)
-            self._check_alive(outbox.origin.node_id)
+            self._homes.check_alive(outbox.origin.node_id)
             self._agents_with_routes[agent] = None
             return outbox
 
@@ -411,11 +379,8 @@ class AgentManager:
             agent.forget_routes()
         self._agents_with_routes.clear()
         self._message_routes.clear()
-        if self._unlisted_senders:
-            home_of = self._registry.home_of
-            self._unlisted_senders = {
-                sender: entry for sender, entry in self._unlisted_senders.items() if home_of(sender) is None
-            }
+        if self._homes.unlisted:
+            self._homes.forget_listed()
         self.router.mesh_changed()
         self.queues.sender.models.clear()  # These are cached templates of messages to queue groups.
         self.recipients.forget_plans()
@@ -502,12 +467,13 @@ class AgentManager:
     async def _send_by_capability(self, agent: Agent, to: Capability, payload: bytes, options: SendOptions) -> Receipt:  # noqa: C901  # Splitting it would add calls.
         """Send to one agent with the capability. Under backpressure, wait until an agent can accept the message.
 
-        Each pass of the loop chooses an agent, and then sends in one of three ways:
+        Each pass of the loop chooses an agent. If that agent has room for the whole message, it gets it at once.
+        Otherwise, the caller normally waits.
 
-        1. If the chosen agent has room, the message is appended at once.
-        2. If the caller is a handler whose own agent has the capability, waiting could deadlock: all those agents might
-           wait for each other. The caller's own agent then takes the message, or ``CyclicSender`` sends it.
-        3. Any other caller waits for room.
+        Waiting can deadlock if the caller is a handler whose own agent (``own_agent``) has the capability. Suppose that
+        agents A and B both serve "crawl", have full mailboxes, and send to "crawl" from their handlers: each would wait
+        for the other. So A takes its message itself. If the message still goes to B, for example because of its routing
+        key, ``CyclicSender`` sends it, unless it has a TTL, which ends its wait anyway.
 
         The loop chooses again if some agent has gained room during the wait, or if the chosen agent's node was lost.
         """
@@ -528,8 +494,7 @@ class AgentManager:
             chosen_has_room = has_room(outbox, destination.agent_id)
             is_immediate = chosen_has_room and len(payload) <= outbox.max_unchunked_bytes
 
-            # In case 2, redirect the message to the caller's own agent, unless a routing key ties it to the chosen one.
-            # The ``KEYED`` strategies use such a key.
+            # The ``KEYED`` strategies tie a message to the chosen agent, so it cannot be redirected.
             own_agent = None if is_immediate else self._cyclic_sender.own_candidate(to)
             if own_agent is not None and not chosen_has_room and to.choice not in KEYED:
                 destination = own_agent
@@ -542,13 +507,14 @@ class AgentManager:
                 elif own_agent is not None and not ttl_ms:
                     own_mailbox = self._mailboxes[own_agent.agent_id]
                     number = await self._cyclic_sender.send_to_sibling(own_mailbox, to, route, payload)
+                elif waits_for_chosen_agent:
+                    # ``unless_dead`` ends a wait with ``PeerLost`` if the chosen agent's node dies.
+                    number = await self.requests.unless_dead(outbox, self._append(route, payload))
                 else:
-                    # In case 3, ``unless_dead`` ends each wait with ``PeerLost`` if the chosen agent's node dies.
-                    if not waits_for_chosen_agent:
-                        waiting = router.wait_for_room(to, from_agent, len(payload))
-                        must_choose_again = await self.requests.unless_dead(outbox, waiting)
-                        if must_choose_again:
-                            continue
+                    waiting_for_any_agent = router.wait_for_room(to, from_agent, len(payload))
+                    must_choose_again = await self.requests.unless_dead(outbox, waiting_for_any_agent)
+                    if must_choose_again:
+                        continue
                     number = await self.requests.unless_dead(outbox, self._append(route, payload))
             # The chosen agent's node was lost before it had the whole message, so it is safe to try another agent.
             except PeerLost:
@@ -650,7 +616,7 @@ class AgentManager:
 
         # Find the node whose key encrypts the message. A durable message may also go to a node that is offline.
         to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
-        node_id = self._runtime.node_id if to_agent in self._agents else self._home_of(to_agent)
+        node_id = self._runtime.node_id if to_agent in self._agents else self._homes.home_of(to_agent)
         if node_id is None and options.is_durable:
             node_id = self._registry.table.last_home_of(to_agent)
         if node_id is None:
@@ -719,11 +685,12 @@ class AgentManager:
         if isinstance(to, Capability):
             await self._wait_for_discovery(agent, to)
             target = encode_target(to)
-            to = self.router.choose(to, agent.agent_id).agent_id
+            to_agent = self.router.choose(to, agent.agent_id).agent_id
         else:
             check_agent_id(to)
+            to_agent = to
         outbox = self.durable.outbox or await self.durable.open_outbox()
-        return await outbox.submit(agent.agent_id, to, data, options, target)
+        return await outbox.submit(agent.agent_id, to_agent, data, options, target)
 
     # -- messages that the network sends without an ``Agent`` ----------------------------------------------------------
 
@@ -843,51 +810,42 @@ class AgentManager:
 
     # -- finding an agent's node ---------------------------------------------------------------------------------------
 
+    async def _wait_for_discovery(self, agent: Agent, to: int | Capability, timeout_s: float = inf) -> float:
+        """If this node has just started, wait for it to discover the destination ``to``. Returns the seconds waited.
+
+        The node stops looking once every peer has announced its agents. Raises an error if ``agent`` was closed
+        meanwhile.
+        """
+        check_destination(to)
+        if self._initial_sync.is_synced or to in self._homes.unlisted:
+            return 0.0
+        began = self._runtime.clock()
+        await self._initial_sync.wait_for_agent(to, timeout_s)
+        self.check_open(agent)
+        return self._runtime.clock() - began
+
+    async def _options_after_discovery(self, agent: Agent, to: int | Capability, options: SendOptions) -> SendOptions:
+        """Wait for this node to discover the destination ``to``, and return the options with the TTL that is left."""
+        ttl_ms = options.ttl_ms
+        waited_s = await self._wait_for_discovery(agent, to, ttl_ms / 1000 if ttl_ms else inf)
+        if ttl_ms and waited_s:
+            return replace(options, ttl_ms=max(1, ttl_ms - int(waited_s * 1000)))
+        return options
+
     def _outbox_to(self, agent_id: int) -> Outbox:
         check_agent_id(agent_id)
         if agent_id in self._agents:
             return self.local
-        node_id = self._home_of(agent_id)
+        node_id = self._homes.home_of(agent_id)
         if node_id is None:
             why = self._registry.table.why_missing()
             reason = f": {why}" if why else ""
             raise UnknownAgent(f"agent {agent_id!r} was not found on any known node{reason}")
         return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
 
-    def _remember_sender(self, node_id: str, agent_id: int) -> None:
-        """Remember which node a new agent's message came from, so that replies work before the registry catches up."""
-        if agent_id == SYSTEM_AGENT or agent_id in self._agents or self._registry.home_of(agent_id) is not None:
-            return
-        expires_at = self._runtime.clock() + self._runtime.with_min_wait(UNLISTED_SENDER_S)
-        self._unlisted_senders[agent_id] = _UnlistedSender(node_id, expires_at)
-        if len(self._unlisted_senders) > MAX_AGENTS:
-            oldest = next(iter(self._unlisted_senders))
-            del self._unlisted_senders[oldest]
-
     def forget_senders(self, node_id: str) -> None:
-        """Discard the entries that ``_remember_sender`` made for a node, because the node has left."""
-        self._unlisted_senders = {
-            sender: entry for sender, entry in self._unlisted_senders.items() if entry.node_id != node_id
-        }
-
-    def _check_alive(self, node_id: str) -> None:
-        """Raise ``PeerLost`` if the registry considers the node dead.
-
-        The check is skipped if an agent that the registry does not list yet has sent a message from that node. Such a
-        message shows that the registry is out of date.
-        """
-        if all(sender.node_id != node_id for sender in self._unlisted_senders.values()):
-            self._registry.check_alive(node_id)
-
-    def _home_of(self, agent_id: int) -> str | None:
-        """Return the node that hosts an agent: from the registry, or else from a recent message of that agent."""
-        node_id = self._registry.home_of(agent_id)
-        if node_id is None and agent_id in self._unlisted_senders:
-            node_id, expires_at = self._unlisted_senders[agent_id]
-            if expires_at < self._runtime.clock():
-                del self._unlisted_senders[agent_id]
-                return None
-        return node_id
+        """Forget the agents that are known only from their messages, because their node has left."""
+        self._homes.forget_node(node_id)
 
     def _is_current(self, outbox: Outbox) -> bool:
         """Whether the outbox is still in use. A link is replaced when its session ends."""
@@ -908,3 +866,58 @@ class AgentManager:
         self._mailboxes.clear()
         self.slot_requester.fail(error)
         self.local.close(error)
+
+
+class _UnlistedSender(NamedTuple):
+    """An agent whose first message has arrived before the registry lists the agent."""
+
+    node_id: str
+    expires_at: float
+
+
+class _AgentHomes:
+    """Finds an agent's *home*, the node that it runs on, even if the registry lags behind the agent's messages."""
+
+    def __init__(self, runtime: NodeRuntime, registry: Registry, own_agents: Collection[int]) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self._own_agents = own_agents
+        self.unlisted: dict[int, _UnlistedSender] = {}
+
+    def remember_sender(self, node_id: str, agent_id: int) -> None:
+        """Remember which node a new agent's message came from, so that replies work before the registry catches up."""
+        if agent_id == SYSTEM_AGENT or agent_id in self._own_agents or self._registry.home_of(agent_id) is not None:
+            return
+        expires_at = self._runtime.clock() + self._runtime.with_min_wait(UNLISTED_SENDER_S)
+        self.unlisted[agent_id] = _UnlistedSender(node_id, expires_at)
+        if len(self.unlisted) > MAX_AGENTS:
+            oldest = next(iter(self.unlisted))
+            del self.unlisted[oldest]
+
+    def forget_node(self, node_id: str) -> None:
+        """Discard the entries that ``remember_sender`` made for a node, because the node has left."""
+        self.unlisted = {sender: entry for sender, entry in self.unlisted.items() if entry.node_id != node_id}
+
+    def check_alive(self, node_id: str) -> None:
+        """Raise ``PeerLost`` if the registry considers the node dead.
+
+        The check is skipped if an agent that the registry does not list yet has sent a message from that node. Such a
+        message shows that the registry is out of date.
+        """
+        if all(sender.node_id != node_id for sender in self.unlisted.values()):
+            self._registry.check_alive(node_id)
+
+    def home_of(self, agent_id: int) -> str | None:
+        """Return the node that hosts an agent: from the registry, or else from a recent message of that agent."""
+        node_id = self._registry.home_of(agent_id)
+        if node_id is None and agent_id in self.unlisted:
+            node_id, expires_at = self.unlisted[agent_id]
+            if expires_at < self._runtime.clock():
+                del self.unlisted[agent_id]
+                return None
+        return node_id
+
+    def forget_listed(self) -> None:
+        """Discard the entries of the agents that the registry has learned of."""
+        home_of = self._registry.home_of
+        self.unlisted = {sender: entry for sender, entry in self.unlisted.items() if home_of(sender) is None}

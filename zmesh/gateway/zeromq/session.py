@@ -9,7 +9,6 @@ performs them. It uses these terms:
 - A *lane* is a series of writes that run in order, independently of other lanes. The client names the lanes.
 - A request uses one of the connection's *slots* from its start until its reply is sent.
 - A request is *abandoned* when the client has said, with ``zmesh.abandon``, that it no longer waits for the reply.
-- A request *holds* bytes, which count against the memory limits, from its arrival until its reply is sent.
 
 Each request passes these stages:
 
@@ -90,6 +89,28 @@ class WriteLane(RequestQueue):
         self.is_first_cancelled = False
 
 
+class _ConnectionMemory:
+    """Counts the bytes that a connection's requests *hold*, each from its arrival until its reply is sent."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+        self.held_bytes = 0
+        self.limit_bytes = MAX_HELD_BYTES
+
+    def hold(self, size_bytes: int) -> None:
+        """Count bytes against the limits of this connection and of the gateway. Raises ``Overloaded``."""
+        if self.held_bytes >= self.limit_bytes:
+            raise Overloaded(
+                f"this connection has {self.held_bytes} bytes in progress: wait for its replies", TOO_MANY_REQUESTS
+            )
+        self._gateway.load.reserve(size_bytes)
+        self.held_bytes += size_bytes
+
+    def release(self, size_bytes: int) -> None:
+        self._gateway.load.release(size_bytes)
+        self.held_bytes -= size_bytes
+
+
 class MajordomoSession:
     """One connection, which can make requests. It can also serve functions, which ``WorkerEndpoint`` handles.
 
@@ -99,7 +120,11 @@ class MajordomoSession:
 
     Requests start in the order of their arrival. Each task performs one *batch*: a single request, or consecutive
     writes, or consecutive acknowledgements. So a burst of sends reaches the node in one tick of the event loop, and
-    the node and ZeroMQ can batch it too.
+    the node and ZeroMQ can batch it too. For example, the burst "send, put, call, send" makes three batches: [send,
+    put], [call] and [send]. The call runs concurrently, whereas the last send waits for the first batch.
+
+    A batch is a queue that can grow while its task runs. The running request stays at its head until
+    ``_complete_first`` removes it, and the task ends when the batch is empty.
 
     All writes run in order, so one that waits for a busy receiver delays the rest. A client avoids that with
     ``zmesh.lanes``, after which it names a ``WriteLane`` for each write.
@@ -120,10 +145,11 @@ class MajordomoSession:
 
         # These requests wait for a slot.
         self._queue: RequestQueue = deque()
-        # A request takes its slot when it joins a batch or, in a lane, when it becomes the first. Every request ends in
-        # ``_replies``, even a cancelled one, so only ``_send_replies`` frees slots.
+        # Invariant: one slot is used by each request in an ordinary batch, by the first write of each lane, and by each
+        # entry of ``_replies``. A request with a slot always ends in ``_replies``, even if it is cancelled or has no
+        # reply, so only ``_send_replies`` frees slots.
         self._used_slots = 0
-        self._held_bytes = 0
+        self._memory = _ConnectionMemory(gateway)
         # The requests that never finish are remembered, so that their repetitions are recognized.
         self._endless_requests: set[MajordomoRequest] = set()
 
@@ -153,19 +179,6 @@ class MajordomoSession:
 
         self._stop_watching_rights = caller.listen(self._disconnect_if_revoked)
 
-    def _disconnect_if_revoked(self) -> None:
-        if not self._caller.is_valid():
-            self._loop.call_later(REVOCATION_GRACE_S, self._connection.cut)
-
-    def set_reachable(self, *, is_reachable: bool) -> None:
-        """Record whether the client is reachable. While it is not, its work goes to other agents where possible."""
-        if is_reachable and self._is_reachable:
-            return
-        # The gateway probes the connection regularly, and calls this method with each result. Pass on every failure,
-        # and not only the first, because another agent may have taken over the client's work in the meantime.
-        self._is_reachable = is_reachable
-        self._operations.set_reachable(is_reachable=is_reachable)
-
     # -- accepting requests --------------------------------------------------------------------------------------------
 
     def receive(self, frames: list[bytes]) -> None:
@@ -194,6 +207,7 @@ class MajordomoSession:
                 return
             if request.service == LANES:
                 self._uses_lanes = True
+                self._memory.limit_bytes = MAX_HELD_BYTES_WITH_LANES
             self._enqueue(request)
         except NetworkError as error:
             service = request.service if request else b""
@@ -227,7 +241,7 @@ class MajordomoSession:
         if self._uses_lanes and request.service in WRITES:
             self._enqueue_for_lane(request, size_bytes)
             return
-        self._hold_bytes(size_bytes)
+        self._memory.hold(size_bytes)
         if is_endless:
             self._endless_requests.add(request)
         bypasses_queue = request.service == ACK and self._used_slots < MAX_RUNNING + MAX_EXTRA_ACKS
@@ -240,15 +254,13 @@ class MajordomoSession:
     def _enqueue_for_lane(self, request: MajordomoRequest, size_bytes: int) -> None:
         """Add a write to its lane, or queue it if no slot is free. Raises ``Overloaded``."""
         # No lane can be full unless the whole connection holds at least as much.
-        if self._held_bytes >= MAX_HELD_BYTES:
+        if self._memory.held_bytes >= MAX_HELD_BYTES:
             self._check_lane_has_room(request.lane)
-        self._hold_bytes(size_bytes)
+        self._memory.hold(size_bytes)
         if self._used_slots < MAX_RUNNING_WITH_LANES and not self._write_queue:
             self._add_to_lane(request, rejection=None)
         else:
             self._write_queue.append((request, None))
-
-    # -- memory limits -------------------------------------------------------------------------------------------------
 
     def _check_lane_has_room(self, name: bytes) -> None:
         lane = self._lanes.get(name)
@@ -256,20 +268,6 @@ class MajordomoSession:
             raise Overloaded(
                 f"{lane.size_bytes} bytes are queued before this write: wait for their replies", TOO_MANY_REQUESTS
             )
-
-    def _hold_bytes(self, size_bytes: int) -> None:
-        """Count bytes against the limits of this connection and of the gateway. Raises ``Overloaded``."""
-        limit_bytes = MAX_HELD_BYTES_WITH_LANES if self._uses_lanes else MAX_HELD_BYTES
-        if self._held_bytes >= limit_bytes:
-            raise Overloaded(
-                f"this connection has {self._held_bytes} bytes in progress: wait for its replies", TOO_MANY_REQUESTS
-            )
-        self._gateway.load.reserve(size_bytes)
-        self._held_bytes += size_bytes
-
-    def _release_bytes(self, size_bytes: int) -> None:
-        self._gateway.load.release(size_bytes)
-        self._held_bytes -= size_bytes
 
     # -- starting requests ---------------------------------------------------------------------------------------------
 
@@ -283,12 +281,12 @@ class MajordomoSession:
         self, queue: RequestQueue, max_running: int, start: Callable[[MajordomoRequest, NetworkError | None], None]
     ) -> None:
         while queue and self._used_slots < max_running:
-            request, error = queue.popleft()
+            request, rejection = queue.popleft()
             # Drop the request if the gateway has disconnected the client, or is shutting down.
             if self._connection.was_cut or self._gateway.closing.done():
-                self._release_bytes(request.size_bytes)
+                self._memory.release(request.size_bytes)
                 continue
-            start(request, error)
+            start(request, rejection)
 
     def _add_to_batch(self, request: MajordomoRequest, rejection: NetworkError | None) -> None:
         """Take a slot, and add the request to the latest batch or to a new one."""
@@ -329,10 +327,154 @@ class MajordomoSession:
         lane.size_bytes -= finished.size_bytes
         lane.is_first_cancelled = False
         if lane:
+            # The finished write keeps its own slot until its reply is sent, so this may exceed the limit of slots.
             self._waiting_in_lanes -= 1
             self._used_slots += 1
         else:
             del self._lanes[lane.name]
+
+    # -- running batches -----------------------------------------------------------------------------------------------
+
+    async def _run_batch(self, service: bytes, batch: RequestQueue) -> None:
+        """Perform all requests of a batch. One that fails is answered with its error, and the others continue."""
+        needs_lock = service in WRITES and not isinstance(batch, WriteLane)
+        async with self._write_lock if needs_lock else nullcontext():
+            while batch:
+                try:
+                    await self._run_until_error(batch)
+                except NetworkError as error:
+                    self._fail_first(batch, error_body(error))
+                except Exception as error:  # noqa: BLE001  # It is reported as a bug, and the client must not wait.
+                    self._gateway.tasks.failed("a ZeroMQ request", error)
+                    body = messages.ERROR, b"InternalError", b"see the log of the gateway's node"
+                    self._fail_first(batch, body)
+
+    async def _run_until_error(self, batch: RequestQueue) -> None:
+        """Perform the requests of a batch in order. One that raises an error stays first in the batch."""
+        with AuthorizedRequest(self._caller) as authorized:
+            while batch:
+                request, rejection = batch[0]
+                # The batch shares one ``AuthorizedRequest``, so forget the rights that the previous request needed.
+                authorized.checks.clear()
+                # A lane can be long enough to block the event loop, so yield once per ``MAX_RUNNING`` requests.
+                if self._waiting_in_lanes and len(batch) % MAX_RUNNING == 0:
+                    await asyncio.sleep(0)
+                if rejection is not None:
+                    raise rejection
+
+                body = None  # Without a body, no final reply is sent.
+                if self._connection.is_open or request.service in SURVIVE_CLOSE:
+                    body = await self._operations.perform(request, self._send_parts)
+                # The key may have been revoked, or the policy changed, while the request was running.
+                if body is not None:
+                    self._caller.check_valid()
+                if authorized.refusal is not None:
+                    raise authorized.refusal
+
+                if body is None:
+                    self._complete_first(batch, frames=None)
+                else:
+                    self._complete_first(batch, request.reply(body), extra_bytes=len(body) - request.size_bytes)
+
+    def _on_batch_done(self, task: asyncio.Task[None]) -> None:
+        """Release the requests that a finished task has left unanswered, because it was cancelled.
+
+        If only the first write of a lane was cancelled, the rest of the lane continues in a new task.
+        """
+        service, batch = self._batches.pop(task)
+        is_only_first_cancelled = isinstance(batch, WriteLane) and batch.is_first_cancelled
+        if is_only_first_cancelled and not self._gateway.closing.done():
+            self._complete_first(batch, frames=None)
+            if batch:
+                self._spawn_batch(service, batch)
+            return
+        while batch:
+            self._complete_first(batch, frames=None)
+
+    # -- sending replies -----------------------------------------------------------------------------------------------
+
+    def _complete_first(self, batch: RequestQueue, frames: list[bytes] | None, extra_bytes: int = 0) -> None:
+        """Remove the first request from a batch, and queue its reply. If ``frames`` is None, no reply is sent.
+
+        ``extra_bytes`` says how much larger the reply is than its request. A request of 100 bytes already holds enough
+        for a reply of 80. A reply of 1,000 is sent at once if possible, and must otherwise hold 900 more while it
+        waits. If that raises ``Overloaded``, the request is still first in the batch, and is answered with that error.
+        """
+        request, _ = batch[0]
+        size_bytes = request.size_bytes
+        unsent_frames = frames
+        if frames and extra_bytes > 0:
+            # Start no queued requests here, because they could extend this batch and block the event loop.
+            self._send_replies()
+            was_sent = not self._replies and self._connection.try_send(frames)
+            if was_sent:
+                unsent_frames = None
+            else:
+                self._memory.hold(extra_bytes)
+                size_bytes += extra_bytes
+
+        batch.popleft()
+        if isinstance(batch, WriteLane):
+            self._advance_lane(batch, request)
+        if request.service in ENDLESS_SERVICES:
+            self._endless_requests.discard(request)
+        self._replies.append((unsent_frames, size_bytes))
+        if not batch:
+            self._send_replies_and_start_queued()
+        elif self._next_flush is None:  # The next request may have to wait, and must not delay this reply.
+            self._next_flush = self._loop.call_soon(self._send_replies_and_start_queued)
+
+    def _fail_first(self, batch: RequestQueue, error_frames: tuple[bytes, ...]) -> None:
+        request, _ = batch[0]
+        self._complete_first(batch, request.reply(*error_frames))
+
+    def _send_replies_and_start_queued(self, last_pause_s: float = 0.0) -> None:
+        """Send the waiting replies, and start queued requests in the slots that this frees."""
+        self._send_replies(last_pause_s)
+        self._start_queued()
+
+    def _send_replies(self, last_pause_s: float = 0.0) -> None:
+        """Send the waiting replies together, which wakes ZeroMQ's I/O thread less often.
+
+        If the socket's queue is full, retry with backoff. ``last_pause_s`` is the delay that preceded this attempt.
+        """
+        if self._next_flush is not None:
+            self._next_flush.cancel()
+            self._next_flush = None
+        pause_s = last_pause_s
+        released_bytes = 0
+        while self._replies:
+            frames, size_bytes = self._replies[0]
+            if frames and not self._connection.try_send(frames):
+                pause_s = SEND_RETRIES.longer(pause_s)
+                self._next_flush = self._loop.call_later(pause_s, self._send_replies_and_start_queued, pause_s)
+                break
+            self._replies.popleft()
+            released_bytes += size_bytes
+            self._used_slots -= 1
+            pause_s = 0.0
+        self._memory.release(released_bytes)
+
+    async def _send_parts(self, request: MajordomoRequest, *bodies: bytes) -> None:
+        """Send partial replies, such as the items of a stream. They wait for the socket, and not in ``_replies``."""
+        self._caller.check_valid()
+        for body in bodies:
+            frames = request.reply(body, command=messages.PARTIAL)
+            if not self._connection.try_send(frames):
+                await self._wait_and_send(frames, len(body) - request.size_bytes)
+        if not self._connection.is_open:  # The part was dropped, so its event must not count as sent.
+            raise PeerLost(GONE)
+
+    async def _wait_and_send(self, frames: list[bytes], extra_bytes: int) -> None:
+        """Send a partial reply when the socket has room. Until then, hold the bytes by which it exceeds its request."""
+        if extra_bytes <= 0:
+            await self._connection.send(frames)
+            return
+        self._memory.hold(extra_bytes)
+        try:
+            await self._connection.send(frames)
+        finally:
+            self._memory.release(extra_bytes)
 
     # -- abandoned requests --------------------------------------------------------------------------------------------
 
@@ -344,7 +486,7 @@ class MajordomoSession:
 
     def _check_abandoned(self) -> None:
         """Let the abandoned requests run, until others need their slots or their memory."""
-        is_full = self._held_bytes >= MAX_HELD_BYTES or self._waiting_in_lanes >= MAX_QUEUED // 2
+        is_full = self._memory.held_bytes >= MAX_HELD_BYTES or self._waiting_in_lanes >= MAX_QUEUED // 2
         if is_full or self._queue or self._write_queue:
             self._cancel_abandoned()
             self._abandoned_envelopes.clear()
@@ -390,161 +532,26 @@ class MajordomoSession:
         for _ in range(len(waiting)):
             request, rejection = waiting.popleft()
             if self._should_cancel(request):
-                self._release_bytes(request.size_bytes)
+                self._memory.release(request.size_bytes)
                 removed.append(request)
             else:
                 waiting.append((request, rejection))
         return removed
 
-    # -- running batches -----------------------------------------------------------------------------------------------
+    # -- revoked and unreachable clients -------------------------------------------------------------------------------
 
-    async def _wait_for_last_writes(self) -> None:
-        """If the connection has closed, wait for the requests that survive it."""
-        while not self._connection.is_open:
-            self._flush()
-            tasks = [task for task, (service, _) in self._batches.items() if service not in ENDLESS_SERVICES]
-            if not tasks:
-                return
-            await asyncio.wait(tasks)
+    def _disconnect_if_revoked(self) -> None:
+        if not self._caller.is_valid():
+            self._loop.call_later(REVOCATION_GRACE_S, self._connection.cut)
 
-    def _on_batch_done(self, task: asyncio.Task[None]) -> None:
-        """Release the requests that a finished task has left unanswered, because it was cancelled.
-
-        If only the first write of a lane was cancelled, the rest of the lane continues in a new task.
-        """
-        service, batch = self._batches.pop(task)
-        is_only_first_cancelled = isinstance(batch, WriteLane) and batch.is_first_cancelled
-        if is_only_first_cancelled and not self._gateway.closing.done():
-            self._complete_first(batch, frames=None)
-            if batch:
-                self._spawn_batch(service, batch)
+    def set_reachable(self, *, is_reachable: bool) -> None:
+        """Record whether the client is reachable. While it is not, its work goes to other agents where possible."""
+        if is_reachable and self._is_reachable:
             return
-        while batch:
-            self._complete_first(batch, frames=None)
-
-    async def _run_batch(self, service: bytes, batch: RequestQueue) -> None:
-        """Perform all requests of a batch. One that fails is answered with its error, and the others continue."""
-        needs_lock = service in WRITES and not isinstance(batch, WriteLane)
-        async with self._write_lock if needs_lock else nullcontext():
-            while batch:
-                try:
-                    await self._run_until_error(batch)
-                except NetworkError as error:
-                    self._fail_first(batch, error_body(error))
-                except Exception as error:  # noqa: BLE001  # It is reported as a bug, and the client must not wait.
-                    self._gateway.tasks.failed("a ZeroMQ request", error)
-                    body = messages.ERROR, b"InternalError", b"see the log of the gateway's node"
-                    self._fail_first(batch, body)
-
-    async def _run_until_error(self, batch: RequestQueue) -> None:
-        """Perform the requests of a batch in order. One that raises an error stays first in the batch."""
-        with AuthorizedRequest(self._caller) as authorized:
-            while batch:
-                request, rejection = batch[0]
-                # The batch shares one ``AuthorizedRequest``, so forget the rights that the previous request needed.
-                authorized.checks.clear()
-                # A lane can be long enough to block the event loop, so yield once per ``MAX_RUNNING`` requests.
-                if self._waiting_in_lanes and len(batch) % MAX_RUNNING == 0:
-                    await asyncio.sleep(0)
-                if rejection is not None:
-                    raise rejection
-
-                body = None
-                if self._connection.is_open or request.service in SURVIVE_CLOSE:
-                    body = await self._operations.perform(request, self._send_parts)
-                # The key may have been revoked, or the policy changed, while the request was running.
-                if body is not None:
-                    self._caller.check_valid()
-                if authorized.refusal is not None:
-                    raise authorized.refusal
-
-                if body is None:
-                    self._complete_first(batch, frames=None)
-                else:
-                    self._complete_first(batch, request.reply(body), extra_bytes=len(body) - request.size_bytes)
-
-    # -- sending replies -----------------------------------------------------------------------------------------------
-
-    def _complete_first(self, batch: RequestQueue, frames: list[bytes] | None, extra_bytes: int = 0) -> None:
-        """Remove the first request from a batch, and queue its reply. If ``frames`` is None, no reply is sent.
-
-        ``extra_bytes`` says how much larger the reply is than its request. A larger reply is sent at once if possible.
-        Otherwise, it must hold the extra bytes while it waits, which can raise ``Overloaded``.
-        """
-        request, _ = batch[0]
-        size_bytes = request.size_bytes
-        if frames and extra_bytes > 0:
-            # Do not call ``_flush`` here. It starts further requests, which could extend this batch and block the event
-            # loop.
-            self._send_replies()
-            was_sent = not self._replies and self._connection.try_send(frames)
-            if was_sent:
-                frames = None
-            else:
-                self._hold_bytes(extra_bytes)
-                size_bytes += extra_bytes
-
-        batch.popleft()
-        if isinstance(batch, WriteLane):
-            self._advance_lane(batch, request)
-        if request.service in ENDLESS_SERVICES:
-            self._endless_requests.discard(request)
-        self._replies.append((frames, size_bytes))
-        if not batch:
-            self._flush()
-        elif self._next_flush is None:  # The next request may have to wait, and must not delay this reply.
-            self._next_flush = self._loop.call_soon(self._flush)
-
-    def _fail_first(self, batch: RequestQueue, error_frames: tuple[bytes, ...]) -> None:
-        request, _ = batch[0]
-        self._complete_first(batch, request.reply(*error_frames))
-
-    def _flush(self, pause_s: float = 0.0) -> None:
-        """Send the waiting replies, and start queued requests in the slots that this frees."""
-        self._send_replies(pause_s)
-        self._start_queued()
-
-    def _send_replies(self, pause_s: float = 0.0) -> None:
-        """Send the waiting replies together, which wakes ZeroMQ's I/O thread less often.
-
-        If the socket's queue is full, retry with backoff. ``pause_s`` is the delay that preceded this attempt.
-        """
-        if self._next_flush is not None:
-            self._next_flush.cancel()
-            self._next_flush = None
-        released_bytes = 0
-        while self._replies:
-            frames, size_bytes = self._replies[0]
-            if frames and not self._connection.try_send(frames):
-                pause_s = SEND_RETRIES.longer(pause_s)
-                self._next_flush = self._loop.call_later(pause_s, self._flush, pause_s)
-                break
-            self._replies.popleft()
-            released_bytes += size_bytes
-            self._used_slots -= 1
-            pause_s = 0.0
-        self._release_bytes(released_bytes)
-
-    async def _send_parts(self, request: MajordomoRequest, *bodies: bytes) -> None:
-        """Send partial replies, such as the items of a stream. They wait for the socket, and not in ``_replies``."""
-        self._caller.check_valid()
-        for body in bodies:
-            frames = request.reply(body, command=messages.PARTIAL)
-            if not self._connection.try_send(frames):
-                await self._wait_and_send(frames, len(body) - request.size_bytes)
-        if not self._connection.is_open:  # The part was dropped, so its event must not count as sent.
-            raise PeerLost(GONE)
-
-    async def _wait_and_send(self, frames: list[bytes], extra_bytes: int) -> None:
-        """Send a partial reply when the socket has room. Until then, hold the bytes by which it exceeds its request."""
-        if extra_bytes <= 0:
-            await self._connection.send(frames)
-            return
-        self._hold_bytes(extra_bytes)
-        try:
-            await self._connection.send(frames)
-        finally:
-            self._release_bytes(extra_bytes)
+        # The gateway probes the connection regularly, and calls this method with each result. Pass on every failure,
+        # and not only the first, because another agent may have taken over the client's work in the meantime.
+        self._is_reachable = is_reachable
+        self._operations.set_reachable(is_reachable=is_reachable)
 
     # -- closing -------------------------------------------------------------------------------------------------------
 
@@ -557,7 +564,7 @@ class MajordomoSession:
             if was_running:
                 cancelled.append(batch)
         failed = [request for batch in (*cancelled, self._queue, self._write_queue) for request, _ in batch]
-        self._flush()
+        self._send_replies_and_start_queued()
         for request in failed:
             self._connection.try_send(request.reply(*body))
 
@@ -570,4 +577,13 @@ class MajordomoSession:
         for task, (service, _) in self._batches.items():
             if service not in SURVIVE_CLOSE:
                 task.cancel()
-        self._flush()
+        self._send_replies_and_start_queued()
+
+    async def _wait_for_last_writes(self) -> None:
+        """If the connection has closed, wait for the requests that survive it."""
+        while not self._connection.is_open:
+            self._send_replies_and_start_queued()
+            tasks = [task for task, (service, _) in self._batches.items() if service not in ENDLESS_SERVICES]
+            if not tasks:
+                return
+            await asyncio.wait(tasks)

@@ -57,28 +57,36 @@ def _as_outbox(sink: OutcomeSink) -> Outbox:
 class DispatchedSpan(Struct, eq=False):
     """A span of consecutive messages, which its agent's handler gets one after the other.
 
-    ``next`` is a cursor that moves from the span's first message past ``last``. Giving that message to the handler sets
-    ``is_busy``. Its outcome clears ``is_busy``, and either advances ``next`` or sets ``error``. When the dispatcher
-    reports outcomes while the handler is not busy, it sets ``is_over``, and any other messages need a new dispatch.
+    The mailbox pulls messages from the generator ``messages``, and passes each outcome to the dispatcher's
+    ``append_reply``. For example, with the messages 5 to 7:
 
-    ``last``, ``counted``, ``next`` and ``reported`` are message numbers in the span's sequence.
+    1. The generator sets ``is_busy``, and yields 5. The handler returns at once, so ``append_reply`` clears
+       ``is_busy``, and advances ``next`` to 6.
+    2. The generator yields 6, and the handler suspends. ``is_busy`` stays set, so the generator does not yield 7.
+    3. The dispatcher reports to the inbox, which records 5 as handled, and advances ``reported`` to 6.
+    4. The handler returns, and ``next`` becomes 7. The dispatcher sets ``is_over``, and reports again. The inbox
+       dispatches 7 in a new span.
     """
 
+    # -- what the inbox has dispatched
     span: ReceivedSpan  # The inbox wants this range of message numbers handled.
     last: int  # The handler gets no later message. It is below ``span.last`` if the policy allows only a prefix.
     stored: StoredSpan  # This row of the journal has the contents. It may begin before ``span``.
     attempt: int  # The first message is on this attempt.
-    # An attempt has already been counted for each message up to this number.
-    counted: int
+    counted: int  # The inbox has counted an attempt for each message up to this number.
     opened: list[bytes] | None = None  # Sealed messages have their decrypted payloads here.
-    next: int = 0  # All messages before this one have been handled.
-    reported: int = 0  # ``next`` had this value when the inbox last processed the outcomes.
+
+    # -- how far the handler is: span.first <= reported <= next
+    next: int = 0  # All messages before this number have been handled.
+    reported: int = 0  # The inbox knows that all messages before this number have been handled.
     error: str | None = None  # The message ``next`` has failed with this error.
     is_busy: bool = False  # The handler is working on ``next``.
-    origin: Origin | None = None
+    is_over: bool = False  # The handler gets no more messages of this span.
+
+    # -- for finding slow and silent handlers
+    origin: Origin | None = None  # With the delivery id, this identifies the running handler.
     began_at: float = 0.0  # At this time, the mailbox got the span, or the handler began with ``next``.
     seen_at: float = 0.0  # At this time, the handler began with ``next``, or last reported progress.
-    is_over: bool = False  # The handler gets no more messages of this span.
 
     def __post_init__(self) -> None:
         self.next = self.reported = self.span.first
@@ -93,6 +101,7 @@ class DispatchedSpan(Struct, eq=False):
         stored = self.stored
         message_type = MESSAGE_TYPES[stored.message_type]
         priority = PRIORITIES[stored.priority]
+        # The lists of ``stored`` cover its whole row, so skip the messages before this span.
         skipped = span.first - stored.first
         ids = stored.ids_from(span.first)
         senders = stored.senders
@@ -172,6 +181,38 @@ class InboxDispatcher:
         self._to_deliver.append(dispatched)
         self._schedule()
 
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._runtime.loop.call_soon(self._process)
+
+    def _process(self) -> None:
+        """Deliver spans, and report their progress. Handlers that do not wait end at once, so one tick may do many."""
+        try:
+            for _ in range(STEPS_PER_TICK):
+                # Reports go first, so a span is delivered only when none is left.
+                if not self._to_report:
+                    if not self._to_deliver:
+                        break
+                    self._deliver(self._to_deliver.popleft())
+                    continue
+
+                delivery_id = next(iter(self._to_report))
+                dispatched = self._to_report.pop(delivery_id)
+                has_outcome = dispatched.next > dispatched.reported or dispatched.error is not None
+                # The delivery ends when the handler has finished with what it was given (step 4 of the example).
+                if has_outcome and not dispatched.is_busy:
+                    dispatched.is_over = True
+                    del self._in_flight[delivery_id]
+                    # The mailbox has counted only the first message.
+                    beyond_first = dispatched.next - dispatched.span.first - 1
+                    self._runtime.statistics.messages_delivered += max(0, beyond_first)
+                self._on_progress(dispatched)
+        finally:
+            self._is_scheduled = False
+            if self._to_report or self._to_deliver:
+                self._schedule()
+
     def _deliver(self, dispatched: DispatchedSpan) -> None:
         stored = dispatched.stored
         headers = None if stored.trace is None else headers_for_handler(stored)
@@ -203,27 +244,11 @@ class InboxDispatcher:
         mailbox.deliver(batch)
         self._to_report[delivery_id] = dispatched
 
-    def unfinished(self) -> list[DispatchedSpan]:
-        """Return the spans that are waiting in a mailbox or being handled."""
-        return [dispatched for dispatched in self._in_flight.values() if dispatched.error is None]
-
-    def stalled(self, now: float, sequence: SequenceKey) -> DispatchedSpan | None:
-        """Return a sequence's dispatched span if its current message has run, or waited to start, for ``STALLED_S``."""
-        for delivery_id, dispatched in self._in_flight.items():
-            if dispatched.span.sequence == sequence and delivery_id not in self._to_report:
-                return dispatched if now - dispatched.began_at >= STALLED_S else None
-        return None
-
-    def shorten(self, dispatched: DispatchedSpan, last: int) -> None:
-        """Give the handler no message after ``last``."""
-        dispatched.span = dispatched.span._replace(last=last)
-        dispatched.last = last
-        if last < dispatched.next:
-            dispatched.is_over = True
-            self._in_flight = {key: other for key, other in self._in_flight.items() if other is not dispatched}
-
     def append_reply(self, route: Route, correlation: int, payload: bytes, priority: int) -> None:
-        """Process an outcome: a handler has returned or raised, or an iterating agent has replied."""
+        """Process an outcome: a handler has returned or raised, or an iterating agent has replied.
+
+        ``correlation`` is the delivery id. ``route.kind`` says whether ``payload`` is an answer or a failure.
+        """
         dispatched = self._in_flight.get(correlation)
         if dispatched is None:
             return
@@ -244,6 +269,27 @@ class InboxDispatcher:
         if not self._is_scheduled:
             self._schedule()
 
+    # -- slow and silent handlers --------------------------------------------------------------------------------------
+
+    def unfinished(self) -> list[DispatchedSpan]:
+        """Return the spans that are waiting in a mailbox or being handled."""
+        return [dispatched for dispatched in self._in_flight.values() if dispatched.error is None]
+
+    def stalled(self, now: float, sequence: SequenceKey) -> DispatchedSpan | None:
+        """Return a sequence's dispatched span if its current message has run, or waited to start, for ``STALLED_S``."""
+        for delivery_id, dispatched in self._in_flight.items():
+            if dispatched.span.sequence == sequence and delivery_id not in self._to_report:
+                return dispatched if now - dispatched.began_at >= STALLED_S else None
+        return None
+
+    def shorten(self, dispatched: DispatchedSpan, last: int) -> None:
+        """Give the handler no message after ``last``."""
+        dispatched.span = dispatched.span._replace(last=last)
+        dispatched.last = last
+        if last < dispatched.next:
+            dispatched.is_over = True
+            self._in_flight = {key: other for key, other in self._in_flight.items() if other is not dispatched}
+
     def _record_activity(self, delivery_id: int) -> None:
         """Restart the silence timeout of a handler that has called ``message.progress()``."""
         dispatched = self._in_flight.get(delivery_id)
@@ -251,57 +297,29 @@ class InboxDispatcher:
             dispatched.seen_at = self._runtime.clock()
 
     def handle_timeout(self, now: float) -> float:
-        """Stop the handlers that have been silent for too long. Returns when to call this again.
-
-        If an agent reads its messages by iteration, its task is not cancelled, but the attempt still fails. The same
-        applies to a handler that ignores its cancellation.
-        """
+        """Stop the handlers that have been silent for too long. Returns when to call this again."""
         if now < self._check_at:
             return self._check_at if self._in_flight else inf
         self._check_at = now + min(self._silence_s / SILENCE_CHECKS, MAX_CHECK_INTERVAL_S)
         for delivery_id, dispatched in self._in_flight.items():
             silent_s = now - dispatched.seen_at
-            if not dispatched.is_busy or silent_s < self._silence_s:
-                continue
-            text = (
-                f"the handler reported no progress for {self._silence_s:g} s: call 'await message.progress()' during "
-                "long work"
-            )
-            self._mailboxes.handlers.stop(dispatched.origin, delivery_id, text)
-            if silent_s > self._silence_s + CANCEL_GRACE_S:
-                dispatched.error = text
-                dispatched.is_busy = False
-                self._to_report[delivery_id] = dispatched
-                self._schedule()
+            if dispatched.is_busy and silent_s >= self._silence_s:
+                self._stop_silent_handler(delivery_id, dispatched, silent_s)
         return self._check_at if self._in_flight else inf
 
-    def _schedule(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._runtime.loop.call_soon(self._process)
+    def _stop_silent_handler(self, delivery_id: int, dispatched: DispatchedSpan, silent_s: float) -> None:
+        """Cancel a handler. If there is still no outcome after a grace period, fail the attempt without one.
 
-    def _process(self) -> None:
-        """Deliver spans, and report their progress. Handlers that do not wait end at once, so one tick may do many."""
-        try:
-            for _ in range(STEPS_PER_TICK):
-                if self._to_report:
-                    delivery_id = next(iter(self._to_report))
-                    dispatched = self._to_report.pop(delivery_id)
-                    has_outcome = dispatched.next > dispatched.reported or dispatched.error is not None
-                    # The handler has finished with what it was given, so the delivery ends. The inbox dispatches any
-                    # remaining messages again.
-                    if has_outcome and not dispatched.is_busy:
-                        dispatched.is_over = True
-                        del self._in_flight[delivery_id]
-                        # The mailbox has counted only the first message.
-                        beyond_first = dispatched.next - dispatched.span.first - 1
-                        self._runtime.statistics.messages_delivered += max(0, beyond_first)
-                    self._on_progress(dispatched)
-                elif self._to_deliver:
-                    self._deliver(self._to_deliver.popleft())
-                else:
-                    break
-        finally:
-            self._is_scheduled = False
-            if self._to_report or self._to_deliver:
-                self._schedule()
+        That happens if the handler ignores its cancellation, or if the agent reads its messages by iteration, because
+        such an agent's task is not cancelled.
+        """
+        text = (
+            f"the handler reported no progress for {self._silence_s:g} s: call 'await message.progress()' during "
+            "long work"
+        )
+        self._mailboxes.handlers.stop(dispatched.origin, delivery_id, text)
+        if silent_s > self._silence_s + CANCEL_GRACE_S:
+            dispatched.error = text
+            dispatched.is_busy = False
+            self._to_report[delivery_id] = dispatched
+            self._schedule()

@@ -1,17 +1,14 @@
 """``Forwarder``: stores the durable messages of an ephemeral machine's node on a server.
 
 Messages are forwarded in *spans*, which are runs of consecutive messages to one agent. Each span that is sent to a
-server gets a unique name, its *ticket*, by which this node can later ask the server to delete it. In this module, an
-"earlier" node or version is one before zmesh 0.8, whose record has ``is_revision_8`` false.
-
-A span's messages are in a ``StoredSpan``. Its ``target`` names a capability or a queue if any of several agents may
-handle them. Its ``origin`` names the original sender's node if another node has taken them over. What a server stores
-of a span is its *copy*.
+server gets a unique name, its *ticket*, by which this node can later ask the server to delete it. What a server
+stores of a span is its *copy*.
 """
 
 from __future__ import annotations
 
 import asyncio
+import enum
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -58,9 +55,19 @@ AVOID_S: Final = 30.0  # A server that has declined or not answered is not used 
 
 # A span is identified by its receiving agent, its priority, and the number of its first message.
 SpanKey = tuple[int, int, int]
-# When a former server is chosen again, a span that it still has need not be sent twice. So its copies are remembered
-# under their spans' ``_identity``. A copy that it may not have gets an ``_unmatchable_key`` instead.
-CopyKey = tuple[str, int]
+UptimeTier = tuple[bool, bool, bool]  # The lower its tier, the more likely a node is to stay up.
+
+
+class _SpanHolder(enum.Enum):
+    """Who is responsible for a span, and so decides what happens to it if the server is lost."""
+
+    # The normal case: the span is queued again. The forwarder counts its payloads against the outbox's limit.
+    FORWARDER = enum.auto()
+    # The span is being moved out of this node's own outbox, which still stores and counts it.
+    OWN_OUTBOX = enum.auto()
+    # The server has a copy from before a restart or an outage, and sends no progress reports for it. The span may have
+    # been delivered long ago, so it is not sent again unless it has been recalled.
+    SERVER = enum.auto()
 
 
 class ForwardedSpan(Struct, eq=False):
@@ -70,10 +77,7 @@ class ForwardedSpan(Struct, eq=False):
     # ``futures`` and ``progress`` are set until the senders have their receipts.
     futures: list[asyncio.Future[Receipt]] = []
     progress: SpanProgress | None = None
-    is_in_journal: bool = False  # The span is being moved out of this node's own outbox, which still has it.
-    # The server has a copy from before a restart or an outage, and sends no progress reports for it. So this node
-    # cannot tell whether the span has been delivered.
-    is_unreported: bool = False
+    holder: _SpanHolder = _SpanHolder.FORWARDER
     ticket: str = ""  # The server knows its copy by this name, which is empty if there is no copy.
 
     @property
@@ -105,8 +109,11 @@ class Forwarder:
       recall follows when that server is back.
     - A better server appears, on a machine that is more likely to stay up. The present server is asked to pause, so
       that no message is delivered by both, and is then replaced like a lost one.
-    - A receiver older than version 0.8 appears, which would take the server for the sender. The spans that it could
+    - An *earlier* node (before 0.8) appears, which would take the server for the sender. The spans that it could
       get are sent from this node's own outbox instead. Those that are not in memory are first fetched from the server.
+
+    One task (``_run``) does all the sending. ``take`` and the ``receive_`` methods only update the state, and wake it.
+    Wherever the task finds the server unusable, it raises ``PeerLost``, and ``_run`` then gives that server up.
     """
 
     def __init__(
@@ -127,28 +134,25 @@ class Forwarder:
         self._locator = locator
         self._link_to = link_to
         self._tickets = count()
+        self._rules = _ForwardingRules(runtime, registry, locator)
+        self._candidates = _ServerCandidates(runtime, locator)
 
         # -- the present server
         # The link to the server, or None while there is no server.
         self._link: Outbox | None = None
         self._server = ""
         # If the link's own counter moves past this value, the server has given up its session with this node.
-        self._times_forgotten = 0
+        self._session_resets_at_start = 0
         # While an answer is outstanding, the server is given up at this time. Each answer postpones it.
         self._answer_deadline = 0.0
 
-        # -- the choice of a server
-        # Maps a server to the time until which it is not used.
-        self._avoided_until: dict[str, float] = {}
-        self._overdue_server = ""  # This server has missed its deadline. It is used again as soon as it answers.
+        # -- the move to a better server
         # If set, this server is more likely to stay up than the present one.
         self._better_server = ""
-        self._declining: set[str] = set()  # These servers have declined messages, so no backlog is moved to them.
         self._next_move_at = 0.0  # The present server is not asked to pause before this time.
         self._is_paused = False  # The present server has agreed to pause.
 
         # -- the mesh
-        self._has_earlier_nodes = False
         # The next ``_step`` must look for the best server again.
         self._has_mesh_changed = True
         # The mesh has changed since ``_recall_for_earlier_nodes`` last checked the undelivered spans.
@@ -161,8 +165,8 @@ class Forwarder:
         self._undelivered_bytes = 0
 
         # -- copies on servers
-        # For each former server, these are the tickets of the copies that it still has.
-        self._tickets_to_recall: dict[str, dict[CopyKey, str]] = {}
+        # Each former server has an entry until its copies are recalled.
+        self._leftovers: dict[str, _LeftoverCopies] = {}
         # Maps the ticket of each unanswered ``ServerRequest`` to the spans that it concerns.
         self._open_requests: dict[str, list[ForwardedSpan]] = {}
         # When an earlier node appears, this node must decide whether to take back evicted spans too. Spans for one
@@ -171,7 +175,6 @@ class Forwarder:
         self._evicted_samples: dict[object, StoredSpan] | None = None
 
         # -- the task
-        self._is_leaving = False
         self._wakeup = asyncio.Event()
         # This is set while the task has nothing to do, and the server has confirmed all spans.
         self._is_idle = asyncio.Event()
@@ -195,8 +198,9 @@ class Forwarder:
         is_decided = self._is_idle.is_set() or self._task.done()
         if is_decided and self._link is None:
             return False
+        # A span has an ``origin`` if this node has taken it over from another. It is checked without waiting.
         is_from_other_node = bool(submitted.stored.origin)
-        if (is_decided or is_from_other_node) and not self._can_forward(submitted.stored):
+        if (is_decided or is_from_other_node) and not self._rules.can_forward(submitted.stored, self._server):
             return False
         # ``hand_out`` gives the messages their numbers and ids, and returns the progress for their receipts.
         self._queue.append(ForwardedSpan(submitted.stored, submitted.futures, self._outbox.hand_out(submitted)))
@@ -205,57 +209,14 @@ class Forwarder:
 
     def _stays_here(self, span: ForwardedSpan) -> bool:
         """Whether a span must be stored in this node's own outbox, instead of being forwarded."""
-        return not span.is_in_journal and (self._link is None or not self._can_forward(span.stored))
-
-    def _can_forward(self, stored: StoredSpan) -> bool:
-        """Whether a server may deliver a span.
-
-        Normally it may not if the receiver would take the server for the sender. That happens with work that this node
-        has taken over from another, and with receivers older than version 0.8.
-        """
-        if len(stored.target) > MAX_TARGET_CHARS:
-            return False
-        would_hide_sender = bool(stored.origin) or self._locator.is_for_pre_0_8_group(stored)
-        if not (would_hide_sender or self._has_earlier_nodes):
-            return True
-        # A message that stays on a leaving node may be lost, which is worse than showing the wrong sender.
-        if self._is_leaving and self._is_deliverable_in_servers_name(stored):
-            return True
-        return not would_hide_sender and self._are_receivers_up_to_date(stored)
-
-    def _is_deliverable_in_servers_name(self, stored: StoredSpan) -> bool:
-        """Whether a receiver that takes the server for the sender could still decrypt and accept these messages."""
-        is_sealed = stored.message_type >= SEALED
-        if is_sealed:
-            return False
-        access = self._runtime.access
-        if access.enforced is None:
-            return True
-        is_own_event = bool(stored.group) and not stored.origin
-        return is_own_event and access.is_granted(self._server, Act.PUBLISH, stored.group)
-
-    def _are_receivers_up_to_date(self, stored: StoredSpan) -> bool:
-        """Whether all possible receivers, present or absent, are known to run version 0.8 or later."""
-        table = self._registry.table
-        agents = self._locator.workers(stored) if stored.target else [stored.to_agent]
-        if not agents:
-            queue = decode_target(stored.target)
-            if isinstance(queue, GroupQueue):
-                # The queue has no member now, so judge by the nodes that used to have one.
-                former = (node for node in table.nodes.values() if (queue.pattern, queue.name) in node.former_queues)
-                return all(node.record.is_revision_8 for node in former)
-
-        homes = []
-        for agent_id in agents:
-            home = self._locator.home_of(agent_id) or table.last_home_of(agent_id)
-            if home:
-                homes.append(home)
-        return bool(homes) and all(table.nodes[home].record.is_revision_8 for home in homes)
+        if span.holder is _SpanHolder.OWN_OUTBOX:
+            return False  # ``_forward_own_journal`` has already decided to forward it.
+        return self._link is None or not self._rules.can_forward(span.stored, self._server)
 
     async def finish(self, timeout_s: float) -> None:
         """Hand over everything that waits, because the node leaves. Gives up after ``timeout_s`` without progress."""
-        self._is_leaving = True
-        self._avoided_until.clear()
+        self._rules.is_leaving = True
+        self._candidates.avoided_until.clear()
         self.mesh_changed()
         while not self._is_idle.is_set():
             deadline_before = self._answer_deadline
@@ -291,7 +252,9 @@ class Forwarder:
                 continue
             if not (self._wakeup.is_set() or self._unconfirmed):
                 self._is_idle.set()
-            await self._wait(has_deadline=bool(self._unconfirmed or self._undelivered or self._avoided_until))
+            await self._wait(
+                has_deadline=bool(self._unconfirmed or self._undelivered or self._candidates.avoided_until)
+            )
 
     async def _wait(self, has_deadline: bool) -> None:
         with suppress(TimeoutError):
@@ -301,8 +264,10 @@ class Forwarder:
     async def _step(self) -> None:
         """Choose a server if necessary, send the queue, and recall the copies of former servers that are back."""
         self._check_server()
-        if self._avoided_until and min(self._avoided_until.values()) <= self._runtime.clock():
-            self._readmit_avoided_servers()
+        avoided_until = self._candidates.avoided_until
+        if avoided_until and min(avoided_until.values()) <= self._runtime.clock():
+            self._candidates.readmit_expired()
+            self._has_mesh_changed = True
         if self._has_mesh_changed:
             await self._adapt_to_mesh()
 
@@ -318,17 +283,11 @@ class Forwarder:
             await self._wait_for_answers()
         if self._link is None or self._unconfirmed:
             return
-        returned_servers = list(filter(self._locator.is_up, self._tickets_to_recall))
+        returned_servers = list(filter(self._locator.is_up, self._leftovers))
         for server in returned_servers:
             await self._recall_copies(server)
         if may_move:
             await self._move_to_better_server(self._link)
-
-    def _readmit_avoided_servers(self) -> None:
-        """Make the servers eligible again that have been avoided for long enough."""
-        clock = self._runtime.clock
-        self._avoided_until = {server: until for server, until in self._avoided_until.items() if until > clock()}
-        self._has_mesh_changed = True
 
     async def _adapt_to_mesh(self) -> None:
         """Look for the best server, and forward the messages that wait in this node's journal."""
@@ -336,7 +295,7 @@ class Forwarder:
         had_no_server = self._link is None
         self._choose_server()
         # A backlog for an earlier version stays here, and is not searched again at each change.
-        is_search_useful = had_no_server or self._is_leaving or not self._has_earlier_nodes
+        is_search_useful = had_no_server or self._rules.is_leaving or not self._rules.has_earlier_nodes
         if self._link is not None and is_search_useful:
             await self._forward_own_journal()
 
@@ -344,8 +303,8 @@ class Forwarder:
         """Ask a server that has returned to delete its copies. If that fails, it delivers duplicates with equal ids."""
         with suppress(PeerLost):
             link = self._link_to(former_server)
-            tickets = self._tickets_to_recall.pop(former_server).values()
-            await self._send_request(link, list(tickets))
+            tickets = self._leftovers.pop(former_server).tickets()
+            await self._send_request(link, tickets)
 
     async def _process_queue_head(self) -> None:
         if self._stays_here(self._queue[0]):
@@ -353,229 +312,14 @@ class Forwarder:
         else:
             await self._send(self._queue)
 
-    # -- moving to a better server -------------------------------------------------------------------------------------
-
-    def _may_move_to_better_server(self) -> bool:
-        """Whether to try the move to a better server now."""
-        if not self._better_server:
-            return False
-        can_move_backlog = self._better_server not in self._declining and self._runtime.clock() >= self._next_move_at
-        return can_move_backlog or not self._has_backlog_to_move()
-
-    def _has_backlog_to_move(self) -> bool:
-        """Whether a new server would have to take over spans. Those without progress reports stay where they are."""
-        return not all(span.is_unreported for span in self._undelivered.values())
-
-    async def _move_to_better_server(self, link: Outbox) -> None:
-        """Move from the present server to a better one.
-
-        If the present server has undelivered messages, it must first agree to pause. Otherwise nothing changes.
-        """
-        if self._has_backlog_to_move():
-            ticket = self._new_ticket()
-            self._is_paused = False
-            self._next_move_at = self._runtime.clock() + AVOID_S
-            await self._ask(link, {ServerRequest.PAUSE.with_ticket(ticket): []})
-            if not self._is_paused:
-                return
-            # A recall ends the pause, so there must be one even if all messages have been delivered.
-            self._tickets_to_recall.setdefault(self._server, {})[_unmatchable_key(ticket)] = ticket
-        self._give_up_server()
-        self._wakeup.set()
-
-    # -- taking spans back for receivers before version 0.8 ------------------------------------------------------------
-
-    async def _recall_for_earlier_nodes(self) -> None:
-        """Recall the spans that a node before version 0.8 could now receive, and put them at the head of the queue."""
-        if not (self._may_have_new_receivers and self._has_earlier_nodes and self._link is not None):
-            return
-        self._may_have_new_receivers = False
-        await self._wait_for_answers()
-        may_leave_evicted = self._evicted_samples is not None and all(
-            map(self._can_forward, self._evicted_samples.values())
-        )
-        if not may_leave_evicted:
-            await self._fetch_copies(self._link)
-
-        spans = self._spans_to_take_back()
-        tickets: dict[str, list[ForwardedSpan]] = {}
-        for span in spans:
-            tickets.setdefault(span.ticket, []).append(span)  # A copy may be only a part of its original.
-        await self._ask(self._link, tickets)
-        # The recalled spans have stayed in ``_undelivered`` until now, so that none is lost if the server fails during
-        # the request. An empty ticket means that the server has deleted its copy.
-        for span in reversed(spans):
-            if not span.ticket:
-                self._queue_again(span)
-        # The fetched copies may have filled the memory beyond its limit.
-        self._evict()
-
-    def _spans_to_take_back(self) -> list[ForwardedSpan]:
-        """Return the undelivered spans that the server may no longer deliver."""
-        # Spans with the same receivers get the same decision, so only one of them is checked.
-        samples = {_receivers_key(span.stored): span for span in self._undelivered.values()}
-        wanted = {receivers for receivers, span in samples.items() if self._stays_here(span)}
-        return [span for span in self._undelivered.values() if _receivers_key(span.stored) in wanted]
-
-    async def _ask(self, link: Outbox, tickets: dict[str, list[ForwardedSpan]]) -> None:
-        """Send a ``ServerRequest``, and wait until all its tickets are answered. Raises ``PeerLost``.
-
-        A plain ticket recalls that copy. ``with_ticket`` adds a prefix that makes it another kind of request.
-        """
-        self._open_requests = tickets
-        self._renew_deadline()
-        await self._send_request(link, list(tickets))
-        await self._wait_for_answers()
-
-    async def _fetch_copies(self, link: Outbox) -> None:
-        """Fetch this node's spans that only the server still has, and put them at the front of ``_undelivered``."""
-        known = {span.ticket for span in self._undelivered.values()}
-        known.update(self._tickets_to_recall.get(self._server, {}).values())
-        # ``receive_copies`` fills this list while the request is open.
-        copies: list[ForwardedSpan] = []
-        await self._ask(link, {ServerRequest.SEND_COPIES.with_ticket(self._new_ticket()): copies})
-        copies = [span for span in copies if span.ticket not in known]
-        for span in copies:
-            # Give the messages the next numbers of their sequence, on which ``span.key`` depends.
-            self._outbox.number(span.stored)
-            self._undelivered_bytes += span.cost_bytes
-        self._undelivered = {span.key: span for span in copies} | self._undelivered
-        self._evicted_samples = {}
-
-    def _new_ticket(self) -> str:
-        return f"{self._outbox.producer_id:x}:{next(self._tickets):x}"
-
-    def _queue_again(self, span: ForwardedSpan) -> None:
-        """Put a span that was sent at the head of the queue, where its payloads count against the limit."""
-        self._remove_undelivered(span.key)
-        # An unconfirmed span is still counted.
-        was_unconfirmed = self._unconfirmed.pop(span.key, None) is not None
-        if not was_unconfirmed:
-            self._outbox.count_bytes(span.stored.payload_bytes)
-        span.is_unreported = False
-        self._queue.appendleft(span)
-
-    async def _wait_for_answers(self) -> None:
-        """Wait until the server has confirmed all spans, and answered all requests. Raises ``PeerLost``."""
-        while self._unconfirmed or self._open_requests:
-            self._wakeup.clear()
-            await self._wait(has_deadline=True)
-            self._check_server()
-        if self._has_mesh_changed or self._queue:
-            self._wakeup.set()
-
-    # -- choosing a server, and giving it up ---------------------------------------------------------------------------
-
-    def _choose_server(self) -> None:
-        """Choose a server, or note a better one. All nodes of a machine prefer the same ones, also after a restart."""
-        records = [node.record for node in self._registry.table.nodes.values() if not node.record.client]
-        self._has_earlier_nodes = not all(record.is_revision_8 for record in records)
-        machine, _, _ = self._runtime.node_id.partition("/")
-        # A machine has the tier of its best node, which comes last in this order.
-        tiers = {
-            machine_of(record.node_id): _uptime_tier(record)
-            for record in sorted(records, key=_uptime_tier, reverse=True)
-        }
-
-        def rank(record: NodeRecord) -> tuple[object, ...]:
-            # The node with the machine's name is the most likely to keep running.
-            is_main_node = "/" not in record.node_id
-            # Rendezvous hashing spreads the ephemeral machines over servers of equal rank.
-            tie_breaker = crc32(f"{machine} {record.node_id}".encode())
-            return tiers[machine_of(record.node_id)], not is_main_node, tie_breaker
-
-        best = min(filter(self._can_serve, records), key=rank, default=None)
-        self._better_server = ""
-        if best is None:
-            return
-        if self._link is None:
-            self._server = best.node_id
-            self._link = self._link_to(best.node_id)
-            self._times_forgotten = self._link.peer_session_resets
-            self._may_have_new_receivers = True
-            self._next_move_at = 0.0
-        elif tiers[machine_of(best.node_id)] < tiers[machine_of(self._server)]:
-            self._better_server = best.node_id
-
-    def _can_serve(self, record: NodeRecord) -> bool:
-        is_usable = self._locator.is_up(record.node_id) and record.node_id not in self._avoided_until
-        return record.is_revision_8 and is_usable and self._locator.may_serve(record.node_id)
-
-    def _check_server(self) -> None:
-        """Raise ``PeerLost`` if the server cannot be used any more."""
-        link = self._link
-        if link is None:
-            return
-        awaits_answer = self._unconfirmed or self._open_requests
-        if awaits_answer and self._runtime.clock() > self._answer_deadline:
-            self._avoided_until[self._server] = self._runtime.clock() + AVOID_S
-            self._overdue_server = self._server
-        is_open = link.closed is None and link.peer_session_resets == self._times_forgotten
-        node = self._registry.table.nodes.get(self._server)
-        if not (is_open and node is not None and self._can_serve(node.record)):
-            raise PeerLost(f"node {self._server} stores no more durable messages for this node")
-
-    def _renew_deadline(self) -> None:
-        self._answer_deadline = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
-
-    def _give_up_server(self) -> None:
-        """Queue the server's spans again, and remember their tickets, to recall them if the server returns."""
-        recalls = self._tickets_to_recall.setdefault(self._server, {})
-        # The server has confirmed these copies, so they can be reused if it becomes the server again.
-        confirmed = [
-            span for span in self._undelivered.values() if span.ticket and span.ticket not in self._open_requests
-        ]
-        recalls |= {_identity(span.stored): span.ticket for span in confirmed if not span.is_unreported}
-
-        # The server may or may not have the following copies, so they can only be recalled.
-        being_recalled = (span for span in self._undelivered.values() if span.ticket in self._open_requests)
-        uncertain = *self._unconfirmed.values(), *being_recalled
-        recalls |= {_unmatchable_key(span.ticket): span.ticket for span in uncertain}
-
-        # Spans without progress reports are not sent again, because they may have been delivered long ago.
-        left_with_server = {span: None for span in confirmed if span.is_unreported}
-        for span in reversed((*self._undelivered.values(), *self._unconfirmed.values())):
-            if not (span.is_in_journal or span in left_with_server):
-                self._queue_again(span)
-        self._undelivered = {key: span for key, span in self._undelivered.items() if span in left_with_server}
-        self._undelivered_bytes = sum(span.cost_bytes for span in left_with_server)
-        self._unconfirmed = {}
-        self._open_requests = {}
-        self._evicted_samples = None
-        self._link = None
-        self._has_mesh_changed = True
-
     # -- sending spans -------------------------------------------------------------------------------------------------
-
-    async def _forward_own_journal(self) -> None:
-        """Move what waits in this node's journal to the server. Until all of it is confirmed, none is deleted."""
-
-        def is_wanted(stored: StoredSpan) -> bool:
-            # ``HELD`` marks events for queue groups that are not known yet (``groups/held.py``). A running node keeps
-            # those, and later forwards the copies that it makes of them.
-            return (self._is_leaving or stored.to_agent != HELD) and self._can_forward(stored)
-
-        async with self._outbox.assigner.locked_rows(is_wanted, deletes=True) as rows:
-            async for spans in with_payloads(self._outbox.table, rows):
-                queue = deque(ForwardedSpan(stored, is_in_journal=True) for stored in spans)
-                while queue:
-                    await self._send(queue)
-            if rows:
-                await self._wait_for_answers()
-        if not rows:
-            return
-        # The rows are deleted now. Count their spans against the outbox's limit again, like any other forwarded span.
-        for span in self._undelivered.values():
-            if span.is_in_journal:
-                span.is_in_journal = False
-                self._outbox.count_bytes(span.stored.payload_bytes)
 
     async def _send(self, queue: deque[ForwardedSpan]) -> None:
         """Send the first spans of a queue in one batch. Raises ``PeerLost``."""
         self._check_server()
         batch = self._outbox.forwarded_batch([])
         certificate = self._registry.certificate_of(self._runtime.node_id) or b""
-        recalls = self._tickets_to_recall.get(self._server, {})
+        leftovers = self._leftovers.get(self._server)
         if not self._unconfirmed:
             self._renew_deadline()
         room = BATCH_BYTES
@@ -586,8 +330,8 @@ class Forwarder:
             span = queue.popleft()
             stored = span.stored
             # A server that has returned still has what it had confirmed, but it has forgotten the receipts.
-            if _identity(stored) in recalls and not self._outbox.receipts.is_tracked(sent_span(stored)):
-                self._reuse_copy(span, ticket=recalls.pop(_identity(stored)))
+            if leftovers and leftovers.can_reuse(stored) and not self._outbox.receipts.is_tracked(sent_span(stored)):
+                self._reuse_copy(span, ticket=leftovers.pop_reusable(stored))
                 continue
             room -= span.cost_bytes
             span.ticket = self._new_ticket()
@@ -601,14 +345,8 @@ class Forwarder:
         """Leave a span's delivery to the copy that the server already has, instead of sending the span again."""
         span.ticket = ticket
         self._release_bytes(span)
-        span.is_unreported = True
-        span.is_in_journal = False
+        span.holder = _SpanHolder.SERVER
         self._add_undelivered(span)
-
-    async def _send_request(self, link: Outbox, tickets: list[str]) -> None:
-        for start in range(0, len(tickets), MAX_DURABLE_BATCH):
-            request = self._outbox.forwarded_batch(tickets[start : start + MAX_DURABLE_BATCH])
-            await transmit(self._runtime, link, request)
 
     async def _store_here(self) -> None:
         """Store the first spans in this node's outbox, all or none. Raises ``JournalError``."""
@@ -619,6 +357,29 @@ class Forwarder:
             self._release_bytes(span)
             _give_receipts(span)
 
+    async def _forward_own_journal(self) -> None:
+        """Move what waits in this node's journal to the server. Until all of it is confirmed, none is deleted."""
+
+        def is_wanted(stored: StoredSpan) -> bool:
+            # ``HELD`` marks events for queue groups that are not known yet (``groups/held.py``). A running node keeps
+            # those, and later forwards the copies that it makes of them.
+            return (self._rules.is_leaving or stored.to_agent != HELD) and self._rules.can_forward(stored, self._server)
+
+        async with self._outbox.assigner.locked_rows(is_wanted, deletes=True) as rows:
+            async for spans in with_payloads(self._outbox.table, rows):
+                queue = deque(ForwardedSpan(stored, holder=_SpanHolder.OWN_OUTBOX) for stored in spans)
+                while queue:
+                    await self._send(queue)
+            if rows:
+                await self._wait_for_answers()
+        if not rows:
+            return
+        # The rows are deleted now. Count their spans against the outbox's limit again, like any other forwarded span.
+        for span in self._undelivered.values():
+            if span.holder is _SpanHolder.OWN_OUTBOX:
+                span.holder = _SpanHolder.FORWARDER
+                self._outbox.count_bytes(span.stored.payload_bytes)
+
     # -- the server's reports ------------------------------------------------------------------------------------------
 
     def receive_outcomes(self, node_id: str, outcomes: Iterable[DurableOutcome]) -> None:
@@ -627,24 +388,22 @@ class Forwarder:
         The server answers a span with ``STORED`` or ``DECLINED``. It answers a recall with ``RETURNED`` if it has
         deleted its copy, a request to pause with ``PAUSED``, and either with ``KEPT`` if it has not done as asked.
         """
-        if node_id == self._overdue_server:
-            self._overdue_server = ""
-            self._avoided_until.pop(node_id, None)
+        if node_id == self._candidates.overdue:
+            self._candidates.readmit_overdue()
             self.mesh_changed()
         if node_id != self._server or self._link is None:
             return
         for report in outcomes:
             key = report.to_agent, report.priority, report.number
             if report.outcome == DECLINED:
-                self._declining.add(node_id)
-                self._avoided_until[node_id] = self._runtime.clock() + AVOID_S
+                self._candidates.avoid_declining(node_id)
                 self._wake()
             elif report.outcome in (RETURNED, KEPT, PAUSED):
                 self._request_answered(report)
             elif report.outcome != STORED:
                 # The span has reached its receiver's node, or has ended.
                 self._remove_undelivered(key)
-            elif node_id not in self._avoided_until and key in self._unconfirmed:
+            elif node_id not in self._candidates.avoided_until and key in self._unconfirmed:
                 span = self._unconfirmed.pop(key)
                 _give_receipts(span)
                 self._renew_deadline()
@@ -654,6 +413,8 @@ class Forwarder:
                     self._remove_undelivered(key)
                 if not self._unconfirmed:
                     self._wakeup.set()
+
+    # -- the spans in memory -------------------------------------------------------------------------------------------
 
     def _add_undelivered(self, span: ForwardedSpan) -> None:
         self._undelivered[span.key] = span
@@ -671,6 +432,204 @@ class Forwarder:
                 )
             self._remove_undelivered(span.key)
 
+    def _queue_again(self, span: ForwardedSpan) -> None:
+        """Put a span that was sent at the head of the queue, where its payloads count against the limit."""
+        self._remove_undelivered(span.key)
+        # An unconfirmed span is still counted.
+        was_unconfirmed = self._unconfirmed.pop(span.key, None) is not None
+        if not was_unconfirmed:
+            self._outbox.count_bytes(span.stored.payload_bytes)
+        if span.holder is _SpanHolder.SERVER:
+            span.holder = _SpanHolder.FORWARDER
+        self._queue.appendleft(span)
+
+    def _remove_undelivered(self, key: SpanKey) -> None:
+        span = self._undelivered.pop(key, None)
+        if span is not None:
+            self._undelivered_bytes -= span.cost_bytes
+            self._release_bytes(span)
+
+    def _release_bytes(self, span: ForwardedSpan) -> None:
+        """Stop counting a span's payloads against the outbox's limit."""
+        if span.holder is _SpanHolder.FORWARDER:
+            self._outbox.count_bytes(-span.stored.payload_bytes)
+
+    def _fail(self, spans: Iterable[ForwardedSpan], error: NetworkError) -> None:
+        """Fail the spans whose senders still wait."""
+        for span in spans:
+            if span.progress is not None:
+                self._release_bytes(span)
+                for future in span.futures:
+                    if not future.done():
+                        future.set_exception(type(error)(*error.args))
+
+    # -- choosing a server, and giving it up ---------------------------------------------------------------------------
+
+    def _choose_server(self) -> None:
+        """Connect to the best server if there is no server yet. Otherwise, note whether a better one exists."""
+        records = [node.record for node in self._registry.table.nodes.values() if not node.record.client]
+        self._rules.has_earlier_nodes = not all(record.is_revision_8 for record in records)
+        tiers = _machine_tiers(records)
+        best = self._candidates.best(records, tiers)
+        self._better_server = ""
+        if best is None:
+            return
+        if self._link is None:
+            self._server = best.node_id
+            self._link = self._link_to(best.node_id)
+            self._session_resets_at_start = self._link.peer_session_resets
+            self._may_have_new_receivers = True
+            self._next_move_at = 0.0
+        elif tiers[machine_of(best.node_id)] < tiers[machine_of(self._server)]:
+            self._better_server = best.node_id
+
+    def _check_server(self) -> None:
+        """Raise ``PeerLost`` if the server cannot be used any more."""
+        link = self._link
+        if link is None:
+            return
+        awaits_answer = self._unconfirmed or self._open_requests
+        if awaits_answer and self._runtime.clock() > self._answer_deadline:
+            self._candidates.avoid_overdue(self._server)
+        is_open = link.closed is None and link.peer_session_resets == self._session_resets_at_start
+        node = self._registry.table.nodes.get(self._server)
+        if not (is_open and node is not None and self._candidates.can_serve(node.record)):
+            raise PeerLost(f"node {self._server} stores no more durable messages for this node")
+
+    def _renew_deadline(self) -> None:
+        self._answer_deadline = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
+
+    def _give_up_server(self) -> None:
+        """Queue the server's spans again, and remember their tickets, to recall them if the server returns."""
+        leftovers = self._leftovers.setdefault(self._server, _LeftoverCopies())
+        left_with_server: set[ForwardedSpan] = set()
+        being_recalled = []
+        for span in self._undelivered.values():
+            if span.ticket in self._open_requests:
+                being_recalled.append(span)
+            elif not span.ticket:
+                continue  # The server has already deleted its copy.
+            elif span.holder is _SpanHolder.SERVER:
+                left_with_server.add(span)
+            else:
+                leftovers.add_reusable(span)
+        for span in (*self._unconfirmed.values(), *being_recalled):
+            leftovers.add_uncertain(span.ticket)
+
+        # Each span goes to the head of the queue, so the newest must go first.
+        for span in reversed((*self._undelivered.values(), *self._unconfirmed.values())):
+            if span.holder is not _SpanHolder.OWN_OUTBOX and span not in left_with_server:
+                self._queue_again(span)
+        self._undelivered = {key: span for key, span in self._undelivered.items() if span in left_with_server}
+        self._undelivered_bytes = sum(span.cost_bytes for span in self._undelivered.values())
+        self._unconfirmed = {}
+        self._open_requests = {}
+        self._evicted_samples = None
+        self._link = None
+        self._has_mesh_changed = True
+
+    # -- moving to a better server -------------------------------------------------------------------------------------
+
+    def _may_move_to_better_server(self) -> bool:
+        """Whether to try the move to a better server now."""
+        if not self._better_server:
+            return False
+        can_move_backlog = (
+            self._better_server not in self._candidates.declining and self._runtime.clock() >= self._next_move_at
+        )
+        return can_move_backlog or not self._has_backlog_to_move()
+
+    def _has_backlog_to_move(self) -> bool:
+        """Whether a new server would have to take over spans. Those without progress reports stay where they are."""
+        return any(span.holder is not _SpanHolder.SERVER for span in self._undelivered.values())
+
+    async def _move_to_better_server(self, link: Outbox) -> None:
+        """Move from the present server to a better one.
+
+        If the present server has undelivered messages, it must first agree to pause. Otherwise nothing changes.
+        """
+        if self._has_backlog_to_move():
+            ticket = self._new_ticket()
+            self._is_paused = False
+            self._next_move_at = self._runtime.clock() + AVOID_S
+            await self._ask(link, {ServerRequest.PAUSE.with_ticket(ticket): []})
+            if not self._is_paused:
+                return
+            # A recall ends the pause, so there must be one even if all messages have been delivered.
+            self._leftovers.setdefault(self._server, _LeftoverCopies()).add_uncertain(ticket)
+        self._give_up_server()
+        self._wakeup.set()
+
+    # -- taking spans back for receivers before version 0.8 ------------------------------------------------------------
+
+    async def _recall_for_earlier_nodes(self) -> None:
+        """Recall the spans that a node before version 0.8 could now receive, and put them at the head of the queue."""
+        if not (self._may_have_new_receivers and self._rules.has_earlier_nodes and self._link is not None):
+            return
+        self._may_have_new_receivers = False
+        await self._wait_for_answers()
+        if not self._may_leave_evicted_spans():
+            await self._fetch_copies(self._link)
+
+        spans = self._spans_to_take_back()
+        tickets: dict[str, list[ForwardedSpan]] = {}
+        for span in spans:
+            tickets.setdefault(span.ticket, []).append(span)  # A copy may be only a part of its original.
+        await self._ask(self._link, tickets)
+        # The recalled spans have stayed in ``_undelivered`` until now, so that none is lost if the server fails during
+        # the request. An empty ticket means that the server has deleted its copy.
+        for span in reversed(spans):
+            if not span.ticket:
+                self._queue_again(span)
+        # The fetched copies may have filled the memory beyond its limit.
+        self._evict()
+
+    def _may_leave_evicted_spans(self) -> bool:
+        """Whether the server is known to be allowed to deliver all spans that are not in memory."""
+        return self._evicted_samples is not None and all(
+            self._rules.can_forward(sample, self._server) for sample in self._evicted_samples.values()
+        )
+
+    def _spans_to_take_back(self) -> list[ForwardedSpan]:
+        """Return the undelivered spans that the server may no longer deliver."""
+        # Spans with the same receivers get the same decision, so only one of them is checked.
+        samples = {_receivers_key(span.stored): span for span in self._undelivered.values()}
+        wanted = {receivers for receivers, span in samples.items() if self._stays_here(span)}
+        return [span for span in self._undelivered.values() if _receivers_key(span.stored) in wanted]
+
+    async def _fetch_copies(self, link: Outbox) -> None:
+        """Fetch this node's spans that only the server still has, and put them at the front of ``_undelivered``."""
+        known = {span.ticket for span in self._undelivered.values()}
+        if self._server in self._leftovers:
+            known.update(self._leftovers[self._server].tickets())
+        # ``receive_copies`` fills this list while the request is open.
+        copies: list[ForwardedSpan] = []
+        await self._ask(link, {ServerRequest.SEND_COPIES.with_ticket(self._new_ticket()): copies})
+        copies = [span for span in copies if span.ticket not in known]
+        for span in copies:
+            # Give the messages the next numbers of their sequence, on which ``span.key`` depends.
+            self._outbox.number(span.stored)
+            self._undelivered_bytes += span.cost_bytes
+        self._undelivered = {span.key: span for span in copies} | self._undelivered
+        self._evicted_samples = {}
+
+    # -- requests to the server, and their answers ---------------------------------------------------------------------
+
+    async def _ask(self, link: Outbox, tickets: dict[str, list[ForwardedSpan]]) -> None:
+        """Send a ``ServerRequest``, and wait until all its tickets are answered. Raises ``PeerLost``.
+
+        A plain ticket recalls that copy. ``with_ticket`` adds a prefix that makes it another kind of request.
+        """
+        self._open_requests = tickets
+        self._renew_deadline()
+        await self._send_request(link, list(tickets))
+        await self._wait_for_answers()
+
+    async def _send_request(self, link: Outbox, tickets: list[str]) -> None:
+        for start in range(0, len(tickets), MAX_DURABLE_BATCH):
+            request = self._outbox.forwarded_batch(tickets[start : start + MAX_DURABLE_BATCH])
+            await transmit(self._runtime, link, request)
+
     def receive_copies(self, node_id: str, batch: ForwardedBatch) -> None:
         """Process a part of the answer to ``_fetch_copies``. The last part has no spans."""
         # In this answer, ``recalled`` has only one entry: the ticket of the request.
@@ -682,7 +641,9 @@ class Forwarder:
             # Without this check, the server could make this node send anything.
             if stored.origin == self._runtime.node_id and check_origin(stored, self._signer, is_from_server=True):
                 own = structs.replace(stored, origin="", trace=headers_for_handler(stored))
-                self._open_requests[request].append(ForwardedSpan(own, is_unreported=True, ticket=ticket_of(stored)))
+                self._open_requests[request].append(
+                    ForwardedSpan(own, holder=_SpanHolder.SERVER, ticket=ticket_of(stored))
+                )
         self._renew_deadline()
         if not batch.spans:
             del self._open_requests[request]
@@ -698,28 +659,156 @@ class Forwarder:
         self._renew_deadline()
         self._wakeup.set()
 
-    def _remove_undelivered(self, key: SpanKey) -> None:
-        span = self._undelivered.pop(key, None)
-        if span is not None:
-            self._undelivered_bytes -= span.cost_bytes
-            self._release_bytes(span)
+    def _new_ticket(self) -> str:
+        return f"{self._outbox.producer_id:x}:{next(self._tickets):x}"
 
-    def _release_bytes(self, span: ForwardedSpan) -> None:
-        """Stop counting a span's payloads against the outbox's limit."""
-        if not (span.is_in_journal or span.is_unreported):
-            self._outbox.count_bytes(-span.stored.payload_bytes)
-
-    def _fail(self, spans: Iterable[ForwardedSpan], error: NetworkError) -> None:
-        """Fail the spans whose senders still wait."""
-        for span in spans:
-            if span.progress is not None:
-                self._release_bytes(span)
-                for future in span.futures:
-                    if not future.done():
-                        future.set_exception(type(error)(*error.args))
+    async def _wait_for_answers(self) -> None:
+        """Wait until the server has confirmed all spans, and answered all requests. Raises ``PeerLost``."""
+        while self._unconfirmed or self._open_requests:
+            self._wakeup.clear()
+            await self._wait(has_deadline=True)
+            self._check_server()
+        if self._has_mesh_changed or self._queue:
+            self._wakeup.set()
 
 
-def _uptime_tier(record: NodeRecord) -> tuple[bool, bool, bool]:
+class _ForwardingRules:
+    """Decides which spans a server may deliver: normally, only those whose receiver will learn the real sender.
+
+    A receiver takes the server for the sender in two cases: if this node has taken the span over from another node
+    (the span's ``origin``), or if the receiver is on an earlier node, whose record has ``is_revision_8`` false.
+    """
+
+    def __init__(self, runtime: NodeRuntime, registry: Registry, locator: AgentLocator) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self._locator = locator
+        self.has_earlier_nodes = False
+        self.is_leaving = False
+
+    def can_forward(self, stored: StoredSpan, server: str) -> bool:
+        """Whether ``server`` may deliver a span."""
+        if len(stored.target) > MAX_TARGET_CHARS:
+            return False
+        would_hide_sender = bool(stored.origin) or self._locator.is_for_pre_0_8_group(stored)
+        if not (would_hide_sender or self.has_earlier_nodes):
+            return True
+        # A message that stays on a leaving node may be lost, which is worse than showing the wrong sender.
+        if self.is_leaving and self._is_deliverable_in_servers_name(stored, server):
+            return True
+        return not would_hide_sender and self._are_receivers_up_to_date(stored)
+
+    def _is_deliverable_in_servers_name(self, stored: StoredSpan, server: str) -> bool:
+        """Whether a receiver that takes the server for the sender could still decrypt and accept these messages."""
+        is_sealed = stored.message_type >= SEALED
+        if is_sealed:
+            return False
+        access = self._runtime.access
+        if access.enforced is None:
+            return True
+        is_own_event = bool(stored.group) and not stored.origin
+        return is_own_event and access.is_granted(server, Act.PUBLISH, stored.group)
+
+    def _are_receivers_up_to_date(self, stored: StoredSpan) -> bool:
+        """Whether all possible receivers, present or absent, are known to run version 0.8 or later."""
+        table = self._registry.table
+        # A ``target`` names a capability or a queue, any of whose agents may get the messages.
+        agents = self._locator.workers(stored) if stored.target else [stored.to_agent]
+        if not agents:
+            queue = decode_target(stored.target)
+            if isinstance(queue, GroupQueue):
+                # The queue has no member now, so judge by the nodes that used to have one.
+                former = (node for node in table.nodes.values() if (queue.pattern, queue.name) in node.former_queues)
+                return all(node.record.is_revision_8 for node in former)
+
+        homes = []
+        for agent_id in agents:
+            home = self._locator.home_of(agent_id) or table.last_home_of(agent_id)
+            if home:
+                homes.append(home)
+        return bool(homes) and all(table.nodes[home].record.is_revision_8 for home in homes)
+
+
+class _ServerCandidates:
+    """Ranks the nodes that could be the server. One that has declined or not answered is avoided for ``AVOID_S``."""
+
+    def __init__(self, runtime: NodeRuntime, locator: AgentLocator) -> None:
+        self._runtime = runtime
+        self._locator = locator
+        self.avoided_until: dict[str, float] = {}
+        self.overdue = ""  # This server has missed its deadline. It is readmitted as soon as it answers.
+        self.declining: set[str] = set()  # These servers have declined messages, so no backlog is moved to them.
+
+    def best(self, records: list[NodeRecord], tiers: dict[str, UptimeTier]) -> NodeRecord | None:
+        """Return the best usable server. All nodes of a machine prefer the same one, also after a restart."""
+        machine, _, _ = self._runtime.node_id.partition("/")
+
+        def rank(record: NodeRecord) -> tuple[object, ...]:
+            # The node with the machine's name is the most likely to keep running.
+            is_main_node = "/" not in record.node_id
+            # Rendezvous hashing spreads the ephemeral machines over servers of equal rank.
+            tie_breaker = crc32(f"{machine} {record.node_id}".encode())
+            return tiers[machine_of(record.node_id)], not is_main_node, tie_breaker
+
+        return min(filter(self.can_serve, records), key=rank, default=None)
+
+    def can_serve(self, record: NodeRecord) -> bool:
+        is_usable = self._locator.is_up(record.node_id) and record.node_id not in self.avoided_until
+        return record.is_revision_8 and is_usable and self._locator.may_serve(record.node_id)
+
+    def avoid_declining(self, server: str) -> None:
+        self.declining.add(server)
+        self.avoided_until[server] = self._runtime.clock() + AVOID_S
+
+    def avoid_overdue(self, server: str) -> None:
+        self.overdue = server
+        self.avoided_until[server] = self._runtime.clock() + AVOID_S
+
+    def readmit_overdue(self) -> None:
+        self.avoided_until.pop(self.overdue, None)
+        self.overdue = ""
+
+    def readmit_expired(self) -> None:
+        clock = self._runtime.clock
+        self.avoided_until = {server: until for server, until in self.avoided_until.items() if until > clock()}
+
+
+class _LeftoverCopies:
+    """The tickets of the copies that one former server may still have.
+
+    Suppose that server A confirms a span, and is then lost. If B takes the span, A's copy is recalled when A returns.
+    If A itself becomes the server again, its copy can be *reused* instead, and the span need not be sent twice.
+    """
+
+    def __init__(self) -> None:
+        # The key of a reusable copy is its span's ``_identity``. The key of any other copy is its ticket.
+        self._tickets: dict[tuple[str, int] | str, str] = {}
+
+    def add_reusable(self, span: ForwardedSpan) -> None:
+        self._tickets[_identity(span.stored)] = span.ticket
+
+    def add_uncertain(self, ticket: str) -> None:
+        """Add a copy that the server may or may not have. It can only be recalled."""
+        self._tickets[ticket] = ticket
+
+    def can_reuse(self, stored: StoredSpan) -> bool:
+        return _identity(stored) in self._tickets
+
+    def pop_reusable(self, stored: StoredSpan) -> str:
+        """Return the ticket of a span's copy, which will no longer be recalled."""
+        return self._tickets.pop(_identity(stored))
+
+    def tickets(self) -> list[str]:
+        return list(self._tickets.values())
+
+
+def _machine_tiers(records: list[NodeRecord]) -> dict[str, UptimeTier]:
+    """Map each machine to the tier of its best node."""
+    best_last = sorted(records, key=_uptime_tier, reverse=True)
+    return {machine_of(record.node_id): _uptime_tier(record) for record in best_last}
+
+
+def _uptime_tier(record: NodeRecord) -> UptimeTier:
     """Return a sort key that is lowest for the nodes that are most likely to stay up.
 
     Raft voters are preferred, because the mesh already depends on them.
@@ -731,12 +820,7 @@ def _uptime_tier(record: NodeRecord) -> tuple[bool, bool, bool]:
     return refuses_to_vote, may_leave, has_no_raft_replica
 
 
-def _unmatchable_key(ticket: str) -> CopyKey:
-    """Return the key for a copy that must not be reused. It equals no ``_identity``, because no span is empty."""
-    return ticket, 0
-
-
-def _identity(stored: StoredSpan) -> CopyKey:
+def _identity(stored: StoredSpan) -> tuple[str, int]:
     """Identify a span by its first id and its length, which stay the same when it is renumbered."""
     return stored.message_id, len(stored.senders)
 

@@ -13,7 +13,6 @@ is this node's store of undelivered durable messages.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -66,7 +65,7 @@ class ForwardingServer:
         # weakly, so without these references the reports would stop.
         self._watched: dict[Outbox, dict[SpanProgress, None]] = {}
         # Each sender that is moving to another server has an event here, which ends its pause.
-        self._pauses: dict[str, asyncio.Event] = {}
+        self._resume_events: dict[str, asyncio.Event] = {}
 
     async def store(self, link: Outbox, batch: ForwardedBatch, outbox: DurableOutbox | None) -> None:
         """Store a batch, and answer it. ``outbox`` is None if the journal cannot be opened."""
@@ -93,102 +92,6 @@ class ForwardingServer:
         if batch.recalled:
             await self._answer_request(link, batch, batch.recalled, outbox)
 
-    async def _answer_request(
-        self, link: Outbox, batch: ForwardedBatch, tickets: list[str], outbox: DurableOutbox | None
-    ) -> None:
-        """Carry out a ``ServerRequest``: send copies of the sender's spans, pause, or delete recalled spans.
-
-        The prefix of the first ticket says which request this is.
-        """
-        node_id = link.origin.node_id
-        request = ServerRequest.of(tickets[0])
-        if request is ServerRequest.SEND_COPIES:
-            # After an error, the sender gets no answer, and gives this server up.
-            with suppress(JournalError, PeerLost):
-                if outbox is not None:
-                    await self._send_copies(link, batch, outbox)
-                # A batch without spans ends the answer.
-                await transmit(self._runtime, link, structs.replace(batch, options=[], spans=[]))
-        elif outbox is None:
-            return
-        elif request is ServerRequest.PAUSE:
-            if node_id not in self._pauses:
-                self._pauses[node_id] = asyncio.Event()
-                self._runtime.tasks.spawn(self._pause(node_id, batch.journal_id, tickets[0], outbox))
-        else:
-            await self._answer_recall(node_id, batch.journal_id, tickets, outbox)
-
-    async def _answer_recall(self, node_id: str, journal_id: bytes, tickets: list[str], outbox: DurableOutbox) -> None:
-        """End the sender's pause, delete the recalled spans, and report for each ticket whether it was deleted."""
-        if node_id in self._pauses:
-            self._pauses[node_id].set()
-        removed = await _recall(outbox, node_id, set(tickets))
-        reports = []
-        for ticket in tickets:
-            outcome = RETURNED if ticket in removed else KEPT
-            # The answer concerns no message, so its position is a placeholder, and ``error`` has the ticket.
-            reports.append(DurableOutcome(to_agent=0, priority=0, number=1, outcome=outcome, error=ticket))
-        outbox.acks.send(node_id, DurableBatchAck(journal_id, handled=reports))
-
-    async def _pause(self, node_id: str, journal_id: bytes, ticket: str, outbox: DurableOutbox) -> None:
-        """Stop assigning messages while a sender moves to another server, so that none is delivered by both.
-
-        The answer is ``PAUSED``, or ``KEPT`` to refuse. The pause ends with the sender's next recall, or after a
-        timeout.
-        """
-
-        def answer(outcome: str) -> None:
-            # The answer must not overtake the reports about messages that were delivered.
-            outbox.acks.senders.setdefault(journal_id, node_id)
-            placeholder = ReceivedSpan(SequenceKey(journal_id, to_agent=0, priority=0), first=1, last=1)
-            outbox.acks.add_outcome(placeholder, outcome, error=ticket, producer_id=0, may_wait=False)
-
-        try:
-            if not any(link.origin.node_id == node_id and spans for link, spans in self._watched.items()):
-                answer(KEPT)  # A node without messages here must not hold up those of others.
-                return
-            async with outbox.assigner.paused() as in_transit:
-                if any(span.origin == node_id for span in in_transit):
-                    answer(KEPT)
-                    return
-                answer(PAUSED)
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._pauses[node_id].wait(), self._runtime.with_min_wait(ANSWER_S))
-        finally:
-            del self._pauses[node_id]
-
-    async def _send_copies(self, link: Outbox, request: ForwardedBatch, outbox: DurableOutbox) -> None:
-        """Send a node its waiting spans, so that it can recall those that it no longer knows."""
-        node_id = link.origin.node_id
-
-        def is_wanted(span: StoredSpan) -> bool:
-            # ``HELD`` is no real agent. It addresses the spare copies of events that are kept for unknown queue groups.
-            return span.origin == node_id and span.to_agent != HELD and bool(ticket_of(span))
-
-        async def send_one_batch(spans: deque[StoredSpan]) -> None:
-            batch = structs.replace(request, options=[], spans=[])
-            room = BATCH_BYTES
-            while spans and (cost_of(spans[0]) <= room or not batch.spans):
-                stored = spans.popleft()
-                room -= cost_of(stored)
-                add_span(batch, stored, node_id, stored.trace, self._runtime)
-            was_sent = await transmit(self._runtime, link, batch)
-            if not was_sent:
-                raise PeerLost(f"node {node_id} does not read the copies of its durable messages")
-
-        # Check first whether the node has any spans here. ``locked_rows`` delays all assignments, and most nodes that
-        # ask have only just started.
-        has_backlog = any(node_id in backlog.origins for backlog in outbox.backlogs.all.values())
-        if has_backlog or any(map(is_wanted, outbox.all_stored())):
-            async with outbox.assigner.locked_rows(is_wanted, deletes=False) as rows:
-                async for spans in with_payloads(outbox.table, rows):
-                    queue = deque(spans)
-                    while queue:
-                        # Receivers before version 0.8 get no forwarded messages while a sender may still recall them.
-                        # Restart that waiting period.
-                        outbox.postpone_earlier_versions()
-                        await send_one_batch(queue)
-
     def _is_acceptable(self, span: StoredSpan) -> bool:
         """Whether to store a span.
 
@@ -212,14 +115,19 @@ class ForwardingServer:
         watched = self._watched[link]
         outbox.acks.senders[batch.journal_id] = link.origin.node_id
 
-        def report(span: ReceivedSpan, progress: SpanProgress, first: int, last: int, outcome: str, error: str) -> None:
-            # This outbox has renumbered the messages. Report them under the numbers that their sender knows.
-            shift = span.first - progress.numbers.start
+        def report(
+            as_sent: ReceivedSpan, progress: SpanProgress, first: int, last: int, outcome: str, error: str
+        ) -> None:
+            """Pass on the outcome of the messages ``first`` to ``last``, which are numbers of this node's outbox."""
             if outcome == STORED:
-                if span.sequence.to_agent != HELD and len(watched) < MAX_WATCHED:
+                # ``store`` reports this outcome itself. Watch for later ones, except for the spare copies of events
+                # that are ``HELD`` for unknown queue groups.
+                if as_sent.sequence.to_agent != HELD and len(watched) < MAX_WATCHED:
                     watched[progress] = None
             elif link.closed is None:
-                part = span._replace(first=first + shift, last=last + shift)
+                # If the sender's messages 5 to 7 have become 100 to 102 here, the outcome of 101 is reported for 6.
+                shift = as_sent.first - progress.numbers.start
+                part = as_sent._replace(first=first + shift, last=last + shift)
                 outbox.acks.add_outcome(part, outcome, error, batch.producer_id, may_wait=True)
             if progress.has_ended:
                 watched.pop(progress, None)
@@ -232,8 +140,127 @@ class ForwardingServer:
         await asyncio.gather(*commits)
         self._locator.prepare_delivery()
 
+    # -- the sender's requests -----------------------------------------------------------------------------------------
 
-async def _recall(outbox: DurableOutbox, node_id: str, recalled: set[str]) -> set[str]:
+    async def _answer_request(
+        self, link: Outbox, batch: ForwardedBatch, tickets: list[str], outbox: DurableOutbox | None
+    ) -> None:
+        """Carry out a ``ServerRequest``: send copies of the sender's spans, pause, or delete recalled spans.
+
+        The prefix of the first ticket says which request this is.
+        """
+        node_id = link.origin.node_id
+        request = ServerRequest.of(tickets[0])
+        if request is ServerRequest.SEND_COPIES:
+            await self._answer_with_copies(link, batch, outbox)
+        elif outbox is None:
+            return
+        elif request is ServerRequest.PAUSE:
+            if node_id not in self._resume_events:
+                self._resume_events[node_id] = asyncio.Event()
+                self._runtime.tasks.spawn(self._pause(node_id, batch.journal_id, tickets[0], outbox))
+        else:
+            await self._answer_recall(node_id, batch.journal_id, tickets, outbox)
+
+    async def _answer_recall(self, node_id: str, journal_id: bytes, tickets: list[str], outbox: DurableOutbox) -> None:
+        """End the sender's pause, delete the recalled spans, and report for each ticket whether it was deleted."""
+        if node_id in self._resume_events:
+            self._resume_events[node_id].set()
+        removed = await _delete_recalled(outbox, node_id, set(tickets))
+        reports = []
+        for ticket in tickets:
+            outcome = RETURNED if ticket in removed else KEPT
+            # The answer concerns no message, so its position is a placeholder, and ``error`` has the ticket.
+            reports.append(DurableOutcome(to_agent=0, priority=0, number=1, outcome=outcome, error=ticket))
+        outbox.acks.send(node_id, DurableBatchAck(journal_id, handled=reports))
+
+    async def _pause(self, node_id: str, journal_id: bytes, ticket: str, outbox: DurableOutbox) -> None:
+        """Stop assigning messages while a sender moves to another server, so that none is delivered by both.
+
+        1. This server pauses, and answers ``PAUSED``. It refuses with ``KEPT`` if the sender has no messages here, or
+           if some are already on their way to a receiver.
+        2. The sender stores its spans on the other server.
+        3. The sender recalls them here, and ``_answer_recall`` ends the pause. Without a recall, a timeout ends it.
+        """
+
+        def answer(outcome: str) -> None:
+            # The answer must not overtake the reports about delivered messages. So it joins their queue, as the outcome
+            # of a placeholder message, with the ticket in ``error``.
+            outbox.acks.senders.setdefault(journal_id, node_id)
+            placeholder = ReceivedSpan(SequenceKey(journal_id, to_agent=0, priority=0), first=1, last=1)
+            outbox.acks.add_outcome(placeholder, outcome, error=ticket, producer_id=0, may_wait=False)
+
+        try:
+            if not self._watches_spans_of(node_id):
+                answer(KEPT)  # A node without messages here must not hold up those of others.
+                return
+            async with outbox.assigner.paused() as in_transit:
+                if any(span.origin == node_id for span in in_transit):
+                    answer(KEPT)
+                    return
+                answer(PAUSED)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._resume_events[node_id].wait(), self._runtime.with_min_wait(ANSWER_S))
+        finally:
+            del self._resume_events[node_id]
+
+    def _watches_spans_of(self, node_id: str) -> bool:
+        return any(link.origin.node_id == node_id and spans for link, spans in self._watched.items())
+
+    async def _answer_with_copies(self, link: Outbox, request: ForwardedBatch, outbox: DurableOutbox | None) -> None:
+        """Send the copies, and end the answer with a batch without spans."""
+        # After an error, the sender gets no complete answer, and gives this server up.
+        with suppress(JournalError, PeerLost):
+            if outbox is not None:
+                await self._send_copies(link, request, outbox)
+            await transmit(self._runtime, link, structs.replace(request, options=[], spans=[]))
+
+    async def _send_copies(self, link: Outbox, request: ForwardedBatch, outbox: DurableOutbox) -> None:
+        """Send a node its waiting spans, so that it can recall those that it no longer knows."""
+        node_id = link.origin.node_id
+
+        def is_wanted(span: StoredSpan) -> bool:
+            return span.origin == node_id and span.to_agent != HELD and bool(ticket_of(span))
+
+        # Check first whether the node has any spans here. ``locked_rows`` delays all assignments, and most nodes that
+        # ask have only just started.
+        has_backlog = any(node_id in backlog.origins for backlog in outbox.backlogs.all.values())
+        if not (has_backlog or any(map(is_wanted, outbox.all_stored()))):
+            return
+        async with outbox.assigner.locked_rows(is_wanted, deletes=False) as rows:
+            async for spans in with_payloads(outbox.table, rows):
+                for batch_spans in _split_into_batches(spans):
+                    # Receivers before version 0.8 get no forwarded messages while a sender may still recall them.
+                    # Restart that waiting period.
+                    outbox.postpone_earlier_versions()
+                    await self._send_batch(link, request, batch_spans)
+
+    async def _send_batch(self, link: Outbox, request: ForwardedBatch, spans: list[StoredSpan]) -> None:
+        """Send spans as a part of the answer to ``request``. Raises ``PeerLost``."""
+        node_id = link.origin.node_id
+        batch = structs.replace(request, options=[], spans=[])
+        for stored in spans:
+            add_span(batch, stored, node_id, stored.trace, self._runtime)
+        was_sent = await transmit(self._runtime, link, batch)
+        if not was_sent:
+            raise PeerLost(f"node {node_id} does not read the copies of its durable messages")
+
+
+def _split_into_batches(spans: list[StoredSpan]) -> list[list[StoredSpan]]:
+    """Split spans into runs of at most ``BATCH_BYTES``. A larger span gets a run of its own."""
+    batches: list[list[StoredSpan]] = []
+    room_bytes = 0
+    for span in spans:
+        cost_bytes = cost_of(span)
+        if not batches or cost_bytes > room_bytes:
+            batches.append([])
+            room_bytes = BATCH_BYTES
+        batches[-1].append(span)
+        room_bytes -= cost_bytes
+    return batches
+
+
+async def _delete_recalled(outbox: DurableOutbox, node_id: str, recalled: set[str]) -> set[str]:
     """Delete a sender's spans with these tickets, unless they are being delivered. Returns the deleted tickets."""
 
     def is_wanted(span: StoredSpan) -> bool:
