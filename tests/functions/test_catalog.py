@@ -8,7 +8,7 @@ import pytest
 import zmesh
 from tests.support.meshes import simulated
 from zmesh.functions.catalog import MAX_DESCRIPTION_BYTES, hash_of, unknown_function
-from zmesh.functions.jobs.store import REGISTRATION_S
+from zmesh.functions.jobs.queries.known_workers import REGISTRATION_S
 from zmesh.messaging.pending_requests import DEADLINE, timed_out
 
 pytestmark = pytest.mark.computes

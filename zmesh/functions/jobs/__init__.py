@@ -14,10 +14,10 @@ The caller's side:
 
 - ``handle``: the public classes ``Job`` and ``Jobs``, which nodes and clients share.
 - ``service``: ``JobService``, with which a node spawns, finds, lists and counts jobs.
-- ``store``: ``JobStore``, the transactions behind both, and the watch that waiting callers share.
+- ``store``: ``JobStore``, the transactions behind both.
 - ``options``: the priority, start time and time limit of one job.
 - ``backlog``: the limit on the total size of a function's unfinished jobs.
-- ``queries``: lists, counts and bulk changes, from a local copy of all statuses.
+- ``queries``: lists, counts and bulk changes, from a local copy of all statuses; the watch that waiting callers share.
 
 The worker's side:
 

@@ -53,8 +53,13 @@ PRUNE_BYTES_DIVISOR: Final = 16
 # Each transaction deletes up to ``BATCH`` jobs. Up to ``BATCH`` transactions run concurrently.
 # One job needs up to five operations.
 BATCH: Final = MAX_TXN_OPERATIONS // 5
-# This entry marks a partly deleted job: its status is gone, but its data may remain.
+# No key is smaller than this one, so no job counts as too old.
+_NO_AGE_CUTOFF: Final = ""
+# An empty ``job_id`` marks a partly deleted job: its status is gone, but its data may remain.
 _ONLY_DATA_LEFT: Final = EndedJob(job_id="", size=0, has_data=True)
+
+# An entry in the list of finished jobs, together with its decoded value.
+EndedEntry = tuple[KeyValue, EndedJob]
 
 
 class _ParentState(enum.Enum):
@@ -122,18 +127,19 @@ class JobRetention:
         limit_bytes = self._budget.function_limit_bytes
         expired = expired_jobs(entries, self._cutoff_key(RETENTION_MS), limit_bytes)
         deletable = await self._deletable(expired)
-
-        # Users expect the limits on number and age. If neither explains a deletion, tell them about the size limit.
-        kept_count = len(entries) - len(expired)
-        age_cutoff_key = self._cutoff_key(RETENTION_MS)
-        if kept_count < MAX_RETAINED_JOBS:
-            deletes_young_jobs = any(job.job_id and entry.key >= age_cutoff_key for entry, job in deletable)
-            if deletes_young_jobs:
-                setting = self._budget.function_limit_setting
-                cause = f"they exceeded their size limit of {show_size(limit_bytes)}: raise {setting}"
-                await retry_until_available(self._record_cause, cause)
-
+        if self._is_caused_by_size(deletable, kept_count=len(entries) - len(expired)):
+            # Users expect the limits on number and age, but must be told about the size limit.
+            setting = self._budget.function_limit_setting
+            cause = f"they exceeded their size limit of {show_size(limit_bytes)}: raise {setting}"
+            await retry_until_available(self._record_cause, cause)
         await self._delete_in_batches(deletable)
+
+    def _is_caused_by_size(self, deletable: Sequence[EndedEntry], kept_count: int) -> bool:
+        """Whether a job is about to be deleted that neither the limit on number nor that on age explains."""
+        age_cutoff_key = self._cutoff_key(RETENTION_MS)
+        if kept_count >= MAX_RETAINED_JOBS:
+            return False
+        return any(job.job_id and entry.key >= age_cutoff_key for entry, job in deletable)
 
     async def entries(self) -> list[KeyValue]:
         """Read the store's list of finished jobs, the oldest first."""
@@ -154,7 +160,7 @@ class JobRetention:
         text = f"{RETENTION_RULE}. On {show_time(self._runtime.wall_ms())}, the oldest were deleted because {cause}"
         await self._store.transact(Txn((), (Put(self._keys.pruned, text.encode()),)), STORE_TIMEOUT_S)
 
-    async def _delete_in_batches(self, expired: Sequence[tuple[KeyValue, EndedJob]]) -> None:
+    async def _delete_in_batches(self, expired: Sequence[EndedEntry]) -> None:
         await for_each(self._delete, slices(expired, BATCH), BATCH)
         await retry_until_available(collect_chunks, self._store, self._keys.root)
 
@@ -164,7 +170,7 @@ class JobRetention:
         cutoff_ms = self._runtime.wall_ms() - age_ms - self._clock_steps.skipped_ms(age_ms)
         return f"{self._keys.ended}{cutoff_ms:015d}"
 
-    async def _deletable(self, expired: list[tuple[KeyValue, EndedJob]]) -> list[tuple[KeyValue, EndedJob]]:
+    async def _deletable(self, expired: list[EndedEntry]) -> list[EndedEntry]:
         """Return the expired jobs that can be deleted: a job is kept while its parent may still run."""
         parent_keys = list(dict.fromkeys(job.parent_key for _, job in expired if job.parent_key))
         parents = await self._parent_states(parent_keys)
@@ -198,11 +204,14 @@ class JobRetention:
             return _ParentState.UNKNOWN
         return _ParentState.GONE if done.succeeded else _ParentState.MAY_RUN
 
-    async def _delete(self, batch: Sequence[tuple[KeyValue, EndedJob]]) -> None:
+    async def _delete(self, batch: Sequence[EndedEntry]) -> None:
         """Delete a batch of finished jobs.
 
-        Each job's status is deleted first, so that nobody can retry a partly deleted job. The job is removed from the
-        list of finished jobs last, so that an interrupted deletion can be resumed.
+        One transaction deletes all keys whose names are known, which is all that most jobs have. It includes the
+        status, so that nobody can retry a partly deleted job.
+
+        A job's other data must be listed first, and is deleted afterwards. Until then, the job stays in the list of
+        finished jobs as ``_ONLY_DATA_LEFT``, so that the next pruning resumes an interrupted deletion.
         """
         keys = self._keys
         writes: list[Operation] = []
@@ -223,7 +232,6 @@ class JobRetention:
                 writes.append(Delete(log_key(keys.data_by_uid(uid), 1)))
                 writes.append(Delete(entry.key))
             elif job.has_data:
-                # The data must be listed first, and is deleted below. Until then, the entry marks it as left over.
                 with_data.append((entry.key, keys.data_by_uid(uid)))
                 writes.append(Put(entry.key, msgspec.msgpack.encode(_ONLY_DATA_LEFT)))
             else:
@@ -242,27 +250,36 @@ class JobRetention:
 
 async def reclaim(retentions: Sequence[JobRetention], budget: StoreBudget) -> None:
     """Make room in a store that is nearly full, by deleting the oldest finished jobs among several functions."""
-    # List the jobs beyond each function's guaranteed share, the oldest first. An empty key disables the age limit.
-    ended = []
+    candidates = []
     for retention in retentions:
         entries = await retention.entries()
-        if budget.guaranteed_retention_bytes:
-            entries = [entry for entry, _ in expired_jobs(entries, "", budget.guaranteed_retention_bytes)]
-        ended += [(entry, retention) for entry in entries]
-    ended.sort(key=_by_end_time)
+        candidates += [(entry, retention) for entry in _beyond_share(entries, budget.guaranteed_retention_bytes)]
+    candidates.sort(key=_by_end_time)
 
-    usage = budget.usage
-    # Free enough to bring the store down to its target, but leave the finished jobs their minimum share.
-    above_target_bytes = usage.used_bytes - RECLAIM_TO_RATIO * usage.limit_bytes
-    deletable_bytes = sum(_job_of(entry).size for entry, _ in ended) - usage.limit_bytes // KEPT_DIVISOR
-    excess_bytes = min(deletable_bytes, above_target_bytes)
+    excess_bytes = _bytes_to_reclaim(budget, sum(_job_of(entry).size for entry, _ in candidates))
     chosen: dict[JobRetention, list[KeyValue]] = {}
-    for entry, retention in ended:
-        if excess_bytes > 0:
-            chosen.setdefault(retention, []).append(entry)
-            excess_bytes -= _job_of(entry).size
+    for entry, retention in candidates:
+        if excess_bytes <= 0:
+            break
+        chosen.setdefault(retention, []).append(entry)
+        excess_bytes -= _job_of(entry).size
     for retention, entries in chosen.items():
         await retention.delete_early(entries)
+
+
+def _beyond_share(entries: list[KeyValue], guaranteed_bytes: int) -> list[KeyValue]:
+    """Return the finished jobs of one function that do not fit into its guaranteed share of the store."""
+    if not guaranteed_bytes:
+        return entries
+    return [entry for entry, _ in expired_jobs(entries, _NO_AGE_CUTOFF, guaranteed_bytes)]
+
+
+def _bytes_to_reclaim(budget: StoreBudget, candidate_bytes: int) -> float:
+    """Return enough to bring the store down to its target, as far as that leaves finished jobs their minimum share."""
+    usage = budget.usage
+    above_target_bytes = usage.used_bytes - RECLAIM_TO_RATIO * usage.limit_bytes
+    above_minimum_bytes = candidate_bytes - usage.limit_bytes // KEPT_DIVISOR
+    return min(above_minimum_bytes, above_target_bytes)
 
 
 def _by_end_time(candidate: tuple[KeyValue, JobRetention]) -> str:
@@ -275,28 +292,40 @@ def _job_of(entry: KeyValue) -> EndedJob:
     return decode_or_none(entry.value, EndedJob) or _ONLY_DATA_LEFT
 
 
-def expired_jobs(entries: Sequence[KeyValue], age_cutoff_key: str, limit_bytes: int) -> list[tuple[KeyValue, EndedJob]]:
+def expired_jobs(entries: Sequence[KeyValue], age_cutoff_key: str, limit_bytes: int) -> list[EndedEntry]:
     """Return the finished jobs that exceed a retention limit or are partly deleted, the oldest first."""
-    done: list[tuple[KeyValue, EndedJob]] = []
-    others: list[tuple[KeyValue, EndedJob]] = []
+    succeeded: list[EndedEntry] = []
+    unsuccessful: list[EndedEntry] = []
     for entry in reversed(entries):
         job = _job_of(entry)
         # Earlier versions do not store ``is_done``. They keep data mainly for jobs that have not succeeded.
         is_done = not job.has_data if job.is_done is None else job.is_done
-        category = done if is_done else others
+        category = succeeded if is_done else unsuccessful
         category.append((entry, job))
 
-    expired = []
-    # In each category, keep the newest jobs that fit into its share of the limit. The very newest is kept whatever its
-    # size.
-    for jobs, other_category in (done, others), (others, done):
-        other_bytes = sum(job.size for _, job in other_category[:MAX_RETAINED_JOBS])
-        free_bytes = max(limit_bytes // 2, limit_bytes - other_bytes)
-        for newer_jobs, (entry, job) in enumerate(jobs):
-            free_bytes -= job.size
-            is_over_limit = newer_jobs >= MAX_RETAINED_JOBS or (newer_jobs > 0 and free_bytes < 0)
-            is_too_old = entry.key < age_cutoff_key
-            is_partly_deleted = not job.job_id
-            if is_over_limit or is_too_old or is_partly_deleted:
-                expired.append((entry, job))
+    expired = [
+        *_expired_in_category(succeeded, age_cutoff_key, _bytes_left_by(unsuccessful, limit_bytes)),
+        *_expired_in_category(unsuccessful, age_cutoff_key, _bytes_left_by(succeeded, limit_bytes)),
+    ]
     return sorted(expired, key=lambda pair: pair[0].key)
+
+
+def _bytes_left_by(other_category: Sequence[EndedEntry], limit_bytes: int) -> int:
+    """Return a category's share of the size limit: what the other category leaves unused, but at least half."""
+    other_bytes = sum(job.size for _, job in other_category[:MAX_RETAINED_JOBS])
+    return max(limit_bytes // 2, limit_bytes - other_bytes)
+
+
+def _expired_in_category(newest_first: Sequence[EndedEntry], age_cutoff_key: str, share_bytes: int) -> list[EndedEntry]:
+    expired = []
+    total_bytes = 0
+    for newer_jobs, (entry, job) in enumerate(newest_first):
+        total_bytes += job.size
+        exceeds_count = newer_jobs >= MAX_RETAINED_JOBS
+        # The newest job is kept whatever its size.
+        exceeds_size = total_bytes > share_bytes and newer_jobs > 0
+        is_too_old = entry.key < age_cutoff_key
+        is_partly_deleted = not job.job_id
+        if exceeds_count or exceeds_size or is_too_old or is_partly_deleted:
+            expired.append((entry, job))
+    return expired

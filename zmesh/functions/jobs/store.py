@@ -9,8 +9,7 @@ A job's record is stored twice. Callers read its *status key* (``keys.status``).
 key* (``keys.open``) has a copy, and these copies form the queue. ``records.py`` describes all keys.
 
 The store numbers its transactions with *revisions*, and each key remembers the revision that last wrote it. A job's
-*obstacle* is the message in its status that says why it cannot continue. The *backlog* is the total size of a
-function's unfinished jobs, which is limited. A *grant* is this node's allowance to add jobs to the backlog.
+*obstacle* is the message in its status that says why it cannot continue.
 
 A worker *declines* a job that it cannot run. If the reason is that the code no longer matches the job's history, the
 job is also *blocked*. A job's *storage format* is a version number, which keeps workers that are too old away from it.
@@ -20,11 +19,9 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
-from contextlib import aclosing, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import aclosing, nullcontext, suppress
 from functools import partial
-from math import inf
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -33,14 +30,12 @@ from msgspec.structs import replace
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import DefaultTimeout
 from zmesh.base.model import message_sources
-from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import (
     BacklogFull,
     MinorityPartition,
     NetworkError,
-    NotJoined,
     UnknownJob,
     UsageError,
     WrongJobState,
@@ -58,6 +53,8 @@ from zmesh.functions.jobs.diagnostics.attempts import (
 )
 from zmesh.functions.jobs.diagnostics.timeline import JOB_RECENT, TIMELINE_STEPS, latest_steps
 from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions
+from zmesh.functions.jobs.queries.known_workers import KnownWorkers
+from zmesh.functions.jobs.queries.status_watch import StatusWatch
 from zmesh.functions.jobs.records import (
     ENDED_JOB_BYTES,
     FORMAT_5,
@@ -74,14 +71,13 @@ from zmesh.functions.jobs.records import (
     page_at,
     read_record,
     size_class_of,
-    stall_reason_of,
     unchanged,
     without_error,
     without_worker_fields,
     write_record,
 )
 from zmesh.functions.jobs.retention import RETENTION_MS, RETENTION_RULE, JobRetention
-from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.status import (
     ID_SUFFIX_CHARS,
     JobAttempt,
@@ -91,7 +87,6 @@ from zmesh.functions.jobs.status import (
     JobStep,
     id_suffix,
 )
-from zmesh.messaging.pending_requests import without_deadline
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.state.budget import UsageWarning
 from zmesh.state.large_values import ChunkWriter
@@ -110,11 +105,6 @@ from zmesh.state.protocol.kv_store import (
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, JOB_STEP, from_caller
 from zmesh.state.strong.store import StrongStore
 
-# While a caller waits for a job, the node checks at this interval whether there is a worker.
-WORKER_CHECK_INTERVAL_S: Final = 2.0
-# A new worker has this long to register in the Raft store before it counts as missing. Registering can be slow, because
-# the worker may have to create the store first.
-REGISTRATION_S: Final = 10.0
 # This is the timeout for reading a failed job's traceback. On a timeout, the job's error is raised with no traceback.
 TRACEBACK_TIMEOUT_S: Final = 2.0
 # A worker writes to the store that it is shutting down. This is the timeout for that write.
@@ -171,24 +161,11 @@ class GuardFailed(Exception):
     """A job was not queued, because its parent job or its cron schedule was changed concurrently."""
 
 
-@dataclass(slots=True, eq=False)
-class _StatusWaiter:
-    """The state of one caller that is waiting for a job's status to change."""
-
-    wakeup: asyncio.Event
-    # If this is True, ``status`` may be stale, and the caller must read the job from the store.
-    must_read: bool = True
-    # This is the job's status from the store's latest change notification.
-    status: KeyValue | None = None
-
-
 class JobStore(ABC):
     """Reads and writes the jobs of one function in the Raft store.
 
     Any number of nodes can use the same job at once, because jobs are never cached and each change is a conditional
     transaction.
-
-    The store limits the number of watches per node. So all callers that wait for this function's jobs share one watch.
 
     The subclass ``IndexedJobStore`` adds a ``JobIndex``, with which it implements ``_check_quota``.
 
@@ -220,25 +197,10 @@ class JobStore(ABC):
         self._processes = processes
         self._tasks = runtime.tasks
         self.catalog = catalog
-        # These attributes cache what the store last reported about the workers:
-        # - ``_workers`` has the names of the live workers.
-        # - ``_lacks_workers`` is True if no worker is running or starting.
-        # - ``stall_reason`` is set only if all workers are stalled.
-        # - ``worker_format`` is the newest storage format that any worker supports.
-        self._workers: frozenset[str] = frozenset()
-        self._lacks_workers = False
-        self.stall_reason = ""
-        self.worker_format = JOB_FORMAT
-        # This maps each job's status key to the callers that wait for the job.
-        self._waiters: dict[str, dict[_StatusWaiter, None]] = {}
-        self._watch_task: asyncio.Task[None] | None = None
-        self._is_watching = False
-        # The watch has reached this revision, and will deliver every later change. Before its first change arrives, its
-        # position is unknown. The value is then infinite, so that callers read the store instead.
-        self._watch_revision = inf
+        self.workers = KnownWorkers(function, strong, processes, catalog, self.timeout_s)
+        self._watch = StatusWatch(function, strong, runtime, self.workers)
         # These are the id and the store revision of the last job that this node queued.
         self._last_spawn = "", 0
-        self._watch_error: NetworkError | None = None
 
     def record_revision(self, revision: int) -> None:
         """Record that a job's status changed at ``revision``. Later ``JobIndex`` queries will include that change."""
@@ -342,9 +304,12 @@ class JobStore(ABC):
     ) -> bool:
         """Queue a new or retried job. Returns False if its status key no longer has ``status_revision``.
 
-        The transaction needs a grant (see ``JobBacklog``). If the grant is missing or used up, the transaction reads
-        the backlog's counters instead of writing the job. The node then computes a new grant, and tries again. So most
-        spawns take one round trip, and some take two.
+        The *backlog*, the total size of the unfinished jobs, is limited. So the transaction needs a *grant*, which is
+        this node's allowance to add to it (see ``JobBacklog``). For example:
+
+        1. A node's first spawn has no grant. Its transaction fails, and reads the backlog's counters instead.
+        2. The node computes a grant from those counters, and the second transaction stores the job.
+        3. Later spawns need only one transaction, until one finds the grant used up, and continues with step 2.
 
         ``guards`` are extra conditions for the transaction, each created with ``unchanged()``. Raises ``GuardFailed``
         if a guard fails, and ``BacklogFull`` if there is no room for the job.
@@ -353,20 +318,21 @@ class JobStore(ABC):
         status_key = keys.status + job_id
         # Count the job as one that has entered the backlog.
         writes = [*keys.count_writes("in", record), *other_writes]
+        all_guards = tuple(guards)
         # Queue a child job only while the parent job is still running on the same worker. Otherwise, a cancelled parent
         # could leave an orphaned child.
         if parent is not None:
             record = parent.adopted(record)
-            guards = (*guards, parent.fence)
+            all_guards += (parent.fence,)
             writes.append(parent.link(self.function, job_id))
         writes += keys.open_writes(job_id, record)
 
-        conditions = [unchanged(status_key, status_revision), *guards]
+        conditions = [unchanged(status_key, status_revision), *all_guards]
         # If a condition fails, these reads show which one. Their results have the following positions in the reply.
         status_at = 0
         counters_at = 1
         first_guard_at = 2
-        reads: list[Operation] = [Get(status_key), Range(keys.counts), *(Get(guard.key) for guard in guards)]
+        reads: list[Operation] = [Get(status_key), Range(keys.counts), *(Get(guard.key) for guard in all_guards)]
         # The writer uploads large arguments in chunks, and stores a reference in their place. ``from_caller`` prefixes
         # the reference with the caller's node id, as it does for small arguments.
         writer = ChunkWriter(self.strong, lambda _, reference: from_caller(record.caller, reference))
@@ -406,7 +372,7 @@ class JobStore(ABC):
                 # Find out from ``reads`` which condition has failed. If it was only ``has_room``, try again.
                 if _revision_at(done, status_at) != status_revision:
                     return False
-                for index, guard in enumerate(guards, start=first_guard_at):
+                for index, guard in enumerate(all_guards, start=first_guard_at):
                     if guard != unchanged(guard.key, _revision_at(done, index)):
                         raise GuardFailed
                 counters = page_at(done, counters_at).items
@@ -444,7 +410,7 @@ class JobStore(ABC):
         """Return a job's record, and the store entry that it was decoded from. Raises ``UnknownJob``."""
         reads = Get(self.keys.status + job_id), Range(self.keys.worker)
         done = await self.strong.read(reads, timeout_s or self.timeout_s)
-        self._update_workers(page_at(done, 1).items)
+        self.workers.update(page_at(done, 1).items)
         return await self._decode_or_explain(job_id, item_at(done, 0))
 
     async def snapshot(self, job_id: str, timeout_s: float) -> JobSnapshot:
@@ -468,51 +434,12 @@ class JobStore(ABC):
         self.record_revision(status.mod_revision)
         return record, status
 
-    # -- workers, and the status that users see ------------------------------------------------------------------------
+    # -- the status that users see -------------------------------------------------------------------------------------
 
     @property
     def has_workers(self) -> bool:
         """Whether the last read has found a live worker."""
-        return bool(self._workers)
-
-    async def count_workers(self) -> int:
-        done = await self.strong.read((Range(self.keys.worker),), self.timeout_s)
-        self._update_workers(page_at(done, 0).items)
-        return len(self._workers)
-
-    def _update_workers(self, entries: Sequence[KeyValue]) -> None:
-        """Update the cached list of workers. ``entries`` are the workers' registrations in the store.
-
-        A dead worker stays registered until another worker removes it or its lease expires, so this method filters out
-        dead workers.
-        """
-        live: dict[str, bytes] = {}
-        for entry in entries:
-            name = entry.key.removeprefix(self.keys.worker)
-            process, _, _ = name.rpartition(" ")
-            if not self._processes.has_ended(process):
-                live[name] = entry.value
-        self._workers = frozenset(live)
-
-        before = self._lacks_workers, self.stall_reason, self.worker_format
-        # The minimum is the empty string unless every worker is stalled.
-        self.stall_reason = min(map(stall_reason_of, live.values()), default="")
-        # A registration begins with the worker's storage format. That of an older worker is empty.
-        self.worker_format = max((value[0] if value else 0 for value in live.values()), default=JOB_FORMAT)
-        self._lacks_workers = not (self._workers or self.catalog.has_new_worker(self.function, REGISTRATION_S))
-        if before != (self._lacks_workers, self.stall_reason, self.worker_format) and self._is_watching:
-            self._wake_waiters()
-
-    @property
-    def no_worker_reason(self) -> str:
-        """A message that explains that the function has no worker, or "" if a worker is running or starting."""
-        if not self._lacks_workers:
-            return ""
-        return (
-            f"no worker is accepting jobs of {self.function!r}: start one with 'zmesh-node --agent MODULE'. If one is "
-            "running, check that it is not drained or disconnected, that the function has durable=True, and that the "
-            "policy allows the worker to serve it"
-        )
+        return bool(self.workers.names)
 
     def obstacle_of(self, record: JobRecord) -> str:
         """Return why a job cannot continue, such as a missing worker, or "" if it can. This does not read the store."""
@@ -520,21 +447,21 @@ class JobStore(ABC):
             return ""
         if record.is_blocked:
             return record.obstacle
-        if record.format > self.worker_format:
+        if record.format > self.workers.newest_format:
             return NEEDS_LATER_WORKER
-        if self._lacks_workers:
-            return self.no_worker_reason
+        if self.workers.are_missing:
+            return self.workers.missing_reason
 
         # A worker's name is the name of its process, followed by a number.
         worker_process, _, _ = record.worker.rpartition(" ")
         if record.worker and self._processes.has_ended(worker_process):
             waiting = f"the job has lost its worker on {record.node}, and is waiting for another with a free slot"
-            return self.stall_reason or record.obstacle or waiting
+            return self.workers.stall_reason or record.obstacle or waiting
 
         # Stalled workers matter only to a job that could start now.
         is_due = record.state is JobState.QUEUED and record.wakes_ms <= self.runtime.wall_ms()
         if is_due and not record.obstacle:
-            return self.stall_reason
+            return self.workers.stall_reason
         return record.obstacle
 
     def status_of(self, record: JobRecord, status: KeyValue) -> JobStatus:
@@ -551,7 +478,7 @@ class JobStore(ABC):
         """Return the state to show to users. If all workers are gone, a running job is shown as queued."""
         if record.is_blocked and record.state is JobState.QUEUED:
             return JobState.BLOCKED
-        return JobState.QUEUED if self._lacks_workers and record.state is JobState.RUNNING else record.state
+        return JobState.QUEUED if self.workers.are_missing and record.state is JobState.RUNNING else record.state
 
     async def schedule(self) -> JobSchedule | None:
         """Return the status of the function's cron schedule, or None if it has no schedule."""
@@ -559,7 +486,7 @@ class JobStore(ABC):
         if state is None:
             return None
         last = None
-        # ``read`` also refreshes ``no_worker_reason``, which is used below.
+        # ``read`` also refreshes ``workers``, which is used below.
         with suppress(UnknownJob):
             last = self.status_of(*await self.read(state.last_job_id))
         now_ms = self.runtime.wall_ms()
@@ -570,7 +497,7 @@ class JobStore(ABC):
             next_ms = state.next_ms(cron, now_ms)
             # ``spans`` are the sorted time ranges that the scheduler has already handled.
             _, handled_until_ms = state.spans[-1]
-            if self.no_worker_reason and cron.next_after(handled_until_ms) < now_ms - RETENTION_MS:
+            if self.workers.missing_reason and cron.next_after(handled_until_ms) < now_ms - RETENTION_MS:
                 # The function has had no scheduled run for a week and has no worker, so it was probably removed.
                 return None
 
@@ -586,7 +513,7 @@ class JobStore(ABC):
             last_job_id=state.last_job_id,
             last_state=None if last is None else last.state,
             skipped=state.skipped,
-            obstacle=self.no_worker_reason or overlap,
+            obstacle=self.workers.missing_reason or overlap,
         )
 
     async def value(self, key: str) -> bytes | None:
@@ -625,7 +552,7 @@ class JobStore(ABC):
         record, _ = await self.read(job_id)
         if not record.starts:
             return []
-        latest = await self._latest_attempt(record, has_worker=record.worker in self._workers)
+        latest = await self._latest_attempt(record, has_worker=record.worker in self.workers.names)
         entries, _ = await self.strong.items(self.keys.data(record) + JOB_ATTEMPT, self.timeout_s)
         return list_attempts(entries, latest)
 
@@ -666,7 +593,7 @@ class JobStore(ABC):
     async def _replace_obstacle(self, job_id: str, before: str, after: str) -> None:
         """Write only the status, so that the job keeps its place in the queue. Its next claim resets the status."""
         record, status = await self.read(job_id)
-        if record.obstacle == before and not (record.has_ended or record.worker in self._workers):
+        if record.obstacle == before and not (record.has_ended or record.worker in self.workers.names):
             value = write_record(replace(record, state=record.unclaimed_state, obstacle=after, declined_by=()))
             txn = Txn((unchanged(status.key, status.mod_revision),), (Put(status.key, value),))
             await self.strong.transact(txn, STORE_TIMEOUT_S)
@@ -713,19 +640,21 @@ class JobStore(ABC):
 
         If you have already read the job, pass that snapshot as ``seen``. This can save a read.
         """
-        with self._waiting_for(self.keys.status + job_id) as waiter:
+        with self._watch.waiting_for(self.keys.status + job_id) as waiter:
+            # ``latest`` comes from a read or from the watch. The watch can lag behind a read, so a status from the
+            # watch counts only if it is newer than ``revision``, which is that of ``latest``.
             revision = 0
             latest = None
             # The first read can be skipped if the watch will deliver every change after the caller's snapshot.
-            can_rely_on_watch = self._is_watching and bool(self._workers)
-            if can_rely_on_watch and seen is not None and self._watch_revision <= seen.revision:
+            can_rely_on_watch = self._watch.is_active and bool(self.workers.names)
+            if can_rely_on_watch and seen is not None and self._watch.revision <= seen.revision:
                 waiter.must_read = False
                 revision = seen.status.mod_revision
                 latest = seen.record, seen.status
             while True:
                 await waiter.wakeup.wait()
                 waiter.wakeup.clear()
-                self._check_watch()
+                self._watch.raise_if_failed()
                 if waiter.must_read:
                     waiter.must_read = False
                     record, status = await retry_until_available(self.read, job_id, STORE_TIMEOUT_S)
@@ -745,104 +674,15 @@ class JobStore(ABC):
         the Raft leader busy while a worker is trying to claim the job.
         """
         last_id, revision = self._last_spawn
-        sees_all_changes = self._is_watching and self._watch_revision <= revision
+        sees_all_changes = self._watch.is_active and self._watch.revision <= revision
         if job_id != last_id or not sees_all_changes:
             return
-        with self._waiting_for(self.keys.status + job_id) as waiter, suppress(TimeoutError):
+        with self._watch.waiting_for(self.keys.status + job_id) as waiter, suppress(TimeoutError):
             async with asyncio.timeout(SHORT_JOB_S):
                 while waiter.status is None or not _has_ended(waiter.status):
                     waiter.wakeup.clear()
                     await waiter.wakeup.wait()
-                    self._check_watch()
-
-    def _check_watch(self) -> None:
-        if self._watch_error is not None:
-            raise type(self._watch_error)(*self._watch_error.args)
-
-    @contextmanager
-    def _waiting_for(self, status_key: str) -> Iterator[_StatusWaiter]:
-        waiter = _StatusWaiter(asyncio.Event())
-        self._waiters.setdefault(status_key, {})[waiter] = None
-        if self._watch_task is None:
-            self._watch_error = None
-            with without_deadline():
-                self._watch_task = self._tasks.supervise("job watcher", self._watch_loop)
-        if self._is_watching:
-            waiter.wakeup.set()
-        try:
-            yield waiter
-        finally:
-            del self._waiters[status_key][waiter]
-            if not self._waiters[status_key]:
-                del self._waiters[status_key]
-
-    async def _watch_loop(self) -> None:
-        """Watch the statuses of the function's jobs, until a periodic check finds that no caller is waiting."""
-        watch = asyncio.ensure_future(
-            watch_forever(self.strong, self.keys.status, self._on_watch_start, self._on_status_changes)
-        )
-        try:
-            while True:
-                finished, _ = await asyncio.wait([watch], timeout=WORKER_CHECK_INTERVAL_S)
-                if finished:
-                    watch.result()
-                if not self._waiters:
-                    self._watch_task = None
-                    self._is_watching = False
-                    return
-                await self._check_workers()
-        except NetworkError as error:
-            self._fail_waiters(error)
-        except asyncio.CancelledError:
-            self._fail_waiters(
-                NotJoined(
-                    "this node has left the mesh, so it stopped waiting for the job; the job continues on its worker"
-                )
-            )
-            raise
-        finally:
-            self.runtime.incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
-            await cancel_and_wait([watch])
-
-    async def _check_workers(self) -> None:
-        """Refresh the list of workers. Report an incident while callers are waiting and there is no worker."""
-        with suppress(NetworkError):  # The store reports its own outage.
-            await self.count_workers()
-        incidents = self.runtime.incidents
-        if self.no_worker_reason and self._waiters:
-            incidents.begin(IncidentKind.JOBS_WAITING, source=self.function, reason=self.no_worker_reason)
-        else:
-            incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
-
-    async def _on_watch_start(self) -> None:
-        """Make every waiter read its job again, because the watch has just started or has missed changes."""
-        self._is_watching = True
-        self._watch_revision = inf
-        self._wake_waiters(must_read=True)
-
-    def _wake_waiters(self, *, must_read: bool = False) -> None:
-        for waiters in self._waiters.values():
-            for waiter in waiters:
-                if must_read:
-                    waiter.must_read = True
-                waiter.wakeup.set()
-
-    def _on_status_changes(self, changes: Sequence[KeyValue]) -> None:
-        for status in changes:
-            self._watch_revision = status.mod_revision
-            for waiter in self._waiters.get(status.key, ()):
-                waiter.status = status
-                # A job has changed although the cached list of workers is empty, so a worker may have started. Make the
-                # waiter read from the store, which refreshes the list.
-                if not self._workers:
-                    waiter.must_read = True
-                waiter.wakeup.set()
-
-    def _fail_waiters(self, error: NetworkError) -> None:
-        self._watch_error = error
-        self._watch_task = None
-        self._is_watching = False
-        self._wake_waiters()
+                    self._watch.raise_if_failed()
 
     # -- changing ------------------------------------------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ import pytest
 import zmesh
 from tests.functions.jobs.test_resuming import Counting, counting_on
 from tests.support.directed import directed, nodes_of, serve, spawn
-from zmesh.functions.jobs.workers.worker import LEASE_S
+from zmesh.functions.jobs.workers.registrations import LEASE_S
 
 pytestmark = pytest.mark.computes
 directed_for_minutes = partial(directed, longest_s=400.0)

@@ -172,7 +172,7 @@ class JobIndex:
         workers = await self._refresh()
         counts = {state.value: self._table.count(tag) for state, tag in TAG_BY_STATE.items()}
         # If the function has no worker, jobs that are stored as running count as queued.
-        if self._store.no_worker_reason:
+        if self._store.workers.missing_reason:
             counts["queued"] += counts["running"]
             counts["running"] = 0
         due_count = bisect_right(self._table.due_times_ms, self._store.runtime.wall_ms())
@@ -208,12 +208,12 @@ class JobIndex:
         store = self._store
         due = counts["queued"] - counts["delayed"]
         waiting = due + counts["asking"]  # An *asking* job waits for a user's input.
-        if store.no_worker_reason and waiting:
-            return store.no_worker_reason, waiting + counts["blocked"]
-        if store.stall_reason and due:
-            return store.stall_reason, due + counts["blocked"]
+        if store.workers.missing_reason and waiting:
+            return store.workers.missing_reason, waiting + counts["blocked"]
+        if store.workers.stall_reason and due:
+            return store.workers.stall_reason, due + counts["blocked"]
 
-        later_formats = range(store.worker_format + 1, JOB_FORMAT + 1)
+        later_formats = range(store.workers.newest_format + 1, JOB_FORMAT + 1)
         too_new = sum(self._table.count(_OF_FORMAT % number) for number in later_formats)
         if too_new:
             return NEEDS_LATER_WORKER, too_new
@@ -298,7 +298,7 @@ class JobIndex:
         if state is JobState.BLOCKED:
             return [_BLOCKED]
         if state is JobState.QUEUED:
-            return [_TIMED, _QUEUED, _RUNNING] if self._store.no_worker_reason else [_TIMED, _QUEUED]
+            return [_TIMED, _QUEUED, _RUNNING] if self._store.workers.missing_reason else [_TIMED, _QUEUED]
         return [TAG_BY_STATE[state]]
 
     # -- keeping the copy current --------------------------------------------------------------------------------------
@@ -312,7 +312,7 @@ class JobIndex:
         self._was_queried = True
         needed_revision = self._store.latest_revision
         while True:
-            workers = await self._store.count_workers()
+            workers = await self._store.workers.count()
             if self._sync_task is None or self._sync_task.done():
                 with without_deadline():
                     self._sync_task = self._store.runtime.tasks.spawn(self._sync_while_used(), "job index")

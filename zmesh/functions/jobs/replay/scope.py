@@ -4,7 +4,7 @@ A job resumes after a crash by *replay*: its function runs again from the top, a
 *history* returns its recorded outcome. Each ``await context.step(...)`` takes this path:
 
 1. ``start`` gives the operation a name that is the same in every attempt.
-2. ``_find_recorded_outcome`` looks that name up in the history.
+2. ``_match_with_history`` looks that name up in the history.
 3. ``_replay`` decodes the recorded outcome, and waits until the ``Driver`` delivers it in the recorded order.
 4. If there is no such outcome, ``_perform`` runs the operation, and waits until the ``Driver`` has stored the outcome.
 5. If the job's code stops waiting at any point, as after a timeout, ``_abandon`` records that.
@@ -153,87 +153,6 @@ class Scope:
         else:
             self._slot.remove_runnable()
 
-    # -- ids and keys that are the same in every attempt ---------------------------------------------------------------
-
-    def next_child_id(self, id_seed: bytes) -> str:
-        """Return a new id for a child job, which a replay can reproduce.
-
-        The id is a hash of this scope's key, ``id_seed``, and the number of earlier calls with the same ``id_seed``.
-        The id is not recorded, so a replay must make those calls in the same order.
-        """
-        self._set_up()
-        self._lifecycle.call_on_loop(self._recorder.store_step_name_soon)
-        with self._lock:
-            return self._calls.names.take(id_seed).text
-
-    def order_free_child_id(self, id_seed: bytes, operation: Work) -> str | None:
-        """Return a reproducible id for a child that several tasks spawn alike, or None if only one task does.
-
-        Those tasks may spawn in another order on replay. Unlike ``next_child_id``, this does not depend on that order.
-        """
-        if not self._calls.is_shared(operation.identity):
-            return None
-        return name_of(self._calls.names.digest_of(id_seed), operation.identity.name.occurrence).text
-
-    def take_key(self, name: str) -> str:
-        """Return the next idempotency key for ``name``. This method is thread-safe.
-
-        If several tasks are running, the key is recorded, so that a replay gives each task the same key again.
-        """
-        self._set_up()
-        # Taking a key is itself an operation, whose name in the history serves as the key.
-        request = JobOperation()
-        request.kind = OperationKind.KEY
-        request.title = request.label = repr(name)
-        request.call = Call(b"key " + name.encode(errors="replace"))
-        # With a single task, the order of calls is deterministic, so the key needs no history entry.
-        # Histories of older versions lack origins (``has_origins``), and always rely on that order.
-        request.is_alone = len(self._tasks.running) == 1 or not self._calls.has_origins
-        with self._lock:
-            request.identity = self._calls.identify_key(request.call, self._current_task(), is_alone=request.is_alone)
-        self._lifecycle.call_on_loop(self._driver.replay_key, request)
-        return request.identity.name.text
-
-    def _current_task(self) -> ScopeTask:
-        task = JOB_TASK.get()
-        return task if task is not None and task.tree is self._tasks else self._main
-
-    # -- the scope's history -------------------------------------------------------------------------------------------
-
-    def note_open(self, operation: Work, data: bytes) -> None:
-        """Queue a write of an unfinished operation's progress (``data``), so that the next attempt can resume it.
-
-        The operation's changes to its arguments are recorded too.
-        """
-        if operation.changes is not None:
-            operation.changes.record()
-        self._recorder.note_open(operation, data)
-
-    def record_retry_point(self, error: BaseException) -> bool:
-        """Record that the job or step has raised ``error``, and return whether a retry is safe.
-
-        A retry is unsafe if it would repeat a successful step whose result could not be stored.
-        """
-        if not self._is_set_up:
-            return True
-        return self._recorder.record_retry_point(error)
-
-    def unreplayed(self) -> list[Entry]:
-        """Return the history entries that the scope's code has not reached yet."""
-        return self._driver.unreplayed() if self._is_set_up else self._journal.legacy.unreplayed()
-
-    def is_replaying(self) -> bool:
-        """Whether the history has an operation that the replay has not reached yet. Any thread may call this."""
-        if not self._is_set_up:
-            return False
-        history = self._recorder.history
-        return bool(history.required) or any(event.action is Action.DELIVER for event in history.events.copy())
-
-    def notice_cancel(self) -> None:
-        """Wake the driver, which passes the job's cancellation to the code once the replay has ended."""
-        self._set_up()
-        self._driver.wake()
-
     # -- the life of an operation --------------------------------------------------------------------------------------
 
     def start(self, operation: Work) -> Coroutine[Any, Any, Any]:
@@ -258,18 +177,17 @@ class Scope:
         try:
             if operation.arguments and operation.step is not None:
                 operation.step.copy_changed_arguments()
-            recorded = await self._find_recorded_outcome(operation)
+            recorded = await self._match_with_history(operation)
             # Watch for changes to the arguments, including those of timed-out steps whose threads may still be running.
             if operation.arguments or self.objects.abandoned:
                 operation.changes = self._watch_arguments(operation)
             operation.began = self._recorder.position()
 
-            # Even an operation without a recorded outcome goes through ``_replay`` if it was interrupted, or if it must
-            # wait for the end of the replay. ``value`` becomes either the result or the exception.
-            may_run_at_once = (
-                recorded is None and operation.opened is None and not self._driver.must_postpone(operation)
-            )
-            value: Any = None if may_run_at_once else await self._replay(operation, recorded)
+            is_in_history = recorded is not None or operation.opened is not None
+            needs_replay = is_in_history or self._driver.must_postpone(operation)
+            # ``value`` becomes the operation's result or its exception.
+            value: Any = await self._replay(operation, recorded) if needs_replay else None
+            # The driver sets ``entry`` if it delivers a recorded outcome. In all other cases, the operation must run.
             was_replayed = operation.entry is not None
             if not was_replayed:
                 value = await self._perform(operation)
@@ -296,6 +214,10 @@ class Scope:
             # This avoids a reference cycle through the traceback.
             del value
 
+    def _current_task(self) -> ScopeTask:
+        task = JOB_TASK.get()
+        return task if task is not None and task.tree is self._tasks else self._main
+
     def _watch_arguments(self, operation: Work) -> StepChanges:
         """Take snapshots of the arguments, so that a replay can repeat the changes that the step makes to them."""
         # Only a step with an id can have arguments that are not serializable, such as API clients.
@@ -312,22 +234,10 @@ class Scope:
         )
         return StepChanges(self.attempt, watch)
 
-    @asynccontextmanager
-    async def waiting(self) -> AsyncIterator[None]:
-        """Release the job's concurrency slot during a wait, such as a retry delay. This adds no history entry."""
-        self._set_up()
-        owner = object()
-        self._driver.begin(owner)
-        try:
-            async with self._slot.waiting():
-                yield
-        finally:
-            self._driver.end(owner)
-        if self._journal.must_flush:
-            await self._journal.flush_shielded()
+    # -- replaying an operation ----------------------------------------------------------------------------------------
 
-    async def _find_recorded_outcome(self, operation: Work) -> Entry | None:
-        """Complete the operation's identity, and return the history entry that has its outcome, or None."""
+    async def _match_with_history(self, operation: Work) -> Entry | None:
+        """Set the operation's ``identity`` and ``opened`` from the history. Returns the outcome to replay, if any."""
         if not operation.identity.name.text:
             # The operation could match several recorded calls. Wait until ``Driver`` has chosen one, or none.
             # ``park`` suspends the operation until the driver resumes it.
@@ -342,12 +252,11 @@ class Scope:
 
         # A replay tolerates arguments that differ only in what looks like a random id. So an earlier, similar call may
         # have received this call's outcome by mistake.
-        misdelivered = None
         if operation.call.strict_checksum_count > 0:
             misdelivered = self._calls.find_misdelivered(operation.identity, entry)
-        if misdelivered is not None:
-            await self._block_for_misdelivery(operation, misdelivered)
-            raise asyncio.CancelledError
+            if misdelivered is not None:
+                await self._block_for_misdelivery(operation, misdelivered)
+                raise asyncio.CancelledError
 
         # Older versions store a sleep's result as soon as it begins. Such a sleep must continue until its end.
         if entry is not None and is_running_sleep(entry, self.attempt.runtime.wall_ms()):
@@ -378,12 +287,21 @@ class Scope:
         )
 
     async def _replay(self, operation: Work, entry: Entry | None) -> Any:
-        """Return the outcome that ``entry`` records. If the operation must run instead, its ``entry`` stays None."""
+        """Decode the result or exception that ``entry`` records, and return it when the driver delivers it.
+
+        If the operation must run instead, ``operation.entry`` is None afterwards.
+        """
+        if entry is None:
+            # The operation was interrupted, or is new while the replay lasts. Wait until it may run.
+            await self._driver.replay(operation, None)
+            return None
+
         value = None
+        to_deliver: Entry | None = entry
         try:
-            if entry is not None and entry.outcome is EntryOutcome.RESULT:
+            if entry.outcome is EntryOutcome.RESULT:
                 value = restore_set_orders(await operation.restore(entry.data), entry.set_orders)
-            elif entry is not None and entry.outcome is not EntryOutcome.ABANDONED:
+            elif entry.outcome is not EntryOutcome.ABANDONED:
                 function = None if operation.step is None else operation.step.call.func
                 data = self.attempt.credentials.unseal(entry.data)
                 value = restore_error(data, function, partial(self._block_for_unrecorded_value, operation))
@@ -393,10 +311,9 @@ class Scope:
                 f"{error}. Roll the code back, or unblock the job, which then repeats it"
             )
             # An operator has unblocked the job, so discard the unreadable outcome, and run the operation again.
-            if entry is not None:
-                self._driver.consume(entry)
-            entry = None
-        await self._driver.replay(operation, entry)
+            self._driver.consume(entry)
+            to_deliver = None
+        await self._driver.replay(operation, to_deliver)
         return value
 
     def _block_for_unrecorded_value(self, operation: Work, missing: str) -> None:
@@ -412,6 +329,8 @@ class Scope:
             "Catch that error inside its step, or unblock the job to run the failed step again"
         )
         self._lifecycle.call_on_loop(self._lifecycle.block, reason)
+
+    # -- running or abandoning an operation ----------------------------------------------------------------------------
 
     async def _perform(self, operation: Work) -> Any:
         """Run an operation, and wait until its outcome is stored. Returns its result or its error."""
@@ -515,3 +434,94 @@ class Scope:
         if changes is not None and operation.step is not None and operation.step.is_sync:
             changes.watch.keep_watching()
         self._recorder.note_failure(operation, error, position, EntryOutcome.ABANDONED)
+
+    @asynccontextmanager
+    async def waiting(self) -> AsyncIterator[None]:
+        """Release the job's concurrency slot during a wait, such as a retry delay. This adds no history entry."""
+        self._set_up()
+        owner = object()
+        self._driver.begin(owner)
+        try:
+            async with self._slot.waiting():
+                yield
+        finally:
+            self._driver.end(owner)
+        if self._journal.must_flush:
+            await self._journal.flush_shielded()
+
+    # -- ids and keys that are the same in every attempt ---------------------------------------------------------------
+
+    def next_child_id(self, id_seed: bytes) -> str:
+        """Return a new id for a child job, which a replay can reproduce.
+
+        The id is a hash of this scope's key, ``id_seed``, and the number of earlier calls with the same ``id_seed``.
+        The id is not recorded, so a replay must make those calls in the same order.
+        """
+        self._set_up()
+        self._lifecycle.call_on_loop(self._recorder.store_step_name_soon)
+        with self._lock:
+            return self._calls.names.take(id_seed).text
+
+    def order_free_child_id(self, id_seed: bytes, operation: Work) -> str | None:
+        """Return a reproducible id for a child that several tasks spawn alike, or None if only one task does.
+
+        Those tasks may spawn in another order on replay. Unlike ``next_child_id``, this does not depend on that order.
+        """
+        if not self._calls.is_shared(operation.identity):
+            return None
+        return name_of(self._calls.names.digest_of(id_seed), operation.identity.name.occurrence).text
+
+    def take_key(self, name: str) -> str:
+        """Return the next idempotency key for ``name``. This method is thread-safe.
+
+        If several tasks are running, the key is recorded, so that a replay gives each task the same key again.
+        """
+        self._set_up()
+        # Taking a key is itself an operation, whose name in the history serves as the key.
+        request = JobOperation()
+        request.kind = OperationKind.KEY
+        request.title = request.label = repr(name)
+        request.call = Call(b"key " + name.encode(errors="replace"))
+        # With a single task, the order of calls is deterministic, so the key needs no history entry.
+        # Histories of older versions lack origins (``has_origins``), and always rely on that order.
+        request.is_alone = len(self._tasks.running) == 1 or not self._calls.has_origins
+        with self._lock:
+            request.identity = self._calls.identify_key(request.call, self._current_task(), is_alone=request.is_alone)
+        self._lifecycle.call_on_loop(self._driver.replay_key, request)
+        return request.identity.name.text
+
+    # -- the scope's history -------------------------------------------------------------------------------------------
+
+    def note_open(self, operation: Work, data: bytes) -> None:
+        """Queue a write of an unfinished operation's progress (``data``), so that the next attempt can resume it.
+
+        The operation's changes to its arguments are recorded too.
+        """
+        if operation.changes is not None:
+            operation.changes.record()
+        self._recorder.note_open(operation, data)
+
+    def record_retry_point(self, error: BaseException) -> bool:
+        """Record that the job or step has raised ``error``, and return whether a retry is safe.
+
+        A retry is unsafe if it would repeat a successful step whose result could not be stored.
+        """
+        if not self._is_set_up:
+            return True
+        return self._recorder.record_retry_point(error)
+
+    def unreplayed(self) -> list[Entry]:
+        """Return the history entries that the scope's code has not reached yet."""
+        return self._driver.unreplayed() if self._is_set_up else self._journal.legacy.unreplayed()
+
+    def is_replaying(self) -> bool:
+        """Whether the history has an operation that the replay has not reached yet. Any thread may call this."""
+        if not self._is_set_up:
+            return False
+        history = self._recorder.history
+        return bool(history.required) or any(event.action is Action.DELIVER for event in history.events.copy())
+
+    def notice_cancel(self) -> None:
+        """Wake the driver, which passes the job's cancellation to the code once the replay has ended."""
+        self._set_up()
+        self._driver.wake()

@@ -42,6 +42,9 @@ class ClaimRequest:
 
     One transaction checks that the job is unchanged, assigns it to the worker, acquires the function's limits, and
     reads the job's data. The request begins with a concurrency slot, which passes to the ``Execution`` if it succeeds.
+
+    The worker calls ``write``, ``read_data`` and ``holds_limits`` in that order, and then runs the job. Its task can be
+    cancelled at any point, so the public attributes always say what the worker would have to undo.
     """
 
     def __init__(
@@ -67,6 +70,8 @@ class ClaimRequest:
         self.revision = offer.revision
         # This is true if the claim is stored, or if the outcome of its transaction is unknown.
         self.may_be_written = False
+        # This is true if the store assigned the job to this worker even before the claim.
+        self.was_already_ours = record.worker == worker
         self.has_slot = True  # This is ignored once an execution owns the slot.
         # The claim has failed although the job is unchanged, usually because another worker holds the job or a limit.
         self.is_held_elsewhere = False
@@ -86,30 +91,37 @@ class ClaimRequest:
         self._isolation_timer: asyncio.TimerHandle | None = None
         self._limits = limits
         self._concurrency_key = offer.concurrency_key
-        # These writes record the previous attempt, if it was lost or cancelled.
-        self._attempt_writes: tuple[Put, ...] = ()
         # This is when the worker sent the last request that confirmed its registration.
         self._confirmed_at = 0.0
         # The first page of the job's data.
-        self._data: ReadResult | None = None
+        self._first_page: ReadResult | None = None
 
     async def write(self) -> JobRecord | None:
         """Claim the job. Returns its new record, or None if this worker must not run it. Raises the store's errors."""
         is_cleanup = self._queued.state is JobState.CANCELLED
-        # Give up on a cleanup that keeps crashing its workers.
         if is_cleanup and self._queued.crashes >= self._context.max_crashes:
-            txn = Txn((unchanged(self._open_key, self.revision),), (Delete(self._open_key),))
-            await retry_until_available(self._strong.transact, txn, STORE_TIMEOUT_S)
+            await self._give_up_cleanup()
             return None
 
-        record = await self._claimed_record()
+        # These writes record the previous attempt, if it was lost or cancelled.
+        attempt_writes: tuple[Put, ...] = ()
+        if is_cleanup:
+            record = self._claimed_for_cleanup(self._queued)
+        else:
+            # An offered job that still names a worker has lost it.
+            previous = await self._take_over_from_lost_worker() if self._queued.worker else self._queued
+            if previous.starts:
+                attempt_writes = await self._store.interrupted_attempt_writes(previous)
+            record = self._claimed_for_run(previous)
         if self._concurrency_key:
             record = replace(record, concurrency_key=self._concurrency_key)
+
         open_write, status_write = self._keys.open_writes(self._job_id, record)
         # The status of a cancelled job is final.
-        writes = (open_write,) if is_cleanup else (open_write, status_write)
+        record_writes = (open_write,) if is_cleanup else (open_write, status_write)
+        data_read = Range(self._keys.data(self._queued))
         try:
-            done = await self._transact(writes)
+            done = await self._transact((*attempt_writes, data_read, *record_writes))
         except LeaseGone:
             # The worker's lease has expired, so the hold on the concurrency key cannot be written.
             self.is_held_elsewhere = True
@@ -117,8 +129,7 @@ class ClaimRequest:
 
         if done.succeeded:
             self.revision = done.revision
-            # The read of the job's data comes right after ``_attempt_writes`` in the transaction.
-            self._data = page_at(done, len(self._attempt_writes))
+            self._first_page = page_at(done, len(attempt_writes))  # This is the result of ``data_read``.
             return record
 
         stored = item_at(done, 0)
@@ -130,45 +141,34 @@ class ClaimRequest:
         self.is_held_elsewhere = stored is not None and stored.mod_revision == self.revision
         return None
 
-    async def _transact(self, writes: Sequence[Put]) -> TxnDone:
-        """Commit the claim. If a condition fails, the transaction reads the job's open key instead."""
+    async def _transact(self, operations: Sequence[Operation]) -> TxnDone:
+        """Apply ``operations`` and acquire the limits. If a condition fails, read the job's open key instead."""
         conditions = [unchanged(self._open_key, self.revision), *self._limits.compares]
         # Another worker's job may be taken only if that worker is no longer registered.
         if self._queued.worker not in ("", self._worker):
             conditions.append(absent(self._keys.worker + self._queued.worker))
-        operations: list[Operation] = [*self._attempt_writes, Range(self._keys.data(self._queued)), *writes]
-        operations += self._limits.then
-        txn = Txn(tuple(conditions), tuple(operations), (Get(self._open_key),))
+        txn = Txn(tuple(conditions), (*operations, *self._limits.then), (Get(self._open_key),))
         write = partial(self._strong.transact, txn, STORE_TIMEOUT_S)
         self._confirmed_at = self._loop.time()
         self.may_be_written = True
         try:
             done = await write()
         except MinorityPartition as error:
+            # The first try may still have been stored, so ``may_be_written`` stays true even if the retry fails.
             return await self._context.stalled_writes.retry_write(self._store.function, self._job_id, error, write)
         self.may_be_written = done.succeeded
         return done
 
-    async def _claimed_record(self) -> JobRecord:
-        """The record that assigns a job to this worker. A job of a dead worker continues from its last status."""
-        record = self._queued
-        if record.state is JobState.CANCELLED:
-            # Count a crash in advance. A cleanup that finishes leaves the queue, and the count then no longer matters.
-            return replace(record, worker=self._worker, starts=record.starts + 1, crashes=record.crashes + 1)
+    async def _give_up_cleanup(self) -> None:
+        """Dequeue a cancelled job whose cleanup keeps crashing its workers."""
+        txn = Txn((unchanged(self._open_key, self.revision),), (Delete(self._open_key),))
+        await retry_until_available(self._strong.transact, txn, STORE_TIMEOUT_S)
 
-        # A job that still names a worker has lost it. That counts as a crash, unless the job was only waiting.
-        if record.worker:
-            status = await retry_until_available(self._strong.value, self._keys.status + self._job_id, STORE_TIMEOUT_S)
-            status_record = None if status is None else read_record(status.value)
-            last = status_record or record
-            crashes = last.crashes if last.is_suspended else last.crashes + 1
-            # A job's id can be reused, but its uid cannot. A status with another uid belongs to a different job.
-            record = replace(last if last.uid == record.uid else record, crashes=crashes)
-            if record.crashes >= POISON_CRASHES and not last.is_suspended:
-                await self._isolate_poison_candidate()
-        if record.starts:
-            self._attempt_writes = await self._store.interrupted_attempt_writes(record)
+    def _claimed_for_cleanup(self, record: JobRecord) -> JobRecord:
+        # Count a crash in advance. A cleanup that finishes leaves the queue, and the count then no longer matters.
+        return replace(record, worker=self._worker, starts=record.starts + 1, crashes=record.crashes + 1)
 
+    def _claimed_for_run(self, record: JobRecord) -> JobRecord:
         now_ms = self._store.runtime.wall_ms()
         # A worker *declines* a job that its code cannot run. Forget those workers if the job has made progress since.
         declined_by = record.declined_by if record.is_declined else ()
@@ -191,6 +191,46 @@ class ClaimRequest:
             worker_format=JOB_FORMAT,
             declined_by=tuple(name for name in declined_by if name in self._workers),
         )
+
+    async def read_data(self) -> Sequence[KeyValue]:
+        """The arguments and the history of the claimed job. Usually the transaction has already returned them."""
+        # A large value is stored in chunks, and its key has only a reference. ``load_all`` fetches such values.
+        if self._first_page is not None and not self._first_page.more:
+            return await load_all(self._strong, self._first_page.items)
+        data, _ = await retry_until_available(self._strong.items, self._keys.data(self._queued), STORE_TIMEOUT_S)
+        return await load_all(self._strong, data)
+
+    async def holds_limits(self) -> bool:
+        """Whether the worker still has the lease that it claimed with. If not, other jobs may be using its limits.
+
+        A slow reply proves nothing, because the lease may have been revoked while the reply was on its way. So after a
+        slow claim, the registration is read until one reply arrives promptly.
+        """
+        allowed_s = SLOW_CLAIM_S
+        has_limits = bool(self._limits.then)
+        while has_limits and self._loop.time() - self._confirmed_at > allowed_s:
+            self._confirmed_at = self._loop.time()
+            own = await retry_until_available(self._strong.value, self._keys.worker + self._worker, STORE_TIMEOUT_S)
+            if own is None or own.lease != self._lease:
+                return False
+            # Allow more time in each round. Otherwise, no job would ever start over a slow link.
+            allowed_s += SLOW_CLAIM_S
+        return True
+
+    # -- jobs that have lost their worker ------------------------------------------------------------------------------
+
+    async def _take_over_from_lost_worker(self) -> JobRecord:
+        """Return the job's last status, with the crash counted. A poison candidate first waits for its turn."""
+        status = await retry_until_available(self._strong.value, self._keys.status + self._job_id, STORE_TIMEOUT_S)
+        status_record = None if status is None else read_record(status.value)
+        last = status_record or self._queued
+        # A job that was only waiting cannot have caused the crash.
+        crashes = last.crashes if last.is_suspended else last.crashes + 1
+        # A job's id can be reused, but its uid cannot. A status with another uid belongs to a different job.
+        record = replace(last if last.uid == self._queued.uid else self._queued, crashes=crashes)
+        if record.crashes >= POISON_CRASHES and not last.is_suspended:
+            await self._isolate_poison_candidate()
+        return record
 
     async def _isolate_poison_candidate(self) -> None:
         """Wait, without a slot, until no other poison candidate runs here, so that harmless candidates can finish."""
@@ -217,24 +257,3 @@ class ClaimRequest:
             self._isolation_timer.cancel()
             self._isolation_timer = None
             self._isolation.release()
-
-    async def read_data(self) -> Sequence[KeyValue]:
-        """The arguments and the history of the claimed job. Usually the transaction has already returned them."""
-        # A large value is stored in chunks, and its key has only a reference. ``load_all`` fetches such values.
-        if self._data is not None and not self._data.more:
-            return await load_all(self._strong, self._data.items)
-        data, _ = await retry_until_available(self._strong.items, self._keys.data(self._queued), STORE_TIMEOUT_S)
-        return await load_all(self._strong, data)
-
-    async def holds_limits(self) -> bool:
-        """Whether the worker still has the lease that it claimed with. If not, other jobs may be using its limits."""
-        allowed_s = SLOW_CLAIM_S
-        has_limits = bool(self._limits.then)
-        while has_limits and self._loop.time() - self._confirmed_at > allowed_s:
-            self._confirmed_at = self._loop.time()
-            own = await retry_until_available(self._strong.value, self._keys.worker + self._worker, STORE_TIMEOUT_S)
-            if own is None or own.lease != self._lease:
-                return False
-            # Allow more time in each round. Otherwise, no job would ever start over a slow link.
-            allowed_s += SLOW_CLAIM_S
-        return True

@@ -20,7 +20,8 @@ from zmesh.functions.jobs.replay.timing.deadlines import ClockWatcher
 from zmesh.functions.jobs.retry import StalledWrites
 from zmesh.functions.jobs.settings import JobSettings
 from zmesh.functions.jobs.store import JobStore
-from zmesh.functions.jobs.workers.worker import SharedByWorkers, Worker, incident_source
+from zmesh.functions.jobs.workers.registrations import incident_source
+from zmesh.functions.jobs.workers.worker import SharedByWorkers, Worker
 from zmesh.functions.server import DEFAULT_THREADS, FunctionServer
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.messaging.rpc.slots import Slots

@@ -22,17 +22,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import islice
 from typing import Final, NoReturn
 
-from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import race
 from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import LeaseGone, NetworkError
+from zmesh.errors import NetworkError
 from zmesh.functions.jobs.children import StoreOf, retry_children
 from zmesh.functions.jobs.dispatch.client import DispatchClient
 from zmesh.functions.jobs.dispatch.dispatcher import JobDispatcher
@@ -43,7 +41,6 @@ from zmesh.functions.jobs.records import (
     JOB_CHILD,
     children_in,
     deleted_entry,
-    encode_registration,
     page_at,
     read_record,
 )
@@ -53,23 +50,14 @@ from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.store import EARLIER_ATTEMPT
 from zmesh.functions.jobs.workers.claim_request import ClaimRequest
 from zmesh.functions.jobs.workers.held_limits import HeldLimits
+from zmesh.functions.jobs.workers.registrations import OwnRegistration, RegisteredWorkers
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, WorkerActivity
-from zmesh.state.protocol.kv_store import Get, KeyValue, Put, Txn
-from zmesh.state.protocol.lease_clocks import RENEWALS
+from zmesh.state.protocol.kv_store import Get, KeyValue
 
-# This is the shortest lease. It can be long, because other workers revoke a dead worker's lease at once.
-LEASE_S: Final = 60.0
 # A worker counts as dead if its node is still unknown to this node after this time.
 UNKNOWN_NODE_GRACE_S: Final = 5.0
-# A worker deletes expired finished jobs at least this often.
-PRUNE_INTERVAL_S: Final = 3600.0
 # A failed offer is returned after this delay, so that the dispatcher first sees why the claim has failed.
 WATCH_LAG_S: Final = 0.02
-
-
-def incident_source(function: str) -> str:
-    """Return the ``source`` of the incident that explains why this node cannot run a function's jobs."""
-    return f"worker of {function}"
 
 
 class SharedByWorkers:
@@ -108,7 +96,6 @@ class Worker:
         self._name = name
         self._context = context
         self._shared = shared
-        self._processes = shared.processes
         self._is_healthy = is_healthy
         self._store = context.store
         self._strong = context.store.strong
@@ -117,26 +104,28 @@ class Worker:
         self._loop = asyncio.get_running_loop()
         self._task_context = copy_context()  # A job must not inherit the context in which its offer arrives.
 
-        # This maps the name of each worker to its registration in the store.
-        self._workers: dict[str, KeyValue] = {}
-        # This has the event loop time at which each registration was seen.
-        self._seen_at: dict[str, float] = {}
+        self._registration = OwnRegistration(name, context, shared.processes)
+        self._registered = RegisteredWorkers(name, context, shared.processes)
         # The watchdog reports a queue that makes no progress.
-        self._watchdog = QueueWatchdog(name, context.store, self._workers)
+        self._watchdog = QueueWatchdog(name, context.store, self._registered.by_name)
         self._limits = HeldLimits(name, context.store)
         # This client sends the dispatcher each ``Demand``, and keeps the last ``Supply`` as ``latest``. ``refill`` asks
         # for more jobs if slots are free, and ``ask_soon`` reports a change of ``deferred`` or ``dropped``.
         self._dispatch_client = DispatchClient(name, context, shared.channel, self._may_claim)
         new_dispatcher = partial(JobDispatcher, name, context, shared.channel, self._watchdog)
-        self._election = DispatcherElection(name, context, self._workers, self._dispatch_client, new_dispatcher)
+        self._election = DispatcherElection(
+            name, context, self._registered.by_name, self._dispatch_client, new_dispatcher
+        )
 
-        # A job has a task from the start of its claim, and an execution once the claim has succeeded.
+        # An attempt has up to three stages, and is in ``shared.attempts`` during all of them:
+        # 1. While its claim is in flight, it is in ``_job_tasks``.
+        # 2. Once the claim has succeeded, it is in ``_executions`` too.
+        # 3. When its task ends, it leaves both. It moves to ``_closing`` if it may have left tasks or threads behind.
         self._job_tasks: dict[str, asyncio.Task[None]] = {}
         self._executions: dict[str, Execution] = {}
+        self._closing: dict[asyncio.Task[None], Execution] = {}
         # These jobs were cancelled, or taken by another worker.
         self._interrupted: set[str] = set()
-        # These attempts have ended, but their tasks or threads may still be running.
-        self._closing: dict[asyncio.Task[None], Execution] = {}
         # These updates from the dispatcher have arrived before the store's reply to the claim.
         self._early_ownership_updates: dict[str, ClaimState] = {}
         # Updates of these jobs may have been missed, so their owners must be read from the store.
@@ -148,11 +137,7 @@ class Worker:
 
         # This future gets the first store error of any job's task, which ends ``run``.
         self._store_error = self._loop.create_future()
-        # This is the id of the lease under which the worker is registered, or 0 if there is none to revoke.
-        self._lease = 0
-        self._lease_lost = asyncio.Event()
         self._is_leaving = False  # The worker claims no more jobs.
-        self._has_left = False  # The worker does not register again.
         self._recheck_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -176,7 +161,7 @@ class Worker:
         receivers[self._store.function, self._name] = self._receive
         try:
             await race(
-                self._keep_registered(),
+                self._registration.run(),
                 watch_forever(
                     self._strong, self._keys.registrations, self._load_registrations, self._apply_registrations
                 ),
@@ -191,211 +176,19 @@ class Worker:
             self._dispatch_client.connect("")  # An empty name disconnects.
             del receivers[self._store.function, self._name]
 
-    def stop_claiming(self) -> None:
-        self._is_leaving = True
-
-    async def hand_over(self, grace_s: float, *, waits_for_threads: bool) -> None:
-        """Requeue all jobs, and unregister. Running steps get ``grace_s`` to finish. Call ``stop_claiming`` first."""
-        for job_id, task in self._job_tasks.items():
-            if job_id not in self._executions:
-                # If the claim still reaches the store, the job becomes free when the lease ends.
-                task.cancel()
-
-        # This view is live: after each ``await`` below, it has only the executions that have not ended yet.
-        executions = self._executions.values()
-        has_threads = any(execution.slot.has_busy_threads for execution in executions)
-        must_wait = self._threads_hold_keys() or (waits_for_threads and has_threads)
-        # Ending the lease frees all suspended jobs at once, which saves a write per job. That shortcut is not
-        # taken if the lease has to stay until threads have finished.
-        abandoned = [] if must_wait else [execution for execution in executions if execution.is_suspended]
-        for execution in abandoned:
-            execution.stop_and_drop_claim()
-
-        # Each remaining job is requeued with a transaction of its own.
-        hand_overs = [
-            execution.hand_over(grace_s, waits_for_threads=waits_for_threads)
-            for execution in executions
-            if not execution.claim.is_settled
-        ]
-        if abandoned:
-            hand_overs.append(self._store.note_departure(self._name))
-        await asyncio.gather(*hand_overs, return_exceptions=True)
-
-        # A job whose function had already ended is not handed over, and may still be storing its outcome.
-        ending = [self._job_tasks[execution.job_id] for execution in executions if not execution.claim.is_settled]
-        if ending:
-            await asyncio.wait(ending)
-        await self._unregister(waits_for_threads=waits_for_threads)
-
-    async def _unregister(self, *, waits_for_threads: bool) -> None:
-        while waits_for_threads and self._threads_hold_keys():
-            await asyncio.wait([*self._closing, *self._job_tasks.values()], return_when=asyncio.FIRST_COMPLETED)
-        self._has_left = True
-        # Running threads must keep their concurrency keys during the shutdown code. So do not revoke the lease, but let
-        # it end with the node.
-        if self._threads_hold_keys():
-            self._lease = 0
-        if self._lease:
-            with suppress(NetworkError):
-                await self._strong.revoke(self._lease, self._store.timeout_s)
-                self._lease = 0
-
-    def _threads_hold_keys(self) -> bool:
-        """Whether a job's thread is still running, and so still counts toward the limit of its concurrency key."""
-        if self._context.settings.key_limit is None:
-            return False
-        executions = [*self._executions.values(), *self._closing.values()]
-        return any(execution.slot.has_busy_threads for execution in executions)
-
-    def close(self) -> None:
-        """Stop all executions without writing to the store. Their jobs are free when the lease has ended."""
-        self._is_leaving = True
-        self._has_left = True
-        self._watchdog.close()
-        for execution in self._executions.values():
-            execution.stop()
-        for task in self._job_tasks.values():
-            if not task.cancelling():
-                task.cancel()
-        if self._recheck_timer is not None:
-            self._recheck_timer.cancel()
-        if self._lease:
-            self._strong.held_leases.end_soon(self._lease)
-
-    # -- the registered workers ----------------------------------------------------------------------------------------
-
-    async def _keep_registered(self) -> None:
-        """Register again whenever the lease is lost.
-
-        Losing the lease stops no job: only another worker's claim does.
-        """
-        strong = self._strong
-        while self._should_be_registered():
-            lease_lost = asyncio.Event()
-            grant = partial(strong.grant, self._lease_duration_s(), lost=lease_lost.set)
-            lease = await retry_until_available(grant, STORE_TIMEOUT_S)
-            self._lease = lease.lease_id
-            # Replace the event only now. If the old registration was deleted during the grant, that has set the old
-            # event, and must not count as the loss of the new lease.
-            self._lease_lost = lease_lost
-            # The worker may have left during the grant. Registering now would keep its jobs claimed forever.
-            if self._has_left:
-                strong.held_leases.end_soon(self._lease)
-                break
-
-            with suppress(LeaseGone):
-                txn = self._registration()
-                await retry_until_available(strong.transact, txn, STORE_TIMEOUT_S, except_on=(LeaseGone,))
-                self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=incident_source(self._store.function))
-                await self._prune_jobs_until_lease_is_lost()
-            if self._lease:
-                strong.held_leases.end_soon(self._lease)
-        if self._has_left:
-            # Wait until cancelled. If this method returned, the supervisor would start a new worker.
-            await asyncio.Event().wait()
-
-    def _lease_duration_s(self) -> float:
-        """Return a duration that outlasts the longest allowed stall, even if that begins just before a renewal."""
-        busy_s = max(self._processes.own_busy_limit_s(), self._runtime.max_block_s)
-        # A lease is renewed ``RENEWALS`` times per duration. With 3, two thirds of it remain just before a renewal.
-        return max(LEASE_S, busy_s * RENEWALS / (RENEWALS - 1))
-
-    async def _prune_jobs_until_lease_is_lost(self) -> None:
-        while not self._lease_lost.is_set():
-            self._store.retention.prune_soon()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(PRUNE_INTERVAL_S):
-                    await self._lease_lost.wait()
-
-    def _registration(self) -> Txn:
-        settings = self._context.settings
-        writes = [Put(self._keys.worker + self._name, encode_registration(stall_reason=""), self._lease)]
-        if settings.cron is not None:
-            writes.append(Put(self._keys.scheduler + self._name, settings.fingerprint.encode(), self._lease))
-        return Txn((), (*writes, Put(self._keys.directory_entry, b"")))
-
-    def _should_be_registered(self) -> bool:
-        is_current_incarnation = self._name.startswith(f"{self._processes.own()} ")
-        return is_current_incarnation and not self._has_left
-
-    def on_membership_change(self) -> None:
-        """React to a change of the nodes, the workers, the access policy or this worker's health."""
-        # This worker may just have become able to claim jobs.
-        self._dispatch_client.refill()
-        self._revoke_dead_workers()
-
-    def _revoke_dead_workers(self) -> None:
-        """Revoke the leases of workers that are gone, which frees their jobs. Check again later if in doubt."""
-        now = self._loop.time()
-        grace_s = self._runtime.with_min_wait(UNKNOWN_NODE_GRACE_S)
-        if self._recheck_timer is not None:
-            self._recheck_timer.cancel()
-
-        # Only the first few living workers, in the order of their names, revoke leases.
-        earlier_processes = (name.rpartition(" ")[0] for name in self._workers if name < self._name)
-        if self._processes.are_enough_up(earlier_processes) or self._is_leaving:
-            self._recheck_timer = None
-            return
-
-        is_undecided = False
-        for name, worker in self._workers.items():
-            if name == self._name:
-                continue
-            node_id, _, _ = name.partition(" ")
-            process, _, _ = name.rpartition(" ")
-            is_overdue = now - self._seen_at[name] >= grace_s
-            if self._processes.is_up(process):
-                if not self._runtime.access.may_offer(node_id, self._store.function):
-                    # The policy has excluded that worker, so it cannot even revoke its own lease.
-                    self._strong.held_leases.end_soon(worker.lease)
-            elif self._processes.has_ended(process) or (is_overdue and self._processes.is_unknown(process)):
-                self._strong.held_leases.end_soon(worker.lease)
-            else:
-                is_undecided = True
-        self._recheck_timer = self._loop.call_later(grace_s, self.on_membership_change) if is_undecided else None
-
-    async def _load_registrations(self) -> None:
-        """Read the registrations, because the watch has just started or has missed changes."""
-        entries, revision = await self._strong.items(self._keys.registrations, self._store.timeout_s)
-        known_keys = [self._election.key, *(entry.key for entry in self._workers.values())]
-        present_keys = {entry.key for entry in entries}
-        missed_deletions = [deleted_entry(key, revision) for key in known_keys if key not in present_keys]
-        self._apply_registrations(missed_deletions + entries)
-
-    def _apply_registrations(self, changes: Sequence[KeyValue]) -> None:
-        for entry in changes:
-            if entry.key == self._election.key:
-                self._election.update(entry)
-            elif entry.key.startswith(self._keys.worker):
-                self._apply_worker(entry.key.removeprefix(self._keys.worker), entry)
-        self.on_membership_change()
-
-    def _apply_worker(self, name: str, entry: KeyValue) -> None:
-        known = self._workers.pop(name, None)
-        self._seen_at.pop(name, None)
-        is_registered = entry.version > 0
-        if is_registered:
-            self._workers[name] = entry
-            self._seen_at[name] = self._loop.time()
-            if name == self._name and known is None:
-                self._election.note_registration()
-        elif name == self._name and known is not None and known.lease == self._lease:
-            self._lease_lost.set()  # Another worker has presumed this one dead.
-        self._watchdog.note_registrations()
-
-    # -- updates of this worker's jobs ---------------------------------------------------------------------------------
+    # -- taking offers -------------------------------------------------------------------------------------------------
 
     def _receive(self, sender: str, message: Demand | Supply) -> None:
         """Pass a worker's ``Demand`` to the dispatcher that runs here, or apply a dispatcher's ``Supply``."""
         dispatcher = self._election.dispatcher
-        if isinstance(message, Demand) and dispatcher is not None:
-            dispatcher.receive(sender, message)
-        if isinstance(message, Demand) or self._has_left:
+        if isinstance(message, Demand):
+            if dispatcher is not None:
+                dispatcher.receive(sender, message)
             return
 
         # From here on, the message is a ``Supply``: new offers, and changes of the jobs that this worker has claimed.
         before = self._dispatch_client.latest
-        is_accepted = self._dispatch_client.accept(sender, message)
+        is_accepted = not self._registration.has_left and self._dispatch_client.accept(sender, message)
         is_dispatcher_loading = not message.revision
         if not is_accepted or is_dispatcher_loading:
             return
@@ -421,65 +214,8 @@ class Worker:
             self._watchdog.update_interval(message.interval)
         self._watchdog.note_activity()
 
-    def _read_ownership_soon(self, job_ids: Sequence[str]) -> None:
-        self._jobs_to_read.update(dict.fromkeys(job_ids))
-        self._has_jobs_to_read.set()
-
-    async def _read_ownership_loop(self) -> NoReturn:
-        """Read from the store who owns the jobs in ``_jobs_to_read``, in batches, and act on each answer."""
-        while True:
-            while not self._jobs_to_read:
-                self._has_jobs_to_read.clear()
-                await self._has_jobs_to_read.wait()
-            job_ids = list(islice(self._jobs_to_read, MAX_TXN_OPERATIONS))
-            for job_id in job_ids:
-                del self._jobs_to_read[job_id]
-
-            reads = tuple(Get(self._keys.open + job_id) for job_id in job_ids)
-            done = await retry_until_available(self._strong.read, reads, STORE_TIMEOUT_S)
-            for index, job_id in enumerate(job_ids):
-                page = page_at(done, index)
-                if page.items:
-                    entry = page.items[0]
-                    self._apply_ownership(job_id, ClaimState.of(entry.mod_revision, read_record(entry.value)))
-                elif page.more:  # The reply was full.
-                    self._read_ownership_soon([job_id])
-                else:  # The job has left the queue, so nobody holds it.
-                    self._apply_ownership(job_id, ClaimState(done.revision))
-
-    def _apply_ownership(self, job_id: str, ownership: ClaimState) -> None:
-        """Act on news of who owns a job: interrupt its execution if the job was cancelled, or is no longer ours."""
-        execution = self._executions.get(job_id)
-        if execution is None:
-            if job_id in self._job_tasks:
-                # The claim is still in flight. Keep the newest update for ``_claim_and_run``.
-                known = self._early_ownership_updates.get(job_id)
-                if known is None or ownership.revision >= known.revision:
-                    self._early_ownership_updates[job_id] = ownership
-            elif job_id in self._dispatch_client.dropped:
-                is_newer = ownership.revision > self._dispatch_client.dropped[job_id]
-                if is_newer and ownership.worker != self._name:
-                    del self._dispatch_client.dropped[job_id]
-            return
-
-        if ownership.revision <= execution.claim.revision:
-            return
-        if not ownership.is_claim_of(execution.record):
-            if not execution.is_stopped:
-                self._note_interruption(job_id)
-            execution.stop_and_drop_claim()
-        elif ownership.is_cancelled:
-            self._note_interruption(job_id)
-            execution.claim.note_cancelled(ownership.revision)
-
-    def _note_interruption(self, job_id: str) -> None:
-        self._interrupted.add(job_id)
-        self._watchdog.note_interruption()
-
-    # -- claiming ------------------------------------------------------------------------------------------------------
-
     def _may_claim(self) -> bool:
-        return not self._is_leaving and self._name in self._workers and self._is_healthy()
+        return not self._is_leaving and self._name in self._registered.by_name and self._is_healthy()
 
     def _take_offer(self, offer: Offer) -> None:
         """Claim and run a job in a task of its own, or give the offer back."""
@@ -508,15 +244,16 @@ class Worker:
 
         self._shared.attempts[self._store.function, job_id] = self._loop.create_future()
         self._claimed_at = self._loop.time()
-        lease = self._workers[self._name].lease
+        lease = self._registered.by_name[self._name].lease
         limits = self._limits.acquire(offer, lease)
         isolation = self._shared.isolation
-        request = ClaimRequest(self._context, offer, record, limits, self._name, lease, self._workers, isolation)
+        request = ClaimRequest(
+            self._context, offer, record, limits, self._name, lease, self._registered.by_name, isolation
+        )
 
         task = self._task_context.run(self._context.tasks.spawn, self._claim_and_run(job_id, request), "job")
         self._job_tasks[job_id] = task
-        was_assigned_here = record.worker == self._name
-        task.add_done_callback(partial(self._clean_up_job, job_id, request, was_assigned_here))
+        task.add_done_callback(partial(self._clean_up_job, job_id, request))
 
     def _defer(self, job_id: str) -> None:
         """Ask not to be offered a job until its earlier attempt here has ended, since a thread cannot be stopped."""
@@ -568,11 +305,8 @@ class Worker:
 
     # -- after a job's task has ended ----------------------------------------------------------------------------------
 
-    def _clean_up_job(self, job_id: str, request: ClaimRequest, was_assigned_here: bool, _task: object) -> None:
-        """Release a job's slot and limits after its task has ended, whether or not the claim had succeeded.
-
-        ``was_assigned_here`` says that the job was already assigned to this worker when it was offered.
-        """
+    def _clean_up_job(self, job_id: str, request: ClaimRequest, _task: object) -> None:
+        """Release a job's slot and limits after its task has ended, whether or not the claim had succeeded."""
         del self._job_tasks[job_id]
         self._early_ownership_updates.pop(job_id, None)
         execution = self._executions.pop(job_id, None)
@@ -585,7 +319,7 @@ class Worker:
         self._limits.release_permit(job_id)
 
         if execution is None:
-            self._clean_up_failed_claim(job_id, request, was_assigned_here)
+            self._clean_up_failed_claim(job_id, request)
             return
 
         execution.close()
@@ -601,7 +335,7 @@ class Worker:
         if not execution.claim.is_settled and not self._is_leaving:
             self._report_dropped(job_id, request.revision)
 
-    def _clean_up_failed_claim(self, job_id: str, request: ClaimRequest, was_assigned_here: bool) -> None:
+    def _clean_up_failed_claim(self, job_id: str, request: ClaimRequest) -> None:
         """Free the slot of a job that has not started, and let the dispatcher offer the job again."""
         if request.has_slot:
             self._context.slots.leave()
@@ -610,36 +344,215 @@ class Worker:
         self._dispatch_client.refill()
 
         # The store may still assign the job to this worker, for example if the reply to a successful claim was lost.
-        may_still_own_job = was_assigned_here or request.may_be_written
+        may_still_own_job = request.was_already_ours or request.may_be_written
         if may_still_own_job and not self._is_leaving:
             self._report_dropped(job_id, request.revision)
         if request.is_held_elsewhere:
             self._loop.call_later(WATCH_LAG_S, self._dispatch_client.give_back, job_id)
 
-    def _allow_next_attempt(self, job_id: str, closing: asyncio.Task[None] | None = None) -> None:
-        """Let the job run on this node again. ``closing`` is the task that has waited for the attempt's end, if any."""
+    def _allow_next_attempt(self, job_id: str, *, keeps_hold: bool = False) -> None:
+        """Let the job run on this node again, and let other jobs use its concurrency key unless ``keeps_hold``."""
         ended = self._shared.attempts.pop((self._store.function, job_id))
         ended.set_result(None)
-        execution = None if closing is None else self._closing.pop(closing)
-        # Threads can remain at this point only if the node is leaving.
-        if execution is None or not execution.slot.has_busy_threads:
+        if not keeps_hold:
             self._limits.release_hold(job_id)
 
     def _allow_next_attempt_when_closed(self, execution: Execution, *, has_threads: bool) -> None:
         """Call ``_allow_next_attempt`` when the attempt's remaining tasks and threads have ended."""
         closing = self._context.tasks.spawn(execution.wait_closed(), "end of a job's attempt")
         self._closing[closing] = execution
-        closing.add_done_callback(partial(self._allow_next_attempt, execution.job_id))
+        closing.add_done_callback(self._on_attempt_closed)
         # The threads still use the job's concurrency key. For a deferred job, the dispatcher reports whether other jobs
         # are waiting for that key, which lets this worker notice that it stalls the queue.
         if has_threads and self._context.settings.key_limit is not None:
             self._defer(execution.job_id)
+
+    def _on_attempt_closed(self, closing: asyncio.Task[None]) -> None:
+        execution = self._closing.pop(closing)
+        # Threads can remain at this point only if the node is leaving.
+        self._allow_next_attempt(execution.job_id, keeps_hold=execution.slot.has_busy_threads)
 
     def _report_dropped(self, job_id: str, revision: int) -> None:
         """Have a job offered again that the store may still assign to this worker."""
         self._dispatch_client.dropped[job_id] = revision
         self._dispatch_client.ask_soon()
         self._read_ownership_soon([job_id])
+
+    # -- jobs that are cancelled, or taken by another worker -----------------------------------------------------------
+
+    def _apply_ownership(self, job_id: str, ownership: ClaimState) -> None:
+        """Act on news of who owns a job: interrupt its execution if the job was cancelled, or is no longer ours."""
+        execution = self._executions.get(job_id)
+        is_claim_in_flight = execution is None and job_id in self._job_tasks
+        if is_claim_in_flight:
+            # Keep the newest update, which ``_claim_and_run`` applies when the store has replied.
+            known = self._early_ownership_updates.get(job_id)
+            if known is None or ownership.revision >= known.revision:
+                self._early_ownership_updates[job_id] = ownership
+            return
+
+        if execution is None:
+            # A job no longer counts as dropped once the store has stopped assigning it to this worker.
+            dropped = self._dispatch_client.dropped
+            if job_id in dropped and ownership.revision > dropped[job_id] and ownership.worker != self._name:
+                del dropped[job_id]
+            return
+
+        if ownership.revision <= execution.claim.revision:
+            return
+        if not ownership.is_claim_of(execution.record):
+            if not execution.is_stopped:
+                self._note_interruption(job_id)
+            execution.stop_and_drop_claim()
+        elif ownership.is_cancelled:
+            self._note_interruption(job_id)
+            execution.claim.note_cancelled(ownership.revision)
+
+    def _note_interruption(self, job_id: str) -> None:
+        self._interrupted.add(job_id)
+        self._watchdog.note_interruption()
+
+    def _read_ownership_soon(self, job_ids: Sequence[str]) -> None:
+        self._jobs_to_read.update(dict.fromkeys(job_ids))
+        self._has_jobs_to_read.set()
+
+    async def _read_ownership_loop(self) -> NoReturn:
+        """Read from the store who owns the jobs in ``_jobs_to_read``, in batches, and act on each answer."""
+        while True:
+            while not self._jobs_to_read:
+                self._has_jobs_to_read.clear()
+                await self._has_jobs_to_read.wait()
+            job_ids = list(islice(self._jobs_to_read, MAX_TXN_OPERATIONS))
+            for job_id in job_ids:
+                del self._jobs_to_read[job_id]
+
+            reads = tuple(Get(self._keys.open + job_id) for job_id in job_ids)
+            done = await retry_until_available(self._strong.read, reads, STORE_TIMEOUT_S)
+            for index, job_id in enumerate(job_ids):
+                page = page_at(done, index)
+                if page.items:
+                    entry = page.items[0]
+                    self._apply_ownership(job_id, ClaimState.of(entry.mod_revision, read_record(entry.value)))
+                elif page.more:  # The reply was full.
+                    self._read_ownership_soon([job_id])
+                else:  # The job has left the queue, so nobody holds it.
+                    self._apply_ownership(job_id, ClaimState(done.revision))
+
+    # -- the registered workers ----------------------------------------------------------------------------------------
+
+    def on_membership_change(self) -> None:
+        """React to a change of the nodes, the workers, the access policy or this worker's health."""
+        # This worker may just have become able to claim jobs.
+        self._dispatch_client.refill()
+        self._revoke_dead_workers()
+
+    def _revoke_dead_workers(self) -> None:
+        now = self._loop.time()
+        grace_s = self._runtime.with_min_wait(UNKNOWN_NODE_GRACE_S)
+        if self._recheck_timer is not None:
+            self._recheck_timer.cancel()
+            self._recheck_timer = None
+        if self._registered.is_own_turn_to_revoke() and not self._is_leaving:
+            in_doubt = self._registered.revoke_dead(now, grace_s)
+            if in_doubt:
+                self._recheck_timer = self._loop.call_later(grace_s, self.on_membership_change)
+
+    async def _load_registrations(self) -> None:
+        """Read the registrations, because the watch has just started or has missed changes."""
+        entries, revision = await self._strong.items(self._keys.registrations, self._store.timeout_s)
+        known_keys = [self._election.key, *(entry.key for entry in self._registered.by_name.values())]
+        present_keys = {entry.key for entry in entries}
+        missed_deletions = [deleted_entry(key, revision) for key in known_keys if key not in present_keys]
+        self._apply_registrations(missed_deletions + entries)
+
+    def _apply_registrations(self, changes: Sequence[KeyValue]) -> None:
+        for entry in changes:
+            if entry.key == self._election.key:
+                self._election.update(entry)
+            elif entry.key.startswith(self._keys.worker):
+                self._apply_worker(entry.key.removeprefix(self._keys.worker), entry)
+        self.on_membership_change()
+
+    def _apply_worker(self, name: str, entry: KeyValue) -> None:
+        known = self._registered.by_name.get(name)
+        is_registered = entry.version > 0
+        if is_registered:
+            self._registered.put(name, entry)
+            if name == self._name and known is None:
+                self._election.note_registration()
+        else:
+            self._registered.discard(name)
+            if name == self._name and known is not None:
+                self._registration.note_deleted(known)
+        self._watchdog.note_registrations()
+
+    # -- leaving -------------------------------------------------------------------------------------------------------
+
+    def stop_claiming(self) -> None:
+        self._is_leaving = True
+
+    async def hand_over(self, grace_s: float, *, waits_for_threads: bool) -> None:
+        """Requeue all jobs, and unregister. Running steps get ``grace_s`` to finish. Call ``stop_claiming`` first."""
+        for job_id, task in self._job_tasks.items():
+            if job_id not in self._executions:
+                # If the claim still reaches the store, the job becomes free when the lease ends.
+                task.cancel()
+
+        # This view is live: after each ``await`` below, it has only the executions that have not ended yet.
+        executions = self._executions.values()
+        has_threads = any(execution.slot.has_busy_threads for execution in executions)
+        must_wait = self._threads_hold_keys() or (waits_for_threads and has_threads)
+        # Ending the lease frees all suspended jobs at once, which saves a write per job. That shortcut is not
+        # taken if the lease has to stay until threads have finished.
+        abandoned = [] if must_wait else [execution for execution in executions if execution.is_suspended]
+        for execution in abandoned:
+            execution.stop_and_drop_claim()
+
+        # Each remaining job is requeued with a transaction of its own.
+        hand_overs = [
+            execution.hand_over(grace_s, waits_for_threads=waits_for_threads)
+            for execution in executions
+            if not execution.claim.is_settled
+        ]
+        if abandoned:
+            hand_overs.append(self._store.note_departure(self._name))
+        await asyncio.gather(*hand_overs, return_exceptions=True)
+
+        # A job whose function had already ended is not handed over, and may still be storing its outcome.
+        ending = [self._job_tasks[execution.job_id] for execution in executions if not execution.claim.is_settled]
+        if ending:
+            await asyncio.wait(ending)
+        await self._unregister(waits_for_threads=waits_for_threads)
+
+    async def _unregister(self, *, waits_for_threads: bool) -> None:
+        while waits_for_threads and self._threads_hold_keys():
+            await asyncio.wait([*self._closing, *self._job_tasks.values()], return_when=asyncio.FIRST_COMPLETED)
+        if self._threads_hold_keys():
+            # Running threads must keep their concurrency keys during the shutdown code.
+            self._registration.leave_with_node()
+        else:
+            await self._registration.leave()
+
+    def _threads_hold_keys(self) -> bool:
+        """Whether a job's thread is still running, and so still counts toward the limit of its concurrency key."""
+        if self._context.settings.key_limit is None:
+            return False
+        executions = [*self._executions.values(), *self._closing.values()]
+        return any(execution.slot.has_busy_threads for execution in executions)
+
+    def close(self) -> None:
+        """Stop all executions without writing to the store. Their jobs are free when the lease has ended."""
+        self._is_leaving = True
+        self._registration.has_left = True
+        self._watchdog.close()
+        for execution in self._executions.values():
+            execution.stop()
+        for task in self._job_tasks.values():
+            if not task.cancelling():
+                task.cancel()
+        if self._recheck_timer is not None:
+            self._recheck_timer.cancel()
+        self._registration.revoke_soon()
 
     # -- stalls --------------------------------------------------------------------------------------------------------
 

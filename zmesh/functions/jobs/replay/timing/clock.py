@@ -110,15 +110,13 @@ class ScopeClock:
         # ``add`` prunes ``_wakeups_by_source`` when it has more sources than this.
         self._prune_above_sources = MAX_SOURCES
 
-        # In live mode, a *countdown* of event loop iterations lets the job react to one event before it gets the next.
-        # These wakeups are due, and wait for the end of the countdown.
+        # These wakeups are due, and wait for the end of a countdown (see "live mode" below).
         self._due: list[Wakeup] = []
         self._is_counting_down = False
         # This is true while the ``Driver`` has a result to deliver, and waits for the countdown to end.
         self._is_result_waiting = False
 
-        # A replay does not know at what recorded time a new timer was set, until it sees what the code does next. So
-        # new timers wait in this list, and ``_assign_deadlines`` dates them before the clock next jumps or fires.
+        # These timers were set during the replay, and have no ``due_us`` yet.
         self._undated_timers: list[Wakeup] = []
         # This heap holds the timers that a replay fires by deadline, instead of in a recorded order.
         self._timers_by_deadline: list[tuple[int, int, Wakeup]] = []
@@ -156,7 +154,8 @@ class ScopeClock:
     def has_pending(self) -> bool:
         # The loop ends, because ``pending_of`` removes each source that has no pending wakeups.
         while self._wakeups_by_source:
-            if self.pending_of(next(reversed(self._wakeups_by_source))):
+            newest_source = next(reversed(self._wakeups_by_source))
+            if self.pending_of(newest_source):
                 return True
         return False
 
@@ -188,7 +187,13 @@ class ScopeClock:
     # -- live mode: keeping wakeups and results apart ------------------------------------------------------------------
     #
     # The job must finish reacting to a wakeup before it gets a result, and the other way round. So each of them can
-    # start a *countdown* of event loop iterations (ticks), during which the job gets nothing else.
+    # start a *countdown* of event loop iterations (ticks), during which the job gets nothing else. Only one countdown
+    # runs at a time. For example, timer A expires, and then a step finishes and timer B expires:
+    #
+    # 1. No countdown is running, so A fires in the next tick. ``_count_down_after_firing`` lets the job react to it.
+    # 2. Meanwhile, the step's result waits in ``wait_for_delivery_turn``, and B waits in ``_due``.
+    # 3. The result goes first, so that busy timers cannot starve it. ``_count_down_to_firing`` lets the job react.
+    # 4. B fires, even if another result is waiting by then, so that results cannot starve timers either.
 
     async def wait_for_delivery_turn(self) -> None:
         """Wait until a result can be delivered to the job without racing against a timer or thread.
@@ -242,6 +247,16 @@ class ScopeClock:
         self._loop.call_soon(self._count_down_after_firing, ticks)
 
     # -- replaying -----------------------------------------------------------------------------------------------------
+    #
+    # The replay does not know at what recorded time a timer was set, until it sees what the code does next. Suppose
+    # that the clock is at 2 s when the code calls ``wait_for(step(), 5)``:
+    #
+    # 1. ``add`` puts the timer into ``_undated_timers``.
+    # 2. The step starts, and the history says that it began at 3 s. ``date_new_timers`` makes the timer due at 8 s.
+    # 3. If the history ends at 6 s, ``end_replay`` leaves the timer 2 s of real time.
+    #
+    # If no operation starts before the clock next jumps or fires, the timer counts as set at the clock's current time.
+    # That is why most of these methods begin with ``_assign_deadlines``.
 
     def begin_replay(self, on_change: Callable[[], None], *, is_exact: bool) -> None:
         self.is_replaying = True
@@ -267,16 +282,17 @@ class ScopeClock:
 
     def end_replay(self) -> None:
         """Switch back to real time. Each timer keeps the delay that it had left at the end of the history."""
-        if self.is_replaying:
-            self._assign_deadlines(self._last_us)
-            self._timers_by_deadline.clear()
-            self.is_replaying = False
-            self.is_exact = False
-            self._loop_time_at_zero = self._loop.time() - self._last_us / MICROSECONDS
-            for wakeup in self.pending():
-                # A finished thread has a ``due_us`` of 0, and so is due at once. A running one reports itself later.
-                if wakeup.can_fire:
-                    self._loop.call_at(self._loop_time_at_zero + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
+        if not self.is_replaying:
+            return
+        self._assign_deadlines(self._last_us)
+        self._timers_by_deadline.clear()
+        self.is_replaying = False
+        self.is_exact = False
+        self._loop_time_at_zero = self._loop.time() - self._last_us / MICROSECONDS
+        for wakeup in self.pending():
+            # A finished thread has a ``due_us`` of 0, and so is due at once. A running one reports itself later.
+            if wakeup.can_fire:
+                self._loop.call_at(self._loop_time_at_zero + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
 
     def date_new_timers(self, time_us: int) -> None:
         """Treat the job's newly created timers as if they had been set at ``time_us``.

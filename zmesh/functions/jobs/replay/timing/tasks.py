@@ -146,12 +146,14 @@ class ScopeTask:
 
     def child(self, name: str, ordinal: int) -> ScopeTask:
         """Register a task that this task has created for a coroutine called ``name``."""
-        position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
+        own_position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
         # A child with the ordinal 0 keeps its parent's position. Suppose that a deploy changes ``await step()`` to
         # ``await wait_for(step(), 5)``, which may run the step in a new task. The step's path then differs from the
         # recorded one, but the replay still finds its result by the position.
-        if ordinal:
-            position = zlib.crc32(b"%s%d" % (position, ordinal)).to_bytes(POSITION_BYTES)
+        if ordinal == 0:
+            position = own_position
+        else:
+            position = zlib.crc32(b"%s%d" % (own_position, ordinal)).to_bytes(POSITION_BYTES)
         digest = hashlib.blake2b(self.path + f"{name} {ordinal}".encode(), digest_size=8).digest()
         self.tree.created += 1
         return ScopeTask(self.tree, digest + position)
@@ -211,6 +213,7 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
 
     def send(self, value: Any, /) -> Any:
         if self._unstarted is not None:
+            # The new task has inherited its parent's ``JOB_TASK``, and runs in its own context for the first time.
             JOB_TASK.set(self._unstarted)
             self._unstarted = None
         return self._resume(self._coroutine.send, value)
@@ -249,12 +252,11 @@ class LoopHooks:
     def __init__(self, loop: Any) -> None:
         self._loop = loop
         self._jobs = 0
-        self._factory = loop.get_task_factory()
-        self._call_at = loop.call_at
-        self._call_later = loop.call_later
-        self._create_future = loop.create_future
-        # ``asyncio.as_completed`` would create its tasks in an unpredictable order. So the task factory creates them
-        # all in advance, in argument order, and keeps them here until asyncio asks for each.
+        self._original_factory = loop.get_task_factory()
+        self._original_call_at = loop.call_at
+        self._original_call_later = loop.call_later
+        self._original_create_future = loop.create_future
+        # These tasks exist already, although ``asyncio.as_completed`` has not asked for them yet (see ``__call__``).
         self._created_early: dict[object, asyncio.Task[Any]] = {}
 
     @classmethod
@@ -283,9 +285,9 @@ class LoopHooks:
         if frames is None:
             return self._plain_task(coroutine, options)
 
-        # When ``as_completed`` asks for the task of any of its coroutines, create the tasks for all of them, in
-        # argument order. Other callers have no siblings. Skip the coroutine in which asyncio wraps other awaitables,
-        # because it is not one of the arguments.
+        # ``as_completed([a, b])`` puts its coroutines into a set, so it may ask for the task of b first. That request
+        # creates both tasks, in argument order, and the request for a then finds its task in ``_created_early``. Other
+        # callers have no siblings. The coroutine in which asyncio wraps other awaitables is not one of the arguments.
         is_asyncio_wrapper = coroutine.__name__ == internals.AWAITABLE_WRAPPER
         if coroutine not in self._created_early and not is_asyncio_wrapper:
             for sibling in internals.arguments_of_as_completed(frames):
@@ -296,8 +298,8 @@ class LoopHooks:
 
     def _plain_task(self, coroutine: Any, options: dict[str, Any]) -> Any:
         """Create a task as the event loop would without these hooks."""
-        if self._factory is not None:
-            return self._factory(self._loop, coroutine, **options)
+        if self._original_factory is not None:
+            return self._original_factory(self._loop, coroutine, **options)
         # Only the simulator's event loop has a ``task_class``.
         return getattr(self._loop, "task_class", asyncio.Task)(coroutine, loop=self._loop, **options)
 
@@ -307,7 +309,7 @@ class LoopHooks:
         child = parent.child(coroutine.__name__, ordinal)
         wrapped = _JobCoroutine(coroutine, child)
         task: asyncio.Task[Any]
-        if self._factory is None:
+        if self._original_factory is None:
             task = _StableTask(wrapped, parent.stable_hash(ordinal), loop=self._loop, **options)
         else:
             task = self._plain_task(wrapped, options)
@@ -319,13 +321,13 @@ class LoopHooks:
         task = JOB_TASK.get()
         frames = None if task is None else internals.asyncio_frames()
         if task is None or not frames:
-            return self._create_future()
+            return self._original_create_future()
         # This is the name of the asyncio function that wants the future, or "" for ``Event`` and ``Condition``.
         # Libraries use those two to wait for I/O, so they get a plain future. With a ``_StableFuture``,
         # ``ScopeTask.is_idle`` would wrongly report the waiting task as idle.
         function = internals.future_function(frames[-1])
         if not function:
-            return self._create_future()
+            return self._original_create_future()
         return _StableFuture(self._loop, task, function)
 
     # -- wakeups -------------------------------------------------------------------------------------------------------
@@ -333,13 +335,13 @@ class LoopHooks:
     def call_at(self, when: float, callback: Callable[..., object], *args: object, context: Any = None) -> Any:
         frames = None if JOB_TASK.get() is None else internals.asyncio_frames()
         if frames is None:
-            return self._call_at(when, callback, *args, context=context)
+            return self._original_call_at(when, callback, *args, context=context)
         return self._timer(frames, when - self._loop.time(), partial(callback, *args), context)
 
     def call_later(self, delay: float, callback: Callable[..., object], *args: object, context: Any = None) -> Any:
         frames = None if JOB_TASK.get() is None else internals.asyncio_frames()
         if frames is None:
-            return self._call_later(delay, callback, *args, context=context)
+            return self._original_call_later(delay, callback, *args, context=context)
         return self._timer(frames, delay, partial(callback, *args), context)
 
     def _timer(self, frames: list[FrameType], delay_s: float, call: Callable[[], object], context: Any) -> Any:
@@ -350,11 +352,11 @@ class LoopHooks:
         # A sleep that races with nothing has no order to record. A replay still intercepts it, to skip the wait.
         is_alone = function == SLEEP and task.tree.is_sequential
         if clock.is_closed or (is_alone and not clock.is_replaying):
-            return self._call_later(delay_s, call, context=context)
+            return self._original_call_later(delay_s, call, context=context)
         in_context = partial((copy_context() if context is None else context).run, call)
         delay_us = int(max(0.0, min(delay_s, MAX_DELAY_S)) * MICROSECONDS)
         wakeup = Wakeup(task.source(function), delay_us, in_context, is_alone=is_alone)
-        wakeup.handle = self._call_later(delay_s, clock.on_due, wakeup)
+        wakeup.handle = self._original_call_later(delay_s, clock.on_due, wakeup)
         clock.add(wakeup)
         return wakeup.handle
 
@@ -372,22 +374,22 @@ class LoopHooks:
             func = partial(labelled(run_call), func)
         if executor is None or type(executor) is ThreadPoolExecutor:
             func = partial(_call_with_output_source, OUTPUT_SOURCE.get(), func)
-        inner = submit(executor, func, *args)
+        thread_future = submit(executor, func, *args)
 
-        # With ``asyncio.to_thread``, which shows in ``frames``, the task waits for the thread at once. If the job does
-        # nothing else meanwhile, there is no order to record.
+        # ``asyncio.to_thread`` waits for its thread at once. If nothing else is running, there is no order to record.
+        is_from_to_thread = bool(frames)
         clock = task.tree.clock
-        if clock.is_closed or (frames and task.tree.is_sequential):
-            return inner
+        if clock.is_closed or (is_from_to_thread and task.tree.is_sequential):
+            return thread_future
 
         # The job gets a second future, so that the clock decides when the job sees the thread's outcome.
-        outer = _StableFuture(self._loop, task, THREAD)
-        wakeup = Wakeup(task.source(THREAD), 0, partial(_copy_outcome, inner, outer))
-        wakeup.handle = outer
+        job_future = _StableFuture(self._loop, task, THREAD)
+        wakeup = Wakeup(task.source(THREAD), 0, partial(_copy_outcome, thread_future, job_future))
+        wakeup.handle = job_future
         clock.add(wakeup)
-        inner.add_done_callback(lambda _: clock.on_due(wakeup))
-        outer.add_done_callback(lambda _: inner.cancel())
-        return outer
+        thread_future.add_done_callback(lambda _: clock.on_due(wakeup))
+        job_future.add_done_callback(lambda _: thread_future.cancel())
+        return job_future
 
 
 def _call_with_output_source(source: object, function: Callable[..., Any], *args: object) -> Any:
