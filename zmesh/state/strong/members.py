@@ -1,6 +1,6 @@
 """Which nodes form the Raft group: founding it, choosing its members, announcing them, and leaving it.
 
-``StrongService`` creates one object for each of these, and calls them on the event loop's thread. A *member* is a
+``StrongService`` creates the objects that do this work, and calls them on the event loop's thread. A *member* is a
 replica, which any node of its machine may run (see ``placement``). The rules for choosing members are in ``voters``.
 
 A member is a *voter*, or a *learner* that only receives the log. The classes share these collaborators:
@@ -50,6 +50,7 @@ from zmesh.state.strong.hosting import HostedReplica, ReplicaHost
 from zmesh.state.strong.placement import PlacementCache
 from zmesh.state.strong.replica import RaftReplica
 from zmesh.state.strong.replica_lifecycle import ReplicaSettings
+from zmesh.state.strong.store import StrongStatus
 from zmesh.state.strong.voters import (
     PAST_VOTERS_KEY,
     SHORTLIST_SIZE,
@@ -183,15 +184,18 @@ class GroupFounder:
         if hosted is not None:
             hosted.lifecycle.begin(self._bootstrap_member(hosted, group_id, asked_by))
         elif not self._may_return(name) and self._clock() - self._began_at > MEETING_S:
-            # If voters are known, the store's absence is reported with their names instead.
-            if not self._quorum_monitor.voters_or_members:
-                reason = f"no node with a replica of the Raft store is reachable: start {name}, which created the store"
-                reason = f"{reason}, or another node that has a replica"
-                self._incidents.begin(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
-                self._absent_founder = name
-            self._send(
-                asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(self._quorum_monitor.voters_or_members or [name]))
+            self._report_absent_founder(name, asked_by)
+
+    def _report_absent_founder(self, name: str, asked_by: str) -> None:
+        # If voters are known, the store's absence is reported with their names instead.
+        if not self._quorum_monitor.voters_or_members:
+            reason = (
+                f"no node with a replica of the Raft store is reachable: start {name}, which created the store, "
+                "or another node that has a replica"
             )
+            self._incidents.begin(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
+            self._absent_founder = name
+        self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(self._quorum_monitor.voters_or_members or [name])))
 
     def _may_return(self, founder: str) -> bool:
         return self._quorum_monitor.is_up(founder) or self._host.is_stored(founder)
@@ -207,6 +211,16 @@ class GroupFounder:
         if self._absent_founder and (self._host.knows_members() or self._quorum_monitor.is_up(self._absent_founder)):
             self._incidents.end(IncidentKind.STRONG_FOUNDER_ABSENT, source=self._absent_founder)
             self._absent_founder = ""
+
+
+class _CachedShortlist:
+    """The last result of ``MemberSelector.available``, and what it was computed from."""
+
+    def __init__(self) -> None:
+        self.nodes: list[AvailableNode] = []
+        self.group_state: object = None
+        self.placement_version = -1
+        self.computed_at = -inf
 
 
 class MemberSelector:
@@ -239,11 +253,7 @@ class MemberSelector:
         self._incidents = incidents
         # The past voters and the operators' choices were last read from the store as follows.
         self._voter_records = VoterRecords()
-        self._available_nodes: list[AvailableNode] = []
-        # The list above is a cache, which was computed from these inputs and this version of the placement.
-        self._available_inputs: object = None
-        self._available_version = -1
-        self._shortlisted_at = -inf
+        self._shortlist = _CachedShortlist()
 
     def candidates(self) -> list[AvailableNode]:
         """The members and nodes that are up, and to which an operator may give a vote."""
@@ -260,18 +270,21 @@ class MemberSelector:
         members = replica.status().configuration.members if replica is not None else ()
         voters = self._quorum_monitor.voters
         # The *involved* nodes are those that announce a replica, the voters or a Raft group.
-        inputs = list(placement.involved.values()), voters, members, self._voter_records
-        is_due = len(placement.nodes) <= SHORTLIST_SIZE or self._clock() >= self._shortlisted_at + SHORTLIST_REFRESH_S
+        group_state = list(placement.involved.values()), voters, members, self._voter_records
+
         # A change of the group refreshes the cache at once. Any other change of the mesh waits until a refresh is due.
-        has_mesh_changed = self._placement.version != self._available_version
-        if inputs != self._available_inputs or (is_due and has_mesh_changed):
-            self._available_inputs = inputs
-            self._available_version = self._placement.version
-            self._shortlisted_at = self._clock()
+        cache = self._shortlist
+        is_due = len(placement.nodes) <= SHORTLIST_SIZE or self._clock() >= cache.computed_at + SHORTLIST_REFRESH_S
+        has_mesh_changed = self._placement.version != cache.placement_version
+        has_group_changed = group_state != cache.group_state
+        if has_group_changed or (is_due and has_mesh_changed):
+            cache.group_state = group_state
+            cache.placement_version = self._placement.version
+            cache.computed_at = self._clock()
             records = placement.candidates(voters, members, self._voter_records, self._access.may_replicate_state)
             pinned = {*voters, *members, *placement.hosts}
-            self._available_nodes = shortlist(self._available_of(records), pinned, self._voter_records, self._may_hold)
-        return self._available_nodes
+            cache.nodes = shortlist(self._available_of(records), pinned, self._voter_records, self._may_hold)
+        return cache.nodes
 
     def _available_of(self, records: Sequence[NodeRecord]) -> list[AvailableNode]:
         return available_nodes(records, self._quorum_monitor.voters, self._is_direct)
@@ -399,7 +412,7 @@ class ReplicaAnnouncer:
 
 
 class GroupDeparture:
-    """Takes this node out of the group, so that the store continues: at shutdown, or if the policy forbids its copy."""
+    """Takes this node out of the group at shutdown, in such a way that the store keeps its majority."""
 
     def __init__(
         self,
@@ -408,24 +421,16 @@ class GroupDeparture:
         selector: MemberSelector,
         announcer: ReplicaAnnouncer,
         client: StrongClient,
-        access: AccessControl,
         least_wait_s: float,
         clock: Callable[[], float],
-        incidents: IncidentLog,
-        tasks: Tasks,
     ) -> None:
-        self._own = settings.own
         self._incarnation = settings.incarnation
         self._host = host
         self._selector = selector
         self._announcer = announcer
         self._client = client
-        self._access = access
         self._least_wait_s = least_wait_s
         self._clock = clock
-        self._incidents = incidents
-        self._tasks = tasks
-        self._erasing: asyncio.Task[None] | None = None
 
     async def leave(self) -> bool:
         """Stop running replicas. Returns whether other machines have votes.
@@ -462,7 +467,8 @@ class GroupDeparture:
         """Have ``member`` removed from the voters, if the voters that stay would otherwise have no majority.
 
         Several voters may shut down at once. So each announces its shutdown in the store, and does not count on the
-        others that have done so.
+        others that have done so. For example, of the voters a, b and c, a alone may simply stop. If b is leaving too,
+        only c stays, so a keeps asking for its removal until it has no vote, or those that stay are a majority.
         """
         voters = list(replica.status().configuration.electorate)
         if not self._selector.successors():
@@ -482,17 +488,23 @@ class GroupDeparture:
 
             may_promote_node = len(staying_voters) < len(staying)
             if may_promote_node and self._clock() < promote_at:
+                # The node that would get the vote may be shutting down too, and needs time to decline it.
                 await asyncio.sleep(promote_at - self._clock())
-            elif replica.is_leader:
-                # The planner removes "damaged" members as soon as the others can vote, which suits leaving ones too.
-                self._host.damaged.update(dict.fromkeys(leaving))
-                self._selector.change_members(self._clock(), replica, staying)
-            elif leader := replica.status().leader:
-                # The protocol has no request to leave, but the leader removes a damaged member at once.
-                removal_request = MemberDamaged(self._host.group_id)
-                self._host.send(member, leader, Service.STRONG, encode_strong(removal_request))
+            else:
+                self._request_removal(replica, member, leaving, staying)
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self._client.status(wait_s)).voters]
+
+    def _request_removal(self, replica: RaftReplica, member: str, leaving: list[str], staying: list[str]) -> None:
+        """Report leaving members as damaged, because the protocol has no request to leave.
+
+        The leader removes a damaged member as soon as the others can vote.
+        """
+        if replica.is_leader:
+            self._host.damaged.update(dict.fromkeys(leaving))
+            self._selector.change_members(self._clock(), replica, staying)
+        elif leader := replica.status().leader:
+            self._host.send(member, leader, Service.STRONG, encode_strong(MemberDamaged(self._host.group_id)))
 
     async def _leaving_members(self, wait_s: float) -> list[str]:
         """The members that have announced their shutdown, and have not restarted since."""
@@ -505,7 +517,32 @@ class GroupDeparture:
                 del announced[record.node_id]
         return list(announced)
 
-    def erase_forbidden_copy(self) -> None:
+
+class ForbiddenReplicaEraser:
+    """Deletes a replica that the policy does not allow this node to hold, once the leader has removed the member."""
+
+    def __init__(
+        self,
+        own: str,
+        host: ReplicaHost,
+        client: StrongClient,
+        access: AccessControl,
+        least_wait_s: float,
+        clock: Callable[[], float],
+        incidents: IncidentLog,
+        tasks: Tasks,
+    ) -> None:
+        self._own = own
+        self._host = host
+        self._client = client
+        self._access = access
+        self._least_wait_s = least_wait_s
+        self._clock = clock
+        self._incidents = incidents
+        self._tasks = tasks
+        self._erasing: asyncio.Task[None] | None = None
+
+    def reconcile(self) -> None:
         """Begin to leave the group if the policy does not allow this node to hold a replica."""
         names = self._host.names
         if names and not self._host.is_leaving and not self._access.may_replicate_state(self._own):
@@ -518,23 +555,16 @@ class GroupDeparture:
     async def _erase_when_removed(self, hosted: HostedReplica) -> None:
         """Delete a replica that the policy forbids, once another leader has committed the replica's removal."""
         late_at = self._clock() + ERASE_LATE_S
-        # The removal was first seen in this term, when the log ended at this index. It is final once that is committed.
-        removal_term = None
-        removal_index = 0
+        removal = _RemovalTracker()
         while hosted.name in self._host.names and not self._access.may_replicate_state(self._own):
             with suppress(NetworkError):
                 status = await self._client.status(max(TIMEOUT_S, self._least_wait_s))
-                members = [member.node_id for member in (*status.voters, *status.learners)]
-                if status.role != "leader" or hosted.name in (status.leader, *members):
-                    removal_term = None
-                else:
-                    if removal_term != status.term:
-                        removal_term = status.term
-                        removal_index = status.last_index
-                    if status.commit_index >= removal_index and not self._access.may_replicate_state(self._own):
-                        await hosted.lifecycle.erase()
-                        # If erasing has failed, the next iteration reports that.
-                        late_at = self._clock() + ERASE_S
+                removal.observe(hosted, status)
+                # The policy may have changed during the request.
+                if removal.is_committed and not self._access.may_replicate_state(self._own):
+                    await hosted.lifecycle.erase()
+                    # If erasing has failed, the next iteration reports that.
+                    late_at = self._clock() + ERASE_S
             if self._clock() >= late_at:
                 reason = (
                     "the policy does not allow this node to hold a replica of the Raft store, but the store cannot "
@@ -542,6 +572,30 @@ class GroupDeparture:
                 )
                 self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=STRONG_STORE, reason=reason)
             await asyncio.sleep(ERASE_S)
+
+
+class _RemovalTracker:
+    """Tells from successive statuses of the group when a member's removal is final.
+
+    A leader omits the member as soon as the removal is in its log, where the next leader could still overwrite it. If
+    the log ends at index 40 when the member is first omitted, the removal is final once that term has committed 40.
+    """
+
+    def __init__(self) -> None:
+        self.is_committed = False
+        self._seen_in_term: int | None = None
+        self._seen_at_index = 0
+
+    def observe(self, hosted: HostedReplica, status: StrongStatus) -> None:
+        members = [member.node_id for member in (*status.voters, *status.learners)]
+        if status.role != "leader" or hosted.name in (status.leader, *members):
+            self._seen_in_term = None
+            self.is_committed = False
+            return
+        if self._seen_in_term != status.term:
+            self._seen_in_term = status.term
+            self._seen_at_index = status.last_index
+        self.is_committed = status.commit_index >= self._seen_at_index
 
 
 def _is_worker(record: NodeRecord) -> bool:

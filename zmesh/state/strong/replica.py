@@ -14,8 +14,10 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from itertools import count
+from math import inf
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 from msgspec import Struct
@@ -115,24 +117,13 @@ class ReplicaListener(Protocol):
     def restored(self) -> None: ...
 
 
-class StoreSummary(NamedTuple):
-    """What reports say about the contents of a store."""
+class _LogWriteFailure(Struct):
+    """The latest series of failed writes to the log. It is ongoing until a write succeeds."""
 
-    revision: int
-    # As in the status of a store with a leader, this omits the keys that only record the voters.
-    keys: int
-
-
-def _summary_of(store: KeyValueStore) -> StoreSummary:
-    (voters,) = store.read((Range(VOTERS_PREFIX),)).answers
-    voter_keys = len(voters.items) if isinstance(voters, ReadResult) else 0
-    return StoreSummary(store.revision, len(store) - voter_keys)
-
-
-def _summary_after(snapshot: StoreSnapshot, first: int, batches: Iterable[EntryBatch]) -> StoreSummary:
-    store = load_snapshot(snapshot.pieces())
-    replay(store, first, batches, snapshot.applied)
-    return _summary_of(store)
+    is_ongoing: bool = False
+    reason: str = ""
+    last_at: float = -inf
+    last_term: int = -1
 
 
 class RaftReplica:
@@ -142,10 +133,11 @@ class RaftReplica:
     that it returns: it sends messages, writes to the disk, and applies committed commands. Every replica applies the
     same commands in the same order, so all have the same ``store``.
 
-    The replica also keeps the log from growing without bounds (``_reclaim_space``). It writes a snapshot of the store,
-    which replaces the older entries, when the log has become long or large, or when the disk may be full. If a slow
-    follower still needs those entries, the leader postpones the snapshot, and only *spills* large values from memory to
-    the disk.
+    For example, the leader's ``pending`` proposes a command, and the machine returns ``Persist`` and ``Send``. The disk
+    calls ``written``, and the followers' answers arrive in ``receive``. Once a majority has the command, the machine
+    returns ``Apply``, and ``pending`` gives the caller its result.
+
+    After applying entries, the replica asks its ``_CompactionSchedule`` whether to shrink the log.
     """
 
     def __init__(
@@ -182,37 +174,16 @@ class RaftReplica:
 
         # The encoding of the last message is kept, because several members may get the same message.
         self._last_message: RaftMessage | None = None
-        self._last_encoding = b""
+        self._last_encoding: bytes | None = None
         # For each member, this has the last send that waits for values from the disk.
         self._delayed_sends: dict[str, asyncio.Task[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER
         self._tasks = tasks
 
-        # This is true while a snapshot is being written, or large values are being spilled.
-        self._is_storing = False
-        # This is true if a write has failed since the last snapshot began. The disk may be full, so another snapshot
-        # follows, but not before ``_next_reclaim_at``.
-        self._needs_room = False
-        self._next_reclaim_at = 0.0
-        self._log_check_at = clock() + LOG_CHECK_S
-        # Snapshots wait for a slow follower until this time.
-        self._postponed_until = 0.0
-        self._spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
-        # The store had this size at the last snapshot.
-        self._saved_bytes = self.store.used_bytes
-
-        # This is true from a failed write until the next successful one.
-        self._has_write_failed = False
-        # These describe the last failed write.
-        self._failure = ""
-        self._failed_at = -NEVER  # Infinitely long ago.
-        self._failed_term = -1
-
-        self._summary = StoreSummary(0, 0)
-        # The cached summary covers the log up to this term and index.
-        self._summarized_end = (0, 0)
-        self._summary_lock = asyncio.Lock()
+        self._compaction = _CompactionSchedule(clock, self.machine, file)
+        self._write_failure = _LogWriteFailure()
+        self._summaries = _SummaryCache(self.machine, file)
         self._is_closed = False
         self._delete_unused()
         self._arm_timer()
@@ -230,7 +201,7 @@ class RaftReplica:
     @property
     def failure(self) -> str:
         """Why a write has failed a moment ago, or ""."""
-        return self._failure if self._clock() - self._failed_at < FAILURE_SHOWN_S else ""
+        return self._write_failure.reason if self._clock() - self._write_failure.last_at < FAILURE_SHOWN_S else ""
 
     def status(self) -> RaftStatus:
         """The member's state, for operators."""
@@ -241,17 +212,7 @@ class RaftReplica:
 
         The commit index is not stored, so a replica that starts without a majority applies nothing after its snapshot.
         """
-        async with self._summary_lock:
-            log = self.machine.state.log
-            first = max(self.store.applied, log.base_index) + 1
-            if first > log.last_index:
-                return _summary_of(self.store)
-            end = log.last_term, log.last_index
-            if end != self._summarized_end:
-                batches = log.batches(first, log.last_index + 1)
-                self._summary = await in_thread(_summary_after, self.store.freeze(), first, batches)
-                self._summarized_end = end
-            return self._summary
+        return await self._summaries.get()
 
     def report_summary(self, report: Callable[[int, int], None]) -> None:
         """Call ``report`` with the ``summary`` when that is ready, unless the replica closes first."""
@@ -278,18 +239,20 @@ class RaftReplica:
         """Notify the machine that a write is finished, or has failed with ``error``."""
         if self._is_closed:
             return
-        # Only the first failure is logged, because the write is retried ten times per second.
-        if error is not None and not self._has_write_failed:
-            logger.warning("cannot write the Raft log, so this node is not voting: %s", error)
-            self._failure = str(error)
-        self._has_write_failed = error is not None
+        failure = self._write_failure
         if error is None:
+            failure.is_ongoing = False
             self.perform(self.machine.persisted(self._clock(), token))
-        else:
-            self._needs_room = True
-            self._failed_at = self._clock()
-            self._failed_term = self.pending.term
-            self.perform(self.machine.persist_failed(self._clock(), token))
+            return
+        # Only the first failure is logged, because the write is retried ten times per second.
+        if not failure.is_ongoing:
+            logger.warning("cannot write the Raft log, so this node is not voting: %s", error)
+            failure.reason = str(error)
+            failure.is_ongoing = True
+        failure.last_at = self._clock()
+        failure.last_term = self.pending.term
+        self._compaction.needs_room = True
+        self.perform(self.machine.persist_failed(self._clock(), token))
 
     def _time_out(self) -> None:
         self._timer = None
@@ -298,8 +261,9 @@ class RaftReplica:
         effects = self.machine.handle_timeout(now) if self.machine.next_deadline() <= now else ()
         self.perform(effects)
         # A postponed snapshot must not wait for another write: a restart would load the whole log.
-        if self.machine.state.log.size_bytes > RECLAIMED_BYTES and now >= self._next_reclaim_at:
-            self._reclaim_space(now)
+        should_check = self.machine.state.log.size_bytes > RECLAIMED_BYTES and now >= self._compaction.retry_at
+        if should_check and (due := self._compaction.poll(now)):
+            self._start_compaction(due)
 
     def _arm_timer(self) -> None:
         """Keep a single timer. If the deadline moves to a later time, it fires without effect, and is set again."""
@@ -320,6 +284,24 @@ class RaftReplica:
         if not self._is_closed:
             self._arm_timer()
 
+    def _persist(self, effect: Persist) -> None:
+        # A follower that repeats a failed write in the same term may use the reserved disk space. The leader has stored
+        # these entries, or it would have stepped down. All later commands wait behind them, including the deletions
+        # that would free space.
+        is_repeated = self._write_failure.last_term == self.pending.term and not self.is_leader
+        self._file.persist(effect, may_use_headroom=is_repeated)
+
+    def _change_role(self, effect: RoleChanged) -> None:
+        self.pending.term = effect.term
+        if effect.role is not Role.LEADER:
+            self.pending.stop_leading()
+        self._server.role_changed(effect)
+
+    def _compact(self, effect: Compact) -> None:
+        self._file.compact(effect.index)
+
+    # -- sending messages ----------------------------------------------------------------------------------------------
+
     def _send_message(self, effect: Send) -> None:
         """Send a message now, or in a task if it must wait for values from the disk or for an earlier message."""
         previous_send = self._delayed_sends.get(effect.to) if effect.is_ordered else None
@@ -327,8 +309,8 @@ class RaftReplica:
             try:
                 self._last_encoding = encode_raft(effect.message)
             except TypeError:
-                # The message has references to payloads on the disk.
-                self._last_encoding = b""
+                # The message has references to payloads on the disk, which ``_send_after`` loads.
+                self._last_encoding = None
             self._last_message = effect.message
         if self._last_encoding and (previous_send is None or previous_send.done()):
             is_election = type(effect.message) in ELECTION_MESSAGES
@@ -368,31 +350,9 @@ class RaftReplica:
     async def _encode_for(self, results: Sequence[object], done: Callable[[list[bytes]], None]) -> None:
         done(await self._encode(results))
 
-    def _persist(self, effect: Persist) -> None:
-        # A follower that repeats a failed write in the same term may use the reserved disk space. The leader has stored
-        # these entries, or it would have stepped down. All later commands wait behind them, including the deletions
-        # that would free space.
-        is_repeated = self._failed_term == self.pending.term and not self.is_leader
-        self._file.persist(effect, may_use_headroom=is_repeated)
+    # -- applying the log ----------------------------------------------------------------------------------------------
 
-    def _store_piece(self, effect: StorePiece) -> None:
-        self._file.store_piece(effect, *self.contents.receive(effect))
-        self._received_pieces = effect.number + 1
-        if effect.number == 0:
-            self._delete_unused()
-
-    def _install(self, effect: InstallSnapshot) -> None:
-        self._file.install(effect, self._received_pieces)
-
-    def _restore(self, _effect: Restore) -> None:
-        self._backlog = deque(effect for effect in self._backlog if not isinstance(effect, Apply))
-        self.contents.restore()
-        self.store = self.contents.store
-        self._saved_bytes = self.store.used_bytes
-        self._delete_unused()
-        self._server.restored()
-
-    def _committed(self, effect: Apply) -> None:
+    def _apply_or_queue(self, effect: Apply) -> None:
         """Apply committed entries. A long run of entries is split up and queued, to keep the event loop responsive."""
         if not self._backlog and count_entries(effect.batches) <= APPLIED_AT_ONCE:
             self._apply(effect)
@@ -427,7 +387,8 @@ class RaftReplica:
             else:
                 self._server.applied((), term)
             index += len(payloads)
-        self._reclaim_space(self._clock())
+        if due := self._compaction.poll(self._clock()):
+            self._start_compaction(due)
 
     def _apply_commands(self, first: int, term: int, payloads: list[bytes]) -> None:
         commands = list(map(decode_command, payloads))
@@ -450,87 +411,34 @@ class RaftReplica:
     def _reads_lost(self, effect: ReadsLost) -> None:
         self.pending.readable(effect.ticket, False)
 
-    def _change_role(self, effect: RoleChanged) -> None:
-        self.pending.term = effect.term
-        if effect.role is not Role.LEADER:
-            self.pending.stop_leading()
-        self._server.role_changed(effect)
+    # -- shrinking the log ---------------------------------------------------------------------------------------------
 
-    def _compact(self, effect: Compact) -> None:
-        self._file.compact(effect.index)
-
-    # -- snapshots -----------------------------------------------------------------------------------------------------
+    def _start_compaction(self, kind: _CompactionKind) -> None:
+        if kind is _CompactionKind.SNAPSHOT:
+            self.store_snapshot()
+        else:
+            self._compaction.is_running = True
+            self._tasks.spawn(self._spill(), "moving large values to the disk")
 
     def store_snapshot(self) -> None:
         """Write a snapshot of the store as it is now, in the background."""
-        if not self._is_storing and not self._backlog:
-            self._is_storing = True
+        if not self._compaction.is_running and not self._backlog:
+            self._compaction.is_running = True
             self._tasks.spawn(self._store_snapshot(), "Raft snapshot")
-
-    def _reclaim_space(self, now: float) -> None:
-        """Begin a snapshot if one is due. Otherwise, spill large values to the disk if the log has grown too large."""
-        if self._is_storing:
-            return
-        log_bytes = self.machine.state.log.size_bytes
-        deleted_bytes = max(0, self._saved_bytes - self.store.used_bytes)
-        is_large = log_bytes + deleted_bytes > max(RECLAIMED_BYTES, self.contents.snapshot_packer.size_bytes)
-        is_due = self.machine.is_snapshot_due(now, len(self.store) // KEYS_PER_ENTRY, is_large=is_large)
-        must_free_disk = self._needs_room and now >= self._next_reclaim_at
-
-        if (is_due and not self._is_postponed(now)) or must_free_disk:
-            self.store_snapshot()
-        elif log_bytes > self._spill_at_bytes:
-            self._spill_at_bytes = log_bytes + SPILL_BYTES
-            self._is_storing = True
-            self._tasks.spawn(self._spill(), "moving large values to the disk")
-        elif now >= self._log_check_at:
-            self._log_check_at = now + LOG_CHECK_S
-            self._snapshot_if_cheap(now)
-
-    def _is_postponed(self, now: float) -> bool:
-        """Whether a follower needs entries that a snapshot would drop, and they are cheaper to send than the store."""
-        state = self.machine.state
-        is_cheaper_than_store = state.log.size_bytes < self.store.used_bytes
-        may_postpone = is_cheaper_than_store and state.commit < state.log.base_index + MAX_POSTPONED_ENTRIES
-        if may_postpone and now >= self._postponed_until:
-            dropped = range(state.log.base_index, state.dropped_by(state.commit))
-            _, timeout_s = state.settings.election_timeout_s
-            # ``match`` is the last entry that a follower is known to have. A silent follower is not waited for.
-            if any(peer.match in dropped and peer.silent_s < timeout_s for peer in self.status().peers):
-                self._postponed_until = now + POSTPONE_S
-        return now < self._postponed_until
-
-    async def _spill(self) -> None:
-        state = self.machine.state
-        # If this fails, the values stay in memory.
-        with suppress(JournalError):
-            await self.contents.spill(state.log, min(self.store.applied, state.disk.stored_index))
-        self._is_storing = False
-
-    def _delete_unused(self) -> None:
-        self._tasks.spawn(self.contents.delete_unused(), "deleting large values")
-
-    def _snapshot_if_cheap(self, now: float) -> None:
-        """Begin a snapshot early if the store is small compared with the part of the log that could be dropped."""
-        min_entries = max(MIN_RECLAIMED_ENTRIES, len(self.store) // KEYS_PER_ENTRY)
-        reclaimable = self.machine.reclaimable_bytes(now, min_entries)
-        is_cheap = reclaimable and self.store.used_bytes <= MAX_WRITE_AMPLIFICATION * reclaimable
-        if is_cheap and not self._is_postponed(now):
-            self.store_snapshot()
 
     async def _store_snapshot(self) -> None:
         # With a backlog, the store has not reached the machine's commit index. Applying the rest checks again.
         if self._backlog:
-            self._is_storing = False
+            self._compaction.is_running = False
             return
         point = self.machine.snapshot_point()
-        self._saved_bytes = self.store.used_bytes
+        self._compaction.store_bytes_at_snapshot = self.store.used_bytes
         # Only a snapshot frees the disk space of deleted values.
-        needs_room = self._needs_room
-        self._needs_room = False
+        needs_room = self._compaction.needs_room
+        self._compaction.needs_room = False
         try:
             await self.contents.save(self._file, point, self.store.freeze())
-            self._spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
+            self._compaction.spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
             if not self._is_closed:
                 self.perform(self.machine.snapshot_stored(self._clock(), point, needs_room=needs_room))
         except JournalError as error:
@@ -538,13 +446,26 @@ class RaftReplica:
             # full disk.
             logger.warning("could not write a Raft snapshot: %s", error.with_traceback(None))
         finally:
-            self._is_storing = False
-            self._next_reclaim_at = self._clock() + RECLAIM_INTERVAL_S
+            self._compaction.is_running = False
+            self._compaction.retry_at = self._clock() + RECLAIM_INTERVAL_S
         if not self._is_closed:
             self._delete_unused()
             # Values that were deleted meanwhile must not wait for another write.
-            if self._saved_bytes - self.store.used_bytes > RECLAIMED_BYTES:
-                self._reclaim_space(self._clock())
+            deleted_bytes = self._compaction.store_bytes_at_snapshot - self.store.used_bytes
+            if deleted_bytes > RECLAIMED_BYTES and (due := self._compaction.poll(self._clock())):
+                self._start_compaction(due)
+
+    async def _spill(self) -> None:
+        state = self.machine.state
+        # If this fails, the values stay in memory.
+        with suppress(JournalError):
+            await self.contents.spill(state.log, min(self.store.applied, state.disk.stored_index))
+        self._compaction.is_running = False
+
+    def _delete_unused(self) -> None:
+        self._tasks.spawn(self.contents.delete_unused(), "deleting large values")
+
+    # -- sending and receiving snapshots -------------------------------------------------------------------------------
 
     def _read_piece(self, effect: ReadPiece) -> None:
         self._tasks.spawn(self._send_piece(effect), "sending a Raft snapshot")
@@ -560,6 +481,25 @@ class RaftReplica:
             self.perform(
                 self.machine.piece_read(self._clock(), effect.to, effect.point, effect.number, piece, is_last=is_last)
             )
+
+    def _store_piece(self, effect: StorePiece) -> None:
+        self._file.store_piece(effect, *self.contents.receive(effect))
+        self._received_pieces = effect.number + 1
+        if effect.number == 0:
+            self._delete_unused()
+
+    def _install(self, effect: InstallSnapshot) -> None:
+        self._file.install(effect, self._received_pieces)
+
+    def _restore(self, _effect: Restore) -> None:
+        self._backlog = deque(effect for effect in self._backlog if not isinstance(effect, Apply))
+        self.contents.restore()
+        self.store = self.contents.store
+        self._compaction.store_bytes_at_snapshot = self.store.used_bytes
+        self._delete_unused()
+        self._server.restored()
+
+    # -- stopping ------------------------------------------------------------------------------------------------------
 
     def stop(self) -> None:
         """Stop sending, answering and voting."""
@@ -579,13 +519,92 @@ class RaftReplica:
         StorePiece: _store_piece,
         InstallSnapshot: _install,
         Restore: _restore,
-        Apply: _committed,
+        Apply: _apply_or_queue,
         ReadPiece: _read_piece,
         Compact: _compact,
         ReadsReady: _reads_ready,
         ReadsLost: _reads_lost,
         RoleChanged: _change_role,
     }
+
+
+# -- when to shrink the log --------------------------------------------------------------------------------------------
+
+
+class _CompactionKind(Enum):
+    # Write the whole store, which replaces the older entries of the log.
+    SNAPSHOT = auto()
+    # Keep the entries, but move their large values from memory to the disk.
+    SPILL = auto()
+
+
+class _CompactionSchedule:
+    """Decides when a replica writes a snapshot or spills. The replica does the work, and notes its progress here.
+
+    At most one compaction runs at a time. In the order of their priority, the reasons for one are:
+
+    1. The log is long or large, and no slow follower needs it: a snapshot.
+    2. The disk may be full: a snapshot, even if a follower needs the log.
+    3. The log has kept growing, for example because of that follower: a spill.
+    4. A periodic check finds that a snapshot is cheap, and no slow follower needs the log: a snapshot.
+    """
+
+    def __init__(self, clock: Callable[[], float], machine: Raft, file: ReplicaDisk) -> None:
+        self.is_running = False
+        # This is true if a write has failed since the last snapshot began. Another follows from ``retry_at`` on.
+        self.needs_room = False
+        self.retry_at = 0.0
+        self.spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
+        self.store_bytes_at_snapshot = file.contents.store.used_bytes
+        self._clock = clock
+        self._machine = machine
+        self._contents = file.contents
+        self._log_check_at = clock() + LOG_CHECK_S
+        self._postponed_until = 0.0
+
+    def poll(self, now: float) -> _CompactionKind | None:
+        """Advance the schedule, and return the compaction to start now, if any."""
+        if self.is_running:
+            return None
+        store = self._contents.store
+        log_bytes = self._machine.state.log.size_bytes
+        deleted_bytes = max(0, self.store_bytes_at_snapshot - store.used_bytes)
+        is_large = log_bytes + deleted_bytes > max(RECLAIMED_BYTES, self._contents.snapshot_packer.size_bytes)
+        is_due = self._machine.is_snapshot_due(now, len(store) // KEYS_PER_ENTRY, is_large=is_large)
+
+        if is_due and not self._postpone_for_follower(now):
+            return _CompactionKind.SNAPSHOT
+        if self.needs_room and now >= self.retry_at:
+            return _CompactionKind.SNAPSHOT
+        if log_bytes > self.spill_at_bytes:
+            self.spill_at_bytes = log_bytes + SPILL_BYTES
+            return _CompactionKind.SPILL
+        if now >= self._log_check_at:
+            self._log_check_at = now + LOG_CHECK_S
+            if self._is_snapshot_cheap(now) and not self._postpone_for_follower(now):
+                return _CompactionKind.SNAPSHOT
+        return None
+
+    def _postpone_for_follower(self, now: float) -> bool:
+        """Postpone snapshots if a follower needs entries that they would drop. Returns whether they are postponed."""
+        state = self._machine.state
+        is_log_cheaper_to_send = state.log.size_bytes < self._contents.store.used_bytes
+        may_postpone = is_log_cheaper_to_send and state.commit < state.log.base_index + MAX_POSTPONED_ENTRIES
+        if may_postpone and now >= self._postponed_until:
+            dropped = range(state.log.base_index, state.dropped_by(state.commit))
+            _, timeout_s = state.settings.election_timeout_s
+            # ``match`` is the last entry that a follower is known to have. A silent follower is not waited for.
+            peers = self._machine.status(self._clock()).peers
+            if any(peer.match in dropped and peer.silent_s < timeout_s for peer in peers):
+                self._postponed_until = now + POSTPONE_S
+        return now < self._postponed_until
+
+    def _is_snapshot_cheap(self, now: float) -> bool:
+        """Whether the store is small compared with the part of the log that could be dropped."""
+        store = self._contents.store
+        min_entries = max(MIN_RECLAIMED_ENTRIES, len(store) // KEYS_PER_ENTRY)
+        reclaimable = self._machine.reclaimable_bytes(now, min_entries)
+        return reclaimable != 0 and store.used_bytes <= MAX_WRITE_AMPLIFICATION * reclaimable
 
 
 # -- running commands and reads ----------------------------------------------------------------------------------------
@@ -622,12 +641,12 @@ class PendingRequests:
         self._perform = perform
         # ``_proposals`` and ``_readers`` collect the requests of this tick, until ``_flush`` passes them to Raft.
         self._proposals: list[_Proposal] = []
+        self._readers: list[Readable] = []
+        # Reads that are not urgent cost fewer messages, but may wait for a slow voter.
+        self._has_urgent_reader = False
         # These large proposals have not been admitted to the log yet.
         self._large: deque[_Proposal] = deque()
         self._admitted_bytes = 0
-        self._readers: list[Readable] = []
-        # This is true if any of those reads is urgent. Other reads cost fewer messages, but may wait for a slow voter.
-        self._is_urgent = False
         # These commands are in the log, and wait to be applied.
         self._batches: deque[_Batch] = deque()
         # These reads wait for the voters' confirmation, under the ticket that Raft has given them.
@@ -658,7 +677,8 @@ class PendingRequests:
     def read(self, readable: Readable, *, is_urgent: bool = True) -> None:
         """Confirm with the voters that this node still leads. The store then has everything acknowledged before."""
         self._schedule_flush()
-        self._is_urgent = is_urgent or (self._is_urgent and bool(self._readers))
+        if is_urgent:
+            self._has_urgent_reader = True
         self._readers.append(readable)
 
     def _schedule_flush(self) -> None:
@@ -670,10 +690,12 @@ class PendingRequests:
         self._proposals = []
         readers = self._readers
         self._readers = []
+        is_urgent = self._has_urgent_reader
+        self._has_urgent_reader = False
         if readers and self._is_closed:
             _answer(readers, False)
         elif readers:
-            ticket, effects = self._machine.read(self._clock(), is_urgent=self._is_urgent)
+            ticket, effects = self._machine.read(self._clock(), is_urgent=is_urgent)
             # The ticket is 0 if this node is not the leader.
             if ticket:
                 self._reads.append((ticket, readers))
@@ -708,6 +730,8 @@ class PendingRequests:
                 batches.popleft()
                 _reject(batch.proposals)
                 continue
+            # A batch may be applied in parts. If it covers the indexes 10 to 14, has two results, and this call brings
+            # those of 12 to 19, it takes ``results[0:3]``.
             next_index = batch.first + len(batch.results)
             batch_end = batch.first + batch.count
             batch.results += results[next_index - first : batch_end - first]
@@ -770,3 +794,52 @@ def _reject(proposals: Iterable[_Proposal]) -> None:
 def _answer(readers: Iterable[Readable], is_readable: bool) -> None:
     for readable in readers:
         readable(is_readable)
+
+
+# -- summaries for reports ---------------------------------------------------------------------------------------------
+
+
+class StoreSummary(NamedTuple):
+    """What reports say about the contents of a store."""
+
+    revision: int
+    # As in the status of a store with a leader, this omits the keys that only record the voters.
+    keys: int
+
+
+class _SummaryCache:
+    """Replays unapplied entries on a copy of the store, in a thread, and keeps the summary until the log changes."""
+
+    def __init__(self, machine: Raft, file: ReplicaDisk) -> None:
+        self._machine = machine
+        self._contents = file.contents
+        self._summary = StoreSummary(0, 0)
+        # The summary covers the log up to this term and index.
+        self._summarized_end = (0, 0)
+        self._lock = asyncio.Lock()
+
+    async def get(self) -> StoreSummary:
+        async with self._lock:
+            store = self._contents.store
+            log = self._machine.state.log
+            first = max(store.applied, log.base_index) + 1
+            if first > log.last_index:
+                return _summary_of(store)
+            end = log.last_term, log.last_index
+            if end != self._summarized_end:
+                batches = log.batches(first, log.last_index + 1)
+                self._summary = await in_thread(_summary_after, store.freeze(), first, batches)
+                self._summarized_end = end
+            return self._summary
+
+
+def _summary_of(store: KeyValueStore) -> StoreSummary:
+    (voters,) = store.read((Range(VOTERS_PREFIX),)).answers
+    voter_keys = len(voters.items) if isinstance(voters, ReadResult) else 0
+    return StoreSummary(store.revision, len(store) - voter_keys)
+
+
+def _summary_after(snapshot: StoreSnapshot, first: int, batches: Iterable[EntryBatch]) -> StoreSummary:
+    store = load_snapshot(snapshot.pieces())
+    replay(store, first, batches, snapshot.applied)
+    return _summary_of(store)

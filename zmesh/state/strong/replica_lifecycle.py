@@ -93,6 +93,35 @@ class ReplicaSettings(Struct, frozen=True):
     memory: VoterMemory
 
 
+class _StartCheck:
+    """The state of the rollback check of a replica that has just started.
+
+    The replica neither votes nor follows a leader until other members have said what they remember of its disk.
+    """
+
+    def __init__(self) -> None:
+        # Each member's last message waits here until the check has ended.
+        self.heard: dict[str, RaftMessage] = {}
+        # Each silent member maps to the time when it is asked again.
+        self.ask_at: dict[str, float] = {}
+        # Silent members are awaited until ``START_CHECK_S`` after the first answer. A sole voter counts from the start.
+        self.deadline = float("inf")
+
+
+class _LostLogReport:
+    """Decides how long an incident says that this member has lost its log. It has no effect on voting."""
+
+    def __init__(self) -> None:
+        # Each sign that the group still counts on the member extends this time.
+        self.report_until = 0.0
+        # The member was readmitted, and its new log has not reached its floor yet.
+        self.is_catching_up = False
+
+    def clear(self) -> None:
+        self.report_until = 0.0
+        self.is_catching_up = False
+
+
 class ReplicaLifecycle:
     """Creates and removes one member's ``RaftReplica``. ``replica`` is None while the member is not in the group.
 
@@ -103,11 +132,19 @@ class ReplicaLifecycle:
     | checking   | ``_start_check``           | other members have said what they remember of this disk             |
     | running    | ``replica``                | ``leave``, ``erase``, ``recover`` or ``retire_if_superseded``       |
     | damaged    | ``_damage``                | the leader removes the member, and ``readmit`` empties its file     |
-    | readmitted | ``_is_readmitted``         | the new log reaches its floor; until then it counts as missing      |
+    | readmitted | ``_lost_log``              | the new log reaches its floor; until then it counts as missing      |
 
     A checking or running replica becomes damaged when a member's histories show that its disk was rolled back. All Raft
     messages pass through this class for that purpose. Changes of state that need the disk run in the background, one
     at a time (``_file_task``).
+
+    For example, member b has acknowledged entry 90, and is then restored from a backup that ends at 50:
+
+    1. b starts, and asks the others for their histories before it votes (``_begin_start_check``).
+    2. An answer shows that b had got further, so b stops its replica (``receive``, ``_mark_damaged``).
+    3. b asks for readmission. The leader removes b from the group, and b empties its file (``readmit``).
+    4. The leader adds b again, and its first message sets b's floor (``_deliver``). So b cannot help to elect a
+       candidate that lacks what was committed with b's acknowledgement.
     """
 
     def __init__(
@@ -157,11 +194,8 @@ class ReplicaLifecycle:
         self._superseded_by = b""
         self._histories = HistoryExchange(self._own, settings.incarnation, storage, clock, self._tasks)
         self._start_check: _StartCheck | None = None
-        # The log was emptied, and has not reached its floor yet.
-        self._is_readmitted = False
+        self._lost_log = _LostLogReport()
         self._ask_readmission_at = 0.0
-        # The node reports itself as a missing voter until this time.
-        self._report_missing_until = 0.0
 
     @property
     def group_id(self) -> bytes:
@@ -219,7 +253,7 @@ class ReplicaLifecycle:
             self._file = await in_thread(self._storage.open, self._own, call, self._written, self._report_journal_loss)
         if self._file.damage and not self._damage:
             self._damage = self._file.damage
-            self._update_incident()
+            self._update_damage_incident()
         return self._file
 
     def _written(self, token: int, error: Exception | None) -> None:
@@ -239,13 +273,7 @@ class ReplicaLifecycle:
         if file.group_id and not self._damage:
             stored = await in_thread(self._histories.read, file.group_id)
             self._start_replica(file, stored.table, stored.floor)
-            if self._histories.detector.is_log_older:
-                self._mark_invalid(
-                    "its Raft file is older than it was when this node last ran, so the disk was probably rolled back"
-                )
-            elif self.replica is not None and (self._other_members(self.replica) or not self._has_met_peers()):
-                self._start_check = _StartCheck()
-                self._set_floor(UNREACHABLE_FLOOR)
+            self._begin_start_check()
 
     def _write_founder_marker(self, founder: Callable[[], tuple[bytes, str]]) -> None:
         if not self._storage.read_founder_marker():
@@ -277,10 +305,12 @@ class ReplicaLifecycle:
         """Create the group, or open it. Returns False if it exists, and this node has lost its copy."""
         if self._storage.exists():
             await self._resume()
-        if self.replica is not None or self._damage:
-            return self.replica is not None
+        if self.replica is not None:
+            return True
+        if self._damage:
+            return False
         if self._members_up() or await in_thread(self._storage.read_founder_marker) == group_id:
-            self._report_missing_until = self._clock() + REPORT_MISSING_S
+            self._lost_log.report_until = self._clock() + REPORT_MISSING_S
             return False
         file = await self._open()
         if not file.group_id:
@@ -294,7 +324,7 @@ class ReplicaLifecycle:
         if file.group_id or self._damage:
             await self._resume()
         elif self._own in table:
-            self._mark_invalid("this node was a Raft member, but its file is missing")
+            self._mark_damaged("this node was a Raft member, but its file is missing")
         else:
             floor = _floor_of(message)
             await self._histories.write(StoredHistories(group_id=message.group_id, floor=floor))
@@ -302,6 +332,164 @@ class ReplicaLifecycle:
             self._start_replica(file, table, floor)
             if self.replica is not None:
                 self._deliver(leader, message, self.replica)
+
+    # -- messages ------------------------------------------------------------------------------------------------------
+
+    def receive(self, node_id: str, data: bytes) -> bool:
+        """Handle a message of a member. Raises ``ProtocolViolation``.
+
+        Returns False only for a split brain: the replica runs, and the sender is in an unrelated group.
+        """
+        message = decode_raft(data)
+        group_id = message.group_id
+        is_of_own_group = group_id == self.group_id
+
+        # After a recovery, the old and the new group may both send. That is expected, and is no split brain.
+        has_retired = not is_of_own_group and self.retire_if_superseded(group_id)
+        is_sender_outdated = not is_of_own_group and supersedes(self.group_id, group_id)
+        if has_retired or is_sender_outdated:
+            return True
+        # A node that has set its file aside has no group. It must not rejoin the old one, whose members may still send.
+        if self._superseded_by and supersedes(self._superseded_by, group_id):
+            return True
+
+        table = histories_in(data, message)
+        if table is not None:
+            self._histories.note_own_starts(table)
+        if self.replica is None:
+            self._receive_without_replica(node_id, message, table or {})
+            return True
+        if not is_of_own_group:
+            return False
+
+        # Compare what the sender remembers of this member with what the disk says.
+        if table is not None and self._histories.detector.has_forgotten(table):
+            self._mark_damaged(
+                f"its disk was rolled back: {node_id} has seen a more recent state of this node's replica"
+            )
+            return True
+        if table is not None:
+            self._histories.detector.merge(node_id, table)
+
+        is_history_request = isinstance(message, VoteRequest) and not message.term
+        if is_history_request:
+            self._send(node_id, _encode_history_answer(group_id), is_election=True)
+        elif self._start_check is not None:
+            self._start_check.heard[node_id] = message
+            self._continue_start_check(self._clock(), self._start_check, self.replica)
+        else:
+            self._deliver(node_id, message, self.replica)
+        return True
+
+    def _deliver(self, node_id: str, message: RaftMessage, replica: RaftReplica) -> None:
+        """Give Raft a message that has passed the check for a rollback."""
+        histories = self._histories
+        floor = histories.floor
+        # A readmitted replica learns its floor from the leader's first message.
+        if floor.entries == UNKNOWN and isinstance(message, Append | SnapshotPiece) and message.term >= floor.term:
+            histories.change_floor(_floor_of(message))
+            self._set_floor(histories.floor)
+        if self._lost_log.is_catching_up:
+            self._lost_log.report_until = self._clock() + REPORT_MISSING_S
+        if not histories.detector.has_begun:
+            histories.record_start()
+        replica.receive(node_id, message)
+        if histories.detector.has_new_start:
+            histories.save_soon()
+
+    def _receive_without_replica(self, node_id: str, message: RaftMessage, table: Mapping[str, History]) -> None:
+        """Handle a message while no replica runs."""
+        # A member that has only stopped must not conclude that it has lost its log.
+        if self._is_leaving:
+            return
+        if self._damage:
+            if isinstance(message, Append | SnapshotPiece):
+                self._ask_for_readmission(node_id, message.group_id)
+        elif isinstance(message, Append | SnapshotPiece):
+            self.begin(self._join(node_id, message, table))
+        elif self._file is None and self._storage.exists():
+            # The file could not be opened before, so this is another attempt.
+            self.begin(self._resume())
+        elif isinstance(message, VoteRequest | TimeoutNow) and not self._has_file_task:
+            # The group counts this node as a voter, so the node must have lost its file.
+            self._lost_log.report_until = self._clock() + REPORT_MISSING_S
+
+    def _send(self, node_id: str, data: bytes, *, is_election: bool, is_ordered: bool = False) -> None:
+        if self.replica is not None:
+            data = self._histories.attach(node_id, data, self.replica, is_election=is_election)
+        self._send_to_member(node_id, Service.RAFT, data, LOG_STREAM if is_ordered else 0)
+
+    def peer_changed(self, node_id: str) -> None:
+        """Send the histories with the next message to a node, which may be a new process."""
+        self._histories.resend_to(node_id)
+
+    # -- the check at the start ----------------------------------------------------------------------------------------
+
+    def _begin_start_check(self) -> None:
+        """Check the file against this member's own history. If other members may know more, withhold the vote."""
+        if self._histories.detector.is_log_older:
+            self._mark_damaged(
+                "its Raft file is older than it was when this node last ran, so the disk was probably rolled back"
+            )
+        elif self.replica is not None and (self._other_members(self.replica) or not self._has_met_peers()):
+            self._start_check = _StartCheck()
+            self._set_floor(UNREACHABLE_FLOOR)
+
+    def _other_members(self, replica: RaftReplica) -> list[str]:
+        """The other members. A disk that was rolled back does not know those that were added since."""
+        names = dict.fromkeys((*replica.status().configuration.members, *self._members_up()))
+        return [name for name in names if name != self._own]
+
+    def _continue_start_check(self, now: float, check: _StartCheck, replica: RaftReplica) -> None:
+        """Ask the running members what they remember of this disk, and end the check once enough have answered."""
+        configuration = replica.status().configuration
+        unheard = [name for name in self._other_members(replica) if name not in check.heard and self._is_up(name)]
+        is_only_voter = configuration.electorate == (self._own,)
+        # Only a sole voter may continue without any answer.
+        may_end = bool(check.heard) or is_only_voter
+        if may_end:
+            check.deadline = min(check.deadline, now + START_CHECK_S)
+
+        have_all_answered = may_end and not unheard
+        if now >= check.deadline or (have_all_answered and self._has_met_peers()):
+            self._end_start_check(check, replica)
+            return
+        for name in unheard:
+            if now >= check.ask_at.get(name, 0.0):
+                check.ask_at[name] = now + SEND_TABLE_S
+                self._send(name, _encode_history_request(self.group_id), is_election=True)
+
+    def _end_start_check(self, check: _StartCheck, replica: RaftReplica) -> None:
+        """Allow votes again, and deliver the messages that have waited."""
+        self._start_check = None
+        self._set_floor(self._histories.floor)
+        for node_id, message in check.heard.items():
+            self._deliver(node_id, message, replica)
+
+    # -- damage and readmission ----------------------------------------------------------------------------------------
+
+    def _mark_damaged(self, reason: str) -> None:
+        """Stop voting at once, and mark the file, so that it does not vote after a restart either."""
+        self._damage = reason
+        replica = self._stop_replica()
+        self._update_damage_incident()
+        self._start_file_task(self._store_damage(replica, self._file_task), "marking the Raft replica as invalid")
+
+    async def _store_damage(self, replica: RaftReplica | None, before: asyncio.Task[None] | None) -> None:
+        if replica is not None:
+            await replica.close()
+        await _wait_for(before, self._histories.saving)
+        file = await self._open()
+        await file.mark_invalid(self._damage)
+
+    def _ask_all_for_readmission(self, now: float) -> None:
+        """Ask without waiting for a message, because the group may have removed the node, and no longer write to it."""
+        self._ask_readmission_at = now + READMISSION_RETRY_S
+        for name in self._members_up():
+            self._ask_for_readmission(name, self.group_id)
+
+    def _ask_for_readmission(self, node_id: str, group_id: bytes) -> None:
+        self._send_to_member(node_id, Service.STRONG, encode_strong(MemberDamaged(group_id)), 0)
 
     def readmit(self, group_id: bytes, term: int, leader: str) -> None:
         """Start with an empty file. The leader has removed this member because it asked for that."""
@@ -314,25 +502,11 @@ class ReplicaLifecycle:
         await self._histories.write(StoredHistories(group_id=group_id, floor=floor))
         await file.reset(group_id, self._own, term, leader)
         self._damage = ""
-        self._is_readmitted = True
-        self._report_missing_until = self._clock() + REPORT_MISSING_S
+        self._lost_log.is_catching_up = True
+        self._lost_log.report_until = self._clock() + REPORT_MISSING_S
         self._start_replica(file, {}, floor)
         # This start is recorded at once, because it is later than all that others remember.
         self._histories.record_start()
-
-    def _mark_invalid(self, reason: str) -> None:
-        """Stop voting at once, and mark the file, so that it does not vote after a restart either."""
-        self._damage = reason
-        replica = self._stop_replica()
-        self._update_incident()
-        self._start_file_task(self._store_invalid_mark(replica, self._file_task), "marking the Raft replica as invalid")
-
-    async def _store_invalid_mark(self, replica: RaftReplica | None, before: asyncio.Task[None] | None) -> None:
-        if replica is not None:
-            await replica.close()
-        await _wait_for(before, self._histories.saving)
-        file = await self._open()
-        await file.mark_invalid(self._damage)
 
     # -- removal -------------------------------------------------------------------------------------------------------
 
@@ -366,8 +540,7 @@ class ReplicaLifecycle:
         await in_thread(remove)
         self._file = None
         self._damage = ""
-        self._is_readmitted = False
-        self._report_missing_until = 0.0
+        self._lost_log.clear()
         self._changed()
 
     # -- recovery ------------------------------------------------------------------------------------------------------
@@ -433,7 +606,7 @@ class ReplicaLifecycle:
             await file.contents.save(file, point, with_counters_advanced(file.contents.store.freeze(), now_ms))
         finally:
             await self._close_file()
-        self._is_readmitted = False
+        self._lost_log.is_catching_up = False
         await self._resume()
 
     async def _close_file(self) -> None:
@@ -458,157 +631,32 @@ class ReplicaLifecycle:
             self._start_file_task(retiring, "setting the Raft replica aside")
         return True
 
-    # -- messages ------------------------------------------------------------------------------------------------------
-
-    def receive(self, node_id: str, data: bytes) -> bool:
-        """Handle a message of a member. Returns False if it is of another group. Raises ``ProtocolViolation``."""
-        message = decode_raft(data)
-        group_id = message.group_id
-        is_of_own_group = group_id == self.group_id
-
-        # After a recovery, the old and the new group may both send. That is expected, and is no split brain.
-        is_own_group_replaced = not is_of_own_group and self.retire_if_superseded(group_id)
-        # Ignore the message if the sender's group has replaced this one, or this one has replaced the sender's.
-        if is_own_group_replaced or (not is_of_own_group and supersedes(self.group_id, group_id)):
-            return True
-        # A node that has set its file aside has no group. It must not rejoin the old one, whose members may still send.
-        if self._superseded_by and supersedes(self._superseded_by, group_id):
-            return True
-
-        table = histories_in(data, message)
-        if table is not None:
-            self._histories.note_own_starts(table)
-        if self.replica is None:
-            self._receive_without_replica(node_id, message, table or {})
-            return True
-        if not is_of_own_group:
-            return False
-
-        # Compare what the sender remembers of this member with what the disk says.
-        if table is not None and self._histories.detector.has_forgotten(table):
-            self._mark_invalid(
-                f"its disk was rolled back: {node_id} has seen a more recent state of this node's replica"
-            )
-            return True
-        if table is not None:
-            self._histories.detector.merge(node_id, table)
-
-        is_history_request = isinstance(message, VoteRequest) and not message.term
-        if is_history_request:
-            self._send(node_id, _encode_history_answer(group_id), is_election=True)
-        elif self._start_check is not None:
-            self._start_check.heard[node_id] = message
-            self._continue_start_check(self._clock(), self._start_check, self.replica)
-        else:
-            self._deliver(node_id, message, self.replica)
-        return True
-
-    def _deliver(self, node_id: str, message: RaftMessage, replica: RaftReplica) -> None:
-        """Give Raft a message that has passed the check for a rollback."""
-        histories = self._histories
-        floor = histories.floor
-        # A readmitted replica learns its floor from the leader's first message.
-        if floor.entries == UNKNOWN and isinstance(message, Append | SnapshotPiece) and message.term >= floor.term:
-            histories.change_floor(_floor_of(message))
-            self._set_floor(histories.floor)
-        if self._is_readmitted:
-            self._report_missing_until = self._clock() + REPORT_MISSING_S
-        if not histories.detector.has_begun:
-            histories.record_start()
-        replica.receive(node_id, message)
-        if histories.detector.has_new_start:
-            histories.save_soon()
-
-    def _receive_without_replica(self, node_id: str, message: RaftMessage, table: Mapping[str, History]) -> None:
-        """Handle a message while no replica runs."""
-        # A member that has only stopped must not conclude that it has lost its log.
-        if self._is_leaving:
-            return
-        if self._damage:
-            if isinstance(message, Append | SnapshotPiece):
-                self._ask_for_readmission(node_id, message.group_id)
-        elif isinstance(message, Append | SnapshotPiece):
-            self.begin(self._join(node_id, message, table))
-        elif self._file is None and self._storage.exists():
-            # The file could not be opened before, so this is another attempt.
-            self.begin(self._resume())
-        elif isinstance(message, VoteRequest | TimeoutNow) and not self._has_file_task:
-            # The group counts this node as a voter, so the node must have lost its file.
-            self._report_missing_until = self._clock() + REPORT_MISSING_S
-
-    def _ask_for_readmission(self, node_id: str, group_id: bytes) -> None:
-        self._send_to_member(node_id, Service.STRONG, encode_strong(MemberDamaged(group_id)), 0)
-
-    def _send(self, node_id: str, data: bytes, *, is_election: bool, is_ordered: bool = False) -> None:
-        if self.replica is not None:
-            data = self._histories.attach(node_id, data, self.replica, is_election=is_election)
-        self._send_to_member(node_id, Service.RAFT, data, LOG_STREAM if is_ordered else 0)
-
-    def peer_changed(self, node_id: str) -> None:
-        """Send the histories with the next message to a node, which may be a new process."""
-        self._histories.resend_to(node_id)
-
-    # -- the check at the start ----------------------------------------------------------------------------------------
-
-    def _other_members(self, replica: RaftReplica) -> list[str]:
-        """The other members. A disk that was rolled back does not know those that were added since."""
-        names = dict.fromkeys((*replica.status().configuration.members, *self._members_up()))
-        return [name for name in names if name != self._own]
-
-    def _continue_start_check(self, now: float, check: _StartCheck, replica: RaftReplica) -> None:
-        """Ask the running members what they remember of this disk, and end the check once enough have answered."""
-        configuration = replica.status().configuration
-        unheard = [name for name in self._other_members(replica) if name not in check.heard and self._is_up(name)]
-        is_only_voter = configuration.electorate == (self._own,)
-        # Only a sole voter may continue without any answer.
-        has_enough_answers = bool(check.heard) or is_only_voter
-        if has_enough_answers:
-            check.until = min(check.until, now + START_CHECK_S)
-
-        # The check ends when all running members have answered, or ``START_CHECK_S`` after the first answer.
-        have_all_answered = has_enough_answers and not unheard
-        if now >= check.until or (have_all_answered and self._has_met_peers()):
-            self._start_check = None
-            self._set_floor(self._histories.floor)
-            for node_id, message in check.heard.items():
-                self._deliver(node_id, message, replica)
-            return
-        for name in unheard:
-            if now >= check.ask_at.get(name, 0.0):
-                check.ask_at[name] = now + SEND_TABLE_S
-                self._send(name, _encode_history_request(self.group_id), is_election=True)
-
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def reconcile(self, now: float) -> None:
         """Advance the current state, and update the incidents. Call this about every 250 ms."""
         if self.replica is not None and self.replica.damage:
-            self._mark_invalid(self.replica.damage)
+            self._mark_damaged(self.replica.damage)
         replica = self.replica
         if replica is not None and self._start_check is not None:
             self._continue_start_check(now, self._start_check, replica)
         elif replica is not None and self._histories.detector.has_begun:
             self._histories.save_if_due(now, replica)
         elif self._damage and now >= self._ask_readmission_at:
-            # The node must ask on its own, because the group may have removed it, and no longer write to it.
-            self._ask_readmission_at = now + READMISSION_RETRY_S
-            for name in self._members_up():
-                self._ask_for_readmission(name, self.group_id)
+            self._ask_all_for_readmission(now)
 
-        # A readmitted replica is no longer reported as missing once it has caught up.
-        if replica is not None and self._is_readmitted and replica.machine.has_reached(self._histories.floor):
-            self._is_readmitted = False
-            self._report_missing_until = 0.0
+        if replica is not None:
+            if self._lost_log.is_catching_up and replica.machine.has_reached(self._histories.floor):
+                self._lost_log.clear()
+            if replica.failure:
+                reason = f"this node cannot write its replica of the Raft store: {replica.failure}"
+                self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._storage), reason=reason)
+            else:
+                self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
+        self._update_damage_incident()
 
-        if replica is not None and replica.failure:
-            reason = f"this node cannot write its replica of the Raft store: {replica.failure}"
-            self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._storage), reason=reason)
-        elif replica is not None:
-            self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
-        self._update_incident()
-
-    def _update_incident(self) -> None:
-        is_missing = self._clock() < self._report_missing_until
+    def _update_damage_incident(self) -> None:
+        is_missing = self._clock() < self._lost_log.report_until
         if self._damage:
             reason = f"this node will not vote until the Raft leader adds it again: {self._damage}. {REMEDY}"
         elif is_missing and self.replica is None:
@@ -617,7 +665,7 @@ class ReplicaLifecycle:
                 f"second store. {REMEDY}. If no node has a replica, restore a backup, or remove "
                 f"{self._storage.founder_marker_path}"
             )
-        elif is_missing and self._is_readmitted:
+        elif is_missing and self._lost_log.is_catching_up:
             reason = "this node has lost its replica of the Raft store, and will not vote until it has a new one"
         else:
             self._incidents.end(IncidentKind.STRONG_DAMAGED, source=self._incident_source)
@@ -652,20 +700,6 @@ class ReplicaLifecycle:
         await _wait_for(self._file_task, self._histories.saving)
         if self._file is not None:
             await in_thread(self._file.close)
-
-
-class _StartCheck:
-    """The state of the rollback check of a replica that has just started.
-
-    The replica neither votes nor follows a leader until other members have said what they remember of its disk.
-    """
-
-    def __init__(self) -> None:
-        # Each member's last message waits here until the check has ended.
-        self.heard: dict[str, RaftMessage] = {}
-        # Each silent member maps to the time when it is asked again.
-        self.ask_at: dict[str, float] = {}
-        self.until = float("inf")
 
 
 def _encode_history_request(group_id: bytes) -> bytes:

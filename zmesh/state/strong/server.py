@@ -89,12 +89,11 @@ class StrongServer:
         self._clock = clock
         self._replica: RaftReplica | None = None
         self._watches: WatchServer | None = None
-        # For each node, this maps the numbers that the node has given its watches to their numbers in ``_watches``.
-        self._watch_numbers: dict[str, dict[int, int]] = {}
-        # These two exist while this node leads, once it has applied an entry of its own term.
-        self._leases: LeaseTimers | None = None
-        # ``KeyExpiry`` tracks the ages of the leases that belong to keys with a ttl.
-        self._key_expiry: KeyExpiry | None = None
+        # Each client numbers its own watches, so ``_watches`` gives them unique *handles*. For example,
+        # ``{"a": {1: 7}, "b": {1: 8}}`` has the handles of the first watches of the nodes a and b.
+        self._watch_handles: dict[str, dict[int, int]] = {}
+        # This exists while this node leads, once it has applied an entry of its own term.
+        self._leases: _LeaderLeases | None = None
         # This node leads in this term. It is 0 while the node does not lead.
         self._led_term = 0
         self._stopped_leading = asyncio.Event()
@@ -116,7 +115,7 @@ class StrongServer:
     @property
     def watchers(self) -> list[str]:
         """The nodes that watch keys here."""
-        return [node_id for node_id, numbers in self._watch_numbers.items() if numbers]
+        return [node_id for node_id, handles in self._watch_handles.items() if handles]
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -170,50 +169,68 @@ class StrongServer:
         """Renew leases, but reply only after a majority has confirmed that this node still leads."""
         leases = self._leases
         now = self._clock()
-        renewed = [lease for lease in message.leases if leases is not None and leases.renew(now, lease)]
+        renewed = [lease for lease in message.leases if leases is not None and leases.timers.renew(now, lease)]
 
         def on_leadership_checked(is_confirmed: bool) -> None:
+            # If the node was deposed and elected again meanwhile, its new timers have not seen these renewals.
             is_still_leader = is_confirmed and leases is not None and self._leases is leases
             reply(LeasesRenewed(message.ticket, renewed) if is_still_leader else self._not_leader(message.ticket))
 
         self._open_replica.pending.read(on_leadership_checked, is_urgent=False)
 
+    @property
+    def _open_replica(self) -> RaftReplica:
+        if self._replica is None:
+            raise ProtocolViolation("no_strong_store", "this node is not a member of the Raft group")
+        return self._replica
+
+    def _not_leader(self, ticket: int) -> NotLeader:
+        status = self._open_replica.status()
+        return NotLeader(ticket, status.leader, list(status.configuration.electorate))
+
+    # -- watches -------------------------------------------------------------------------------------------------------
+
     def _watch(self, node_id: str, message: WatchKeys, reply: Reply) -> None:
         # A watch replaces the client's earlier one with the same number.
         self._unwatch(node_id, CancelWatch(message.watch), reply)
         watches = self._watches
-        numbers = self._watch_numbers.setdefault(node_id, {})
-        if watches is None or len(numbers) >= MAX_WATCHES:
+        handles = self._watch_handles.setdefault(node_id, {})
+        if watches is None or len(handles) >= MAX_WATCHES:
             raise ProtocolViolation("too_many_watches", f"a node can watch at most {MAX_WATCHES} keys and prefixes")
 
         def notify(revision: int, events: list[KeyValue]) -> None:
             if revision == WATCH_ENDED:
-                numbers.pop(message.watch, None)
+                handles.pop(message.watch, None)
                 reply(WatchBroken(message.watch, oldest=0))
             else:
                 reply(KeyEvents(message.watch, revision, events))
 
         watched = Range(message.key) if message.is_prefix else Get(message.key)
-        if self._is_leaderless(self._clock()):
+        if self._is_long_without_leader(self._clock()):
             reply(WatchBroken(message.watch, oldest=0))
             return
-        number = watches.add(watched, message.since, notify)
-        if isinstance(number, Compacted):
-            reply(WatchBroken(message.watch, number.oldest))
-        else:
-            numbers[message.watch] = number
+        match watches.add(watched, message.since, notify):
+            case Compacted(oldest=oldest):
+                reply(WatchBroken(message.watch, oldest))
+            case handle:
+                handles[message.watch] = handle
 
     def _unwatch(self, node_id: str, message: CancelWatch, _reply: Reply) -> None:
-        number = self._watch_numbers.get(node_id, {}).pop(message.watch, None)
-        if number is not None and self._watches is not None:
-            self._watches.remove(number)
+        handle = self._watch_handles.get(node_id, {}).pop(message.watch, None)
+        if handle is not None and self._watches is not None:
+            self._watches.remove(handle)
+
+    def _is_long_without_leader(self, now: float) -> bool:
+        return self._leaderless_since is not None and now - self._leaderless_since > MAX_LEADERLESS_S
 
     def node_lost(self, node_id: str, reply: Reply) -> None:
         """End the watches of a node, which may have missed the last changes. It starts them again if it needs them."""
-        for watch in list(self._watch_numbers.get(node_id, ())):
+        for watch in list(self._watch_handles.get(node_id, ())):
             self._unwatch(node_id, CancelWatch(watch), reply)
             reply(WatchBroken(watch, oldest=0))
-        self._watch_numbers.pop(node_id, None)
+        self._watch_handles.pop(node_id, None)
+
+    # -- managing and describing the group -----------------------------------------------------------------------------
 
     def _manage(self, node_id: str, message: ManageGroup, reply: Reply) -> None:
         replica = self._open_replica
@@ -261,40 +278,19 @@ class StrongServer:
             # The replica determines the revision and the number of keys in the background.
             replica.report_summary(answer)
 
-    @property
-    def _open_replica(self) -> RaftReplica:
-        if self._replica is None:
-            raise ProtocolViolation("no_strong_store", "this node is not a member of the Raft group")
-        return self._replica
-
-    def _not_leader(self, ticket: int) -> NotLeader:
-        status = self._open_replica.status()
-        return NotLeader(ticket, status.leader, list(status.configuration.electorate))
-
     # -- reports from the member ---------------------------------------------------------------------------------------
 
     def applied(self, done: Iterable[tuple[Command, Result]], term: int) -> None:
         """Update the leases and watches after entries of one term were applied, with these results."""
         # A new leader starts to time the leases at the first entry of its own term (see ``LeaseTimers``).
         if self._leases is None and term == self._led_term and self._open_replica.is_leader:
-            self._leases = LeaseTimers(self._clock(), self._open_replica.store.leases)
-            self._key_expiry = KeyExpiry(self._clock(), self._open_replica.store, self._leases)
+            self._leases = _LeaderLeases(self._clock, self._open_replica.store)
         elif self._leases is not None:
             for command, result in done:
                 if not isinstance(result, TxnDone):
-                    self._track_leases(self._leases, command, result)
+                    self._leases.track(command, result)
         if self._watches is not None:
             self._watches.changed()
-
-    def _track_leases(self, leases: LeaseTimers, command: Command, result: Result) -> None:
-        if isinstance(command, SessionCommand):
-            command = command.command
-        if isinstance(command, GrantLease) and isinstance(result, LeaseGranted):
-            leases.granted(self._clock(), result.lease, command.ttl_ms)
-            if self._key_expiry is not None:
-                self._key_expiry.granted(self._clock(), command.ttl_ms)
-        elif isinstance(result, LeasesEnded):
-            leases.ended(result.leases)
 
     def role_changed(self, change: RoleChanged) -> None:
         """Handle a new role, leader or term."""
@@ -315,17 +311,16 @@ class StrongServer:
             async with asyncio.timeout(max(0.0, deadline - self._clock())):
                 await self._stopped_leading.wait()
 
-    def _is_leaderless(self, now: float) -> bool:
-        return self._leaderless_since is not None and now - self._leaderless_since > MAX_LEADERLESS_S
-
     def restored(self) -> None:
         """Use the store that the member has built from a snapshot. It has no history, so all watches end."""
         if self._watches is not None:
             self._watches.end_all(self._open_replica.store)
 
+    # -- time ----------------------------------------------------------------------------------------------------------
+
     def next_expiry(self) -> float | None:
         """The earliest time at which ``handle_timeout`` may expire a lease."""
-        return self._leases.next_deadline() if self._leases is not None else None
+        return self._leases.timers.next_deadline() if self._leases is not None else None
 
     def handle_timeout(self, now: float) -> None:
         """Expire leases that were not renewed, and end all watches if there is no leader. Call this about every 250 ms.
@@ -333,15 +328,12 @@ class StrongServer:
         A member that cannot reach the group, or was removed without knowing it, gets no more changes. Ending its
         watches makes the clients continue them at another member.
         """
-        if self._watches is not None and self._is_leaderless(now):
+        if self._watches is not None and self._is_long_without_leader(now):
             self._watches.end_all(self._open_replica.store)
-        if self._leases is None or self._key_expiry is None:
-            self._key_expiry = None
+        if self._leases is None:
             return
-        # Keys with a ttl have leases too. A checkpoint is a command that stores their ages, so that a new leader does
-        # not start their ttls again.
-        checkpoint = self._key_expiry.handle_timeout(now)
-        due = self._leases.due(now)
+        checkpoint = self._leases.key_expiry.handle_timeout(now)
+        due = self._leases.timers.due(now)
         if checkpoint is not None:
             self._open_replica.pending.propose([encode_command(checkpoint)], lambda results: None)
         if due:
@@ -356,6 +348,26 @@ class StrongServer:
         DescribeGroup: _describe,
         ManageGroup: _manage,
     }
+
+
+class _LeaderLeases:
+    """The deadlines of the store's leases, as one leader measures them. They are dropped when it stops leading."""
+
+    def __init__(self, clock: Callable[[], float], store: KeyValueStore) -> None:
+        self._clock = clock
+        self.timers = LeaseTimers(clock(), store.leases)
+        # Keys with a ttl have leases too. This produces *checkpoints*: commands that store the ages of those leases, so
+        # that a new leader does not start their ttls again.
+        self.key_expiry = KeyExpiry(clock(), store, self.timers)
+
+    def track(self, applied: Command, result: Result) -> None:
+        """Start or stop timers if a command has granted or ended leases."""
+        command = applied.command if isinstance(applied, SessionCommand) else applied
+        if isinstance(command, GrantLease) and isinstance(result, LeaseGranted):
+            self.timers.granted(self._clock(), result.lease, command.ttl_ms)
+            self.key_expiry.granted(self._clock(), command.ttl_ms)
+        elif isinstance(result, LeasesEnded):
+            self.timers.ended(result.leases)
 
 
 def _defer_excess_results(results: Sequence[Result]) -> list[object]:
@@ -387,25 +399,26 @@ class WatchServer:
     def __init__(self, store: KeyValueStore) -> None:
         self._store = store
         self._reported_revision = store.revision
-        self._new_numbers = count(1)
+        self._new_handles = count(1)
         self._watchers = Watchers()
-        # Each watch's number maps to the first revision to report, and the function to call.
+        # Each watch's handle maps to the first revision to report, and the function to call.
         self._callbacks: dict[int, tuple[int, OnChanges]] = {}
 
     def add(self, watched: Read, since: int, notify: OnChanges) -> int | Compacted:
-        """Watch changes from revision ``since`` on. Returns the watch's number, or ``Compacted`` if it is too old."""
+        """Watch changes from revision ``since`` on. Returns the watch's handle, or ``Compacted`` if it is too old."""
+        # The first notification has the past changes, if any. ``changed`` reports those after ``_reported_revision``.
         events = self._store.events(since, watched) if since <= self._reported_revision else ()
         if isinstance(events, Compacted):
             return events
-        number = next(self._new_numbers)
-        self._watchers.add(number, watched)
-        self._callbacks[number] = max(since, self._reported_revision + 1), notify
+        handle = next(self._new_handles)
+        self._watchers.add(handle, watched)
+        self._callbacks[handle] = max(since, self._reported_revision + 1), notify
         notify(self._reported_revision, list(events))
-        return number
+        return handle
 
-    def remove(self, number: int) -> None:
-        self._callbacks.pop(number, None)
-        self._watchers.remove(number)
+    def remove(self, handle: int) -> None:
+        self._callbacks.pop(handle, None)
+        self._watchers.remove(handle)
 
     def changed(self) -> None:
         """Notify the watchers if the store has a new revision."""
@@ -420,14 +433,14 @@ class WatchServer:
         if isinstance(events, Compacted):
             self.end_all(self._store)
             return
-        found: dict[int, list[KeyValue]] = {}
+        changes_by_handle: dict[int, list[KeyValue]] = {}
         for event in events:
-            for number in self._watchers.of(event.key):
-                found.setdefault(number, []).append(event)
-        for number, changes in found.items():
-            if number not in self._callbacks:
+            for handle in self._watchers.of(event.key):
+                changes_by_handle.setdefault(handle, []).append(event)
+        for handle, changes in changes_by_handle.items():
+            if handle not in self._callbacks:
                 continue  # A watcher that was notified just now has ended this watch.
-            first, notify = self._callbacks[number]
+            first, notify = self._callbacks[handle]
             wanted = [event for event in changes if event.mod_revision >= first]
             if wanted:
                 notify(revision, wanted)
