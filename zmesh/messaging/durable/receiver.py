@@ -3,17 +3,13 @@
 The path of a batch is ``DurableInbox.receive``, the ``Deduplicator``, ``_committed`` after the fsync, and then
 ``dispatch.py``. The handler's outcomes come back through ``_on_handler_progress``.
 
-A *sequence* is the numbered messages from one sender's journal to one agent at one priority, and a *span* is a run of
-consecutive ones. A *producer* is the process of the sender that numbered a message. A message has *ended* when it needs
-no further attempt: it was handled, expired, moved to another agent, or became a dead letter.
+A message has *ended* when it needs no further attempt: it was handled, expired, moved to another agent, or became a
+dead letter.
 
 To *count* an attempt means to record it in the journal, so that a message which kills its process is not retried for
 ever. A sender keeps its own copy of a message if the message is *reassignable* to another agent, or if this machine is
 *ephemeral*, and may vanish with its disk. The sender is then told of each attempt, and of the message's end. A
 reassignable message is also called a *work item*.
-
-An ephemeral sender has a permanent node *forward* its messages. They then name the real sender's node as their
-*origin*, and carry its signature as a *proof*. A *sealed* message is end-to-end encrypted.
 """
 
 from __future__ import annotations
@@ -68,6 +64,7 @@ from zmesh.transport.interfaces import BroadcastSigning
 
 SLOTS: Final = 256  # One agent may handle this many sequences at once.
 MAX_OUTCOMES: Final = 10_000  # The outcomes of this many reassigned or replayed messages are remembered.
+NOT_HANDLED: Final = 0  # In place of an agent's id, this says that no agent has handled a moved message here.
 # At this interval, the state of sequences without messages is released.
 FORGET_IDLE_S: Final = 10.0
 DAMAGED: Final = "the message is corrupt in the receiver's journal (checksum mismatch)"
@@ -93,11 +90,583 @@ def received_span(stored: StoredSpan, now: float, runtime: NodeRuntime) -> Recei
     )
 
 
+class DurableInbox:
+    """The durable messages that this node keeps for its agents.
+
+    A batch is committed before it is acknowledged, so the sender may delete what this node has acknowledged. The
+    ``DurableReceiver`` state machine then decides which span a handler gets next, when a failed message is retried,
+    and when it becomes a dead letter. This class carries out those effects: it checks the policy, loads and decrypts
+    payloads, counts attempts in the journal, and reports the outcomes to the senders. Used on the loop's thread.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        mailboxes: Mailboxes,
+        journal: MessageJournal,
+        acks: DurableBatchAcks,
+        attempts: int,
+        silence_s: float,
+        *,
+        locator: AgentLocator,
+        signer: BroadcastSigning,
+        on_room: Callable[[], object],
+        take_over: Callable[[StoredSpan, int], Awaitable[object]],
+        is_ephemeral: bool,
+    ) -> None:
+        """Load the inbox from the journal, which blocks.
+
+        A message becomes a dead letter after ``attempts`` failures. A handler is cancelled if it reports no progress
+        for ``silence_s``. ``on_room`` is called when ``held_bytes`` has decreased. ``take_over(span, agent_id)`` stores
+        messages in this node's outbox, for another receiver.
+        """
+        self._runtime = runtime
+        self._locator = locator
+        self._acks = acks
+        self._incidents = runtime.incidents
+        self._on_room = on_room
+        self._take_over = take_over
+        self._signer = signer
+        self._max_attempts = attempts
+        self.table = InboxTable(journal)
+        # The seed differs for each start of a node, but is the same when a simulation is repeated.
+        rng = random.Random(f"{runtime.node_id} {runtime.incarnation}")
+        self.machine = DurableReceiver(rng, attempts)
+        self.spans = InboxSpans(self.table, self.machine)
+        self._policy = InboxPolicy(runtime, locator, self.spans)
+        self._path_order = PathOrder(self.spans)
+        self.letter_expiries = LetterExpiries(runtime, self.table)
+        self._progress = WorkProgress(self.machine, acks, is_ephemeral=is_ephemeral)
+        # On an ephemeral machine, the reporter has the senders keep copies of the dead letters.
+        self.reporter = LetterReporter(runtime, locator, acks, self._progress) if is_ephemeral else None
+        self._updates = InboxUpdates(runtime.loop, self.table, self._incidents, self._progress)
+        self._deduplicator = Deduplicator(runtime, self.machine, self.table, locator, acks, self._progress)
+        self._dispatcher = InboxDispatcher(runtime, mailboxes, self._on_handler_progress, silence_s)
+        # ``work`` keeps work items from being handled here after their sender has reassigned them.
+        self.work = ReceivedWork(
+            runtime, self.machine, self.spans, self._updates, self._dispatcher, locator, acks, self._progress
+        )
+        self.held_bytes = 0  # The messages that are being stored, or have not ended, have this size.
+        self.store_error = ""  # If the last messages could not be stored, this says why.
+        self.moved = MovedMessages()
+        # The journal has yet to commit these batches. The key is a batch's callback.
+        self._uncommitted_batches: dict[object, list[StoredSpan]] = {}
+        # A message has ended on its last attempt, and its deletion may not have been submitted yet. After a crash, the
+        # next process would find it with all attempts used, and make it a dead letter.
+        self._has_ended_at_last_attempt = False
+        # The spans in these rows were refused, and end within the same tick.
+        self._refused_on_arrival: dict[int, None] = {}
+        self._is_leaving = False
+        self._forget_at = 0.0
+        self._restored = self.table.load_now()
+        self._restored_letters = self.table.letter_heads_now()
+
+    def start(self) -> None:
+        """Begin to deliver the messages that an earlier process has left in the journal."""
+        now = self._runtime.clock()
+        restored = [part for stored in self._restored for part in self._restore(stored, now)]
+        self._restored = []
+        for _, stored, failure in self._restored_letters:
+            self.letter_expiries.add(stored, [stored.message_id])
+            if self.reporter is not None:
+                self.reporter.add(stored, [stored.first], failure)
+        self._restored_letters = []
+        self._apply(self.machine.restore(now, self.table.last_numbers, restored))
+
+    def _restore(self, stored: StoredSpan, now: float) -> list[ReceivedSpan]:
+        """Track a row that was read from the journal, and return its parts that have not ended."""
+        self.spans.add(stored)
+        self._acks.senders[stored.journal_id] = stored.from_node
+        self.work.track(stored)
+        parts = parts_by_attempts(received_span(stored, now, self._runtime), stored.attempts)
+        unended = [part for part in parts if part.attempts != ENDED]
+        # Count the messages that have ended before an earlier one of the row. Each of them is a part by itself.
+        stored.ended_out_of_order = len(parts) - len(unended)
+        self.held_bytes += stored.payload_bytes + MESSAGE_BYTES * (len(stored.senders) - stored.ended_out_of_order)
+        return unended
+
+    # -- storing batches -----------------------------------------------------------------------------------------------
+
+    def receive(self, node_id: str, batch: DurableBatch, release: Callable[[], None]) -> None:
+        """Store a batch, then acknowledge it. ``release`` is called when it is stored, or will not be."""
+        self._acks.senders[batch.journal_id] = node_id
+        checked, new_spans = self._deduplicator.check(node_id, batch)
+        for stored in new_spans:
+            if stored.expires_ms:
+                start_ttl(stored, self._runtime)
+            is_forwarded = stored.origin and node_id != self._runtime.node_id
+            if is_forwarded and has_proof(stored):
+                # If the proof is invalid, this attributes the span to the node that has delivered it.
+                check_origin(stored, self._signer, is_from_server=self._locator.may_serve(node_id))
+        size = sum(stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first) for stored in new_spans)
+        self.held_bytes += size
+
+        def done(_: None, error: Exception | None) -> None:
+            del self._uncommitted_batches[done]
+            release()
+            # A batch without new messages writes nothing, and so says nothing about the journal's health.
+            if new_spans:
+                self.store_error = "" if error is None else str(error)
+            if error is None:
+                if new_spans:
+                    self._incidents.end(IncidentKind.JOURNAL_FAILED, source="new messages")
+                self._committed(checked, new_spans)
+            else:
+                self._commit_failed(new_spans, size, error)
+
+        self._uncommitted_batches[done] = new_spans
+        if not new_spans:
+            done(None, None)
+            return
+        try:
+            self.table.store(new_spans, done)
+        except JournalError as error:  # The journal is closed, or too many sequences have messages.
+            done(None, error)
+
+    def is_storing_for(self, agent_id: int) -> bool:
+        """Whether messages for an agent have arrived, and wait for their commit."""
+        return any(
+            stored.to_agent == agent_id for new_spans in self._uncommitted_batches.values() for stored in new_spans
+        )
+
+    def _committed(self, checked: FirstNewNumbers, new_spans: list[StoredSpan]) -> None:
+        now = self._runtime.clock()
+        for stored in new_spans:
+            self.spans.add(stored)
+            self.work.track(stored)
+            if stored.earlier_attempts:
+                stored.attempts[stored.first] = stored.earlier_attempts
+            self._runtime.statistics.durable_kept += 1 + stored.last - stored.first
+        admitted = [self._expire_if_refused(received_span(stored, now, self._runtime), now) for stored in new_spans]
+        deliveries = self.machine.stored(now, admitted)
+        # Acknowledge before delivering, because the sender is waiting and handlers may be slow.
+        self._apply(self.machine.answers(checked))
+        if new_spans and not self._uncommitted_batches:
+            # No other batch is being committed, so send the collected acks now.
+            self._acks.send_collected()
+        self._apply(deliveries)
+
+    def _commit_failed(self, new_spans: list[StoredSpan], size: int, error: Exception) -> None:
+        """Forget spans that could not be stored, so that they count as new when they are sent again."""
+        reason = f"cannot store incoming durable messages, so their senders will retry: {error}"
+        self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="new messages", reason=reason)
+        now = self._runtime.clock()
+        self.machine.undo(now, [received_span(stored, now, self._runtime) for stored in new_spans])
+        self.held_bytes -= size
+        self._on_room()
+
+    def _expire_if_refused(self, span: ReceivedSpan, now: float) -> ReceivedSpan:
+        """Have a span removed at once if the policy refuses it, so that it takes no space while its agent is absent.
+
+        The state machine removes an expired span without waiting for the agent, so the span is marked as expired.
+        ``_delete`` then finds it in ``_refused_on_arrival``, and reports the real reason.
+        """
+        if self._runtime.access.enforced is None:
+            return span
+        part, may_send = self._policy.check(span)
+        is_wholly_refused = may_send is False and part == span
+        if is_wholly_refused:
+            self._refused_on_arrival[span.row] = None
+            return span._replace(expires_at=now)
+        return span
+
+    def _apply(self, effects: Iterable[ReceiverEffect]) -> None:
+        self._runtime.timers.wake(TimerGroup.MESSAGES)
+        for effect in effects:
+            if isinstance(effect, DeliverSpan):
+                if not self._is_leaving:
+                    self._deliver(effect)
+            elif isinstance(effect, DeleteMessages):
+                self._delete(effect)
+            elif isinstance(effect, AckStored):
+                self._acks.add_stored(effect)
+            elif isinstance(effect, Gap):
+                self._acks.add_gap(effect)
+            else:
+                self._make_dead_letter(effect)
+
+    # -- delivering to handlers ----------------------------------------------------------------------------------------
+
+    def _deliver(self, effect: DeliverSpan) -> None:
+        """Give a span to its handler, unless it must first wait, or must not be handled here.
+
+        If the policy treats the span's senders differently, only its leading ``part`` is processed now.
+        """
+        stored = self.spans.by_row[effect.span.row]
+        part, may_send = self._policy.check(effect.span)
+        is_journal_behind = self._updates.uncommitted >= MAX_UNCOMMITTED
+        must_wait_for_journal = effect.must_record_attempt or stored.payloads is None or is_journal_behind
+        if self._locator.is_pattern_mismatch(stored):
+            self._runtime.tasks.spawn(self._return_to_queue(effect.span))
+        elif not may_send:  # The policy may have changed while the messages waited.
+            self._runtime.loop.call_soon(self._refuse_or_retry, effect.span, part, may_send)
+        elif self.spans.earlier_on_other_paths(stored):
+            self._runtime.tasks.spawn(self._deliver_in_order(effect, part, stored))
+        elif must_wait_for_journal:
+            self._runtime.tasks.spawn(self._commit_attempt_and_deliver(effect, part, stored))
+        else:
+            self._dispatch(DispatchedSpan(effect.span, part.last, stored, effect.attempt, counted=0))
+
+    async def _return_to_queue(self, span: ReceivedSpan) -> None:
+        """Move events to this node's backlog of their queue, because a deploy has changed their agent's pattern."""
+        copy = await self.spans.copy_of(span)
+        if copy is None:
+            self._drop(span, LossCause.DAMAGED, DAMAGED)
+            return
+        try:
+            await self._take_over(copy, address_of(copy.target))
+        except JournalError as error:
+            self._apply(self.machine.failed(self._runtime.clock(), span, str(error)))
+        else:
+            self._apply(self.machine.handled(self._runtime.clock(), span, span.last, cause=RemovalCause.MOVED))
+
+    async def _deliver_in_order(self, effect: DeliverSpan, allowed: ReceivedSpan, stored: StoredSpan) -> None:
+        await self._path_order.wait_for_turn(effect.span.sequence, stored)
+        if not self._is_leaving:
+            await self._commit_attempt_and_deliver(effect, allowed, stored)
+
+    async def _commit_attempt_and_deliver(self, effect: DeliverSpan, allowed: ReceivedSpan, stored: StoredSpan) -> None:
+        """Deliver the ``allowed`` part of a span on the slow path: first commit the attempt, and read the payloads."""
+        span = effect.span
+        if self._has_ended_at_last_attempt:
+            # Delete the finished message first, or it would become a dead letter if this span killed the process.
+            await self._updates.wait_until_submitted()
+            self._has_ended_at_last_attempt = False
+        self._progress.report_attempts(stored, allowed.first, allowed.last, effect.attempt)
+        counting = self._updates.commit_attempt(stored, allowed, effect.attempt)
+        _, is_intact = await asyncio.gather(counting, self.spans.load(span, stored))
+
+        # The handler may kill this process, so a sender that could resend the message must know of the attempt first.
+        sender_has_copy = stored.is_reassignable or self._progress.is_ephemeral
+        if effect.must_record_attempt and sender_has_copy and self._locator.is_up(stored.from_node):
+            await self._acks.wait_until_received(stored.from_node)
+
+        part, may_send = self._policy.check(allowed)
+        if not may_send:  # The policy has changed meanwhile.
+            self._refuse_or_retry(span, part, may_send)
+        elif is_intact:
+            self._dispatch(DispatchedSpan(span, part.last, stored, effect.attempt, counted=part.last))
+        else:
+            self._drop(span, LossCause.DAMAGED, DAMAGED)
+
+    def _dispatch(self, dispatched: DispatchedSpan) -> None:
+        """Give messages to their agent. A sealed span has a single sender, and stays encrypted in the journal."""
+        stored = dispatched.stored
+        # Senders mark a sealed message by adding ``SEALED`` to its type.
+        if stored.message_type >= SEALED:
+            node_id = stored.sender_node or self._runtime.node_id
+            try:
+                purpose = purpose_of_message(stored.senders[0], stored.to_agent)
+                dispatched.opened = unsealed(self._runtime, node_id, stored.payloads or (), purpose)
+            except Refused as error:
+                text = f"cannot decrypt a sealed message: {error}"
+                self._runtime.loop.call_soon(self._drop, dispatched.span, LossCause.REFUSED, text)
+                return
+        self._dispatcher.dispatch(dispatched)
+
+    def _on_handler_progress(self, dispatched: DispatchedSpan) -> None:
+        """Tell the state machine which messages a handler has finished or failed, and count its next attempt.
+
+        For example, a handler has the span 1 to 5, finishes 1 and 2, and suspends in 3. ``dispatched.next`` is then 3.
+        The state machine learns that 1 and 2 are handled, and the attempt of 3 is counted. ``dispatched.reported`` and
+        ``dispatched.counted`` both become 3, so that a later call repeats neither step.
+        """
+        now = self._runtime.clock()
+        span = dispatched.span
+        if dispatched.next > dispatched.reported:
+            dispatched.reported = dispatched.next
+            # A handler that still runs, or has failed, has begun the next message. Otherwise the rest is requeued.
+            has_begun_next = not dispatched.is_over or dispatched.error is not None
+            self._apply(self.machine.handled(now, span, dispatched.next - 1, has_begun_next=has_begun_next))
+        if dispatched.error is not None:
+            # A node that leaves stops its handlers, which is no fault of the message.
+            if not self._is_leaving:
+                self._apply(self.machine.failed(now, span, dispatched.error))
+        elif not dispatched.is_over and dispatched.next > dispatched.counted:
+            # The handler has reached a message whose attempt is not counted yet.
+            dispatched.counted = dispatched.next
+            attempt = dispatched.attempt if dispatched.next == span.first else 1
+            self._updates.record_attempt(dispatched.stored, dispatched.next, attempt, may_wait=attempt == 1)
+            self._progress.report_attempts(dispatched.stored, dispatched.next, dispatched.next, attempt)
+
+    def _refuse_or_retry(self, span: ReceivedSpan, part: ReceivedSpan, may_send: bool | None) -> None:
+        """End messages that are forbidden. If their sender is not known now, try again later."""
+        now = self._runtime.clock()
+        if may_send is None:
+            self._apply(self.machine.failed(now, span, SENDER_UNKNOWN))
+        else:
+            self._apply(self.machine.handled(now, span, part.last, cause=RemovalCause.REFUSED))
+
+    # -- ending messages -----------------------------------------------------------------------------------------------
+
+    def _delete(self, effect: DeleteMessages) -> None:
+        for span in effect.spans:
+            if effect.cause is RemovalCause.HANDLED:
+                self._runtime.statistics.durable_handled += span.length
+                self._report_outcome(span, effect.cause.value, "")
+                if self.moved.applies_to(self.spans.by_row[span.row]):
+                    self.moved.record(self.spans.ids_of(span), span.sequence.to_agent)
+            elif effect.cause is RemovalCause.MOVED:
+                self.moved.record(self.spans.ids_of(span), handled_by=NOT_HANDLED)
+            elif effect.cause is RemovalCause.REFUSED or span.row in self._refused_on_arrival:
+                self._refuse(span)
+                continue
+            else:
+                self._record_loss(LossCause.EXPIRED, span, "the message's TTL expired before it was handled")
+                self._report_outcome(span, RemovalCause.EXPIRED.value, "")
+            self._end(span)
+
+    def _refuse(self, span: ReceivedSpan) -> None:
+        """Make dead letters of messages that the policy refuses, so that they can be replayed once it allows them."""
+        self._refused_on_arrival.pop(span.row, None)
+        stored = self.spans.by_row[span.row]
+        text = self._policy.report_refusal(span, stored)
+        self._record_loss(LossCause.REFUSED, span, text)
+        self._report_outcome(span, LossCause.REFUSED, text)
+        self._report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text)
+        self._end(span, FailedAttempts(text, self._runtime.wall_ms(), attempts=0))
+
+    def _drop(self, span: ReceivedSpan, cause: LossCause, text: str) -> None:
+        """Report the messages of a span as lost, because they cannot be given to a handler."""
+        self._record_loss(cause, span, text)
+        self._report_outcome(span, cause, text)
+        self._end(span)
+        self._apply(self.machine.lost(self._runtime.clock(), span))
+
+    def _make_dead_letter(self, effect: MakeDeadLetter) -> None:
+        span = effect.span
+        (message_id,) = self.spans.ids_of(span)
+        self._record_loss(LossCause.DEAD_LETTER, span, effect.error)
+        self._report_outcome(span, "handler_error", effect.error)
+        self._report_dead_letter(message_id, span.sequence.to_agent, effect.error)
+        self._end(span, FailedAttempts(effect.error, self._runtime.wall_ms(), effect.attempts))
+
+    def _end(self, span: ReceivedSpan, failure: FailedAttempts | None = None) -> None:
+        """Remove messages that have ended. With a ``failure``, they become dead letters."""
+        stored = self.spans.by_row[span.row]
+        if failure is None and stored.attempts.get(span.first, 0) >= self._max_attempts:
+            self._has_ended_at_last_attempt = True
+        if failure is not None:
+            self.letter_expiries.add(stored, self.spans.ids_of(span))
+        if self.reporter is not None:
+            if failure is not None:
+                self.reporter.add(stored, range(span.first, span.last + 1), failure)
+            elif stored.first == stored.last:  # A replayed dead letter is a span by itself.
+                self.reporter.resolve(stored.journal_id, key_in_span(stored, span.first))
+
+        # The row, and the memory of its payloads, are released only when all its messages have ended.
+        is_row_finished = stored.end(span.first, span.last)
+        self.held_bytes -= MESSAGE_BYTES * span.length
+        if is_row_finished:
+            self.spans.remove(stored)
+            if self._path_order.held_back_rows:
+                self._path_order.row_ended.set()
+            self.held_bytes -= stored.payload_bytes
+            self._on_room()
+        self._updates.record_ended(stored, span, failure, is_row_finished=is_row_finished)
+
+        if stored.is_reassignable or self._progress.is_ephemeral:
+            if failure is not None:
+                self._progress.add_dead_letter(span)
+            self._progress.report_ended(span.sequence)
+
+    def _report_outcome(self, span: ReceivedSpan, outcome: str, error: str) -> None:
+        stored = self.spans.by_row[span.row]
+        # The report may be batched with later ones if the sender is unlikely to await it, or more messages follow.
+        may_wait = (stored.may_defer_outcome or span.last < self.machine.last(span.sequence)) and not self._is_leaving
+        self._acks.add_outcome(span, outcome, error, stored.producer_id, may_wait=may_wait)
+
+    def _record_loss(self, cause: LossCause, span: ReceivedSpan, detail: str) -> None:
+        stored = self.spans.by_row[span.row]
+        senders = stored.senders[span.first - stored.first :]
+        for message_id, from_agent in zip(self.spans.ids_of(span), senders, strict=False):
+            self._runtime.losses.record_durable(
+                cause,
+                message_id,
+                from_agent=from_agent,
+                to_agent=stored.to_agent,
+                from_node=stored.sender_node,
+                detail=detail,
+            )
+
+    # -- events --------------------------------------------------------------------------------------------------------
+
+    def serve(self, agent_id: int, *, is_present: bool) -> None:
+        """Start or stop delivering to an agent of this node."""
+        if is_present:
+            self.work.agent_registered(agent_id)
+        self._apply(self.machine.serve(self._runtime.clock(), agent_id, SLOTS if is_present else 0))
+
+    def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
+        """Process what a sender says or asks about its work items."""
+        journal_owner = self._acks.senders.setdefault(ack.journal_id, node_id)
+        if journal_owner != node_id:
+            return
+        now = self._runtime.clock()
+        for update in ack.assignments:
+            self._apply(self.work.receive_assignment(now, ack.journal_id, update))
+        for position in ack.asked:
+            self.work.answer_poll(ack.journal_id, position)
+        for position in ack.reclaimed:
+            self.work.answer_reclaim(now, ack.journal_id, position)
+
+    def bookmarks(self) -> Iterator[Bookmark]:
+        """Yield a *bookmark*, this node's progress, for each sequence whose sender may have kept copies."""
+        for sequence in list(map(SequenceKey._make, self.table.last_numbers)):
+            sender = self._acks.senders.get(sequence.journal_id, "")
+            if not self._locator.is_known(sender) or self._locator.keeps_copies(sender, self._runtime.node_id):
+                yield self.bookmark_of(sequence)
+
+    def bookmark_of(self, sequence: SequenceKey) -> Bookmark:
+        """Return how far a sequence has been stored and handled, and which of its messages have failed.
+
+        A replayed dead letter counts as failed until it ends, because the messages after it have been handled.
+        """
+        failed = self.reporter.unresolved_numbers(sequence) if self.reporter is not None else set()
+        stored = self.machine.last(sequence)
+        waiting = (span.first for span in self.machine.unended_spans(sequence) if span.first not in failed)
+        ended = min(waiting, default=stored + 1) - 1
+        return Bookmark(*sequence, self._runtime.node_id, stored, ended, sorted(failed))
+
+    def give_away(self, sequence: SequenceKey, spans: Iterable[ReceivedSpan]) -> None:
+        """Delete spans that are in this node's outbox now (``takeover.py``), and resume their sequence."""
+        self._apply(self.machine.give_away(self._runtime.clock(), sequence, frozenset(spans)))
+
+    def handle_timeout(self, now: float) -> float:
+        """Run the timers that are due. Returns when to call this again."""
+        due = self.machine.next_deadline()
+        if due is not None and due <= now:
+            self._apply(self.machine.handle_timeout(now))
+        self.work.handle_timeout(now)
+        due = self._dispatcher.handle_timeout(now)
+        if self.reporter is not None:
+            due = min(due, self.reporter.handle_timeout(now))
+        if now >= self._forget_at:
+            self._forget_at = now + FORGET_IDLE_S
+            self.machine.forget_idle()
+            self._acks.forget_senders(key.journal_id for key in self.machine.sequences)
+        forget_at = self._forget_at if self.machine.sequences else None
+        return earliest(due, self.machine.next_deadline(), self.work.next_deadline(), forget_at)
+
+    # -- shutting down -------------------------------------------------------------------------------------------------
+
+    def leave(self) -> None:
+        """Give no more messages to handlers, and tell the senders that the interrupted attempts do not count."""
+        self._is_leaving = True
+        self._updates.is_leaving = True
+        self.work.is_leaving = True
+        self._acks.leave()
+        for stored, number, attempt in self._interrupted():
+            self._progress.report_attempts(stored, number, number, attempt - 1)
+
+    def flush(self) -> None:
+        """Write everything, because the node is leaving. Each interrupted attempt is subtracted from its count."""
+        for stored, number, attempt in self._interrupted():
+            self._updates.record_attempt(stored, number, attempt - 1)
+        self._updates.flush()
+
+    def _interrupted(self) -> Iterator[tuple[StoredSpan, int, int]]:
+        """Yield (span, number, counted attempt) for each message that a mailbox or a handler still has."""
+        for dispatched in self._dispatcher.unfinished():
+            for number in range(dispatched.next, dispatched.last + 1):
+                attempt = dispatched.stored.attempts.get(number, 0)
+                if attempt > 0:
+                    yield dispatched.stored, number, attempt
+
+    # -- dead letters --------------------------------------------------------------------------------------------------
+
+    def _report_dead_letter(self, message_id: str, to_agent: int, error: str) -> None:
+        reason = (
+            f"message {message_id} to agent {to_agent} was dead-lettered ({error[:200]!r}): inspect it with 'zmesh "
+            "dead-letters list' or network.dead_letters(), then replay or purge it"
+        )
+        self._incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason)
+
+    async def dead_letter_unsent(self, message: StoredSpan, text: str) -> None:
+        """Keep a message of this node as a dead letter, since its agent may not get it. Raises ``JournalError``."""
+        failure = FailedAttempts(text, message.timestamp_ms, attempts=0)
+        await wait_for_callback(partial(self.table.dead_letter_unsent, message, failure))
+        self._runtime.losses.record_durable(
+            LossCause.REFUSED, message.message_id, from_agent=message.senders[0], to_agent=message.to_agent, detail=text
+        )
+        self._report_dead_letter(message.message_id, message.to_agent, text)
+
+    async def dead_letters(self) -> list[DeadLetter]:
+        """All dead letters, the oldest first. Raises ``JournalError``."""
+        await self._updates.wait_until_submitted()
+        return await self.written_dead_letters()
+
+    async def written_dead_letters(self) -> list[DeadLetter]:
+        """The dead letters that are on the disk already. Raises ``JournalError``."""
+        return await wait_for_callback(self.table.dead_letters)
+
+    async def replay(self, letters: list[int]) -> int:
+        """Deliver the dead letters with these numbers again, with no attempt counted. Returns how many there were."""
+        await self._updates.wait_until_submitted()
+        found: list[StoredSpan] = await wait_for_callback(lambda done: self.table.replay(letters, done))
+        now = self._runtime.clock()
+        spans = [span for stored in found for span in self._restore(stored, now)]
+        self.moved.record([stored.message_id for stored in found], handled_by=NOT_HANDLED)
+        self._apply(self.machine.readmit(now, spans))
+        return len(found)
+
+    async def letters(self, letters: list[int]) -> list[StoredSpan]:
+        """The dead letters with these numbers, including their payloads, except those that are gone."""
+        await self._updates.wait_until_submitted()
+        return await wait_for_callback(lambda done: self.table.letters(letters, done))
+
+    async def purge(self, letters: list[int] | None) -> int:
+        """Delete these dead letters, or all. Returns how many there were."""
+        await self._updates.wait_until_submitted()
+        if self.reporter is not None:
+            chosen = set(letters or ())
+            for listed in await self.written_dead_letters():
+                if letters is None or listed.letter in chosen:
+                    self.reporter.resolve(listed.message.journal_id, key_of_entry(listed.message))
+        return await wait_for_callback(lambda done: self.table.purge(letters, done))
+
+    # -- what became of messages, for ``why`` and for incidents --------------------------------------------------------
+
+    def last_numbers(self, prefix: str, to_agent: int, priority: int, number: int) -> tuple[int, int]:
+        """The last stored number of a message's sequence, at this process's start and now.
+
+        ``prefix`` is the first part of the message's id: its producer id, or with earlier versions the beginning of its
+        journal's id.
+        """
+        for key in map(SequenceKey._make, self.table.last_numbers):
+            if (key.to_agent, key.priority) == (to_agent, priority) and self.machine.accepted(key):
+                producer_id = self.table.history_of(*key).at(number)
+                if prefix in (key.journal_id[:6].hex(), f"{producer_id:012x}"):
+                    return self.table.last_at_start(key), self.machine.last(key)
+        return 0, 0
+
+    @property
+    def has_unfinished(self) -> bool:
+        """Whether agents have been given messages that they have not finished."""
+        return any(self._dispatcher.unfinished())
+
+    def stalled_agents(self, now: float, for_s: float) -> Iterator[tuple[int, str, float]]:
+        """Yield (agent, message id, seconds of silence) for each silent agent that has messages waiting."""
+        for dispatched in self._dispatcher.unfinished():
+            span = dispatched.span
+            silent_s = now - max(dispatched.began_at, dispatched.seen_at)
+            if silent_s < for_s or dispatched.next > span.last:
+                continue
+            has_unstarted_messages = not dispatched.is_busy or dispatched.next < span.last
+            if has_unstarted_messages or any(self.machine.waiting_spans(span.sequence)):
+                message_id = dispatched.stored.ids()[dispatched.next - dispatched.stored.first]
+                yield span.sequence.to_agent, message_id, silent_s
+
+
 class Deduplicator:
     """Finds the messages of a batch that are new.
 
-    A message is a duplicate if the inbox has had its number from the same producer. If it has had the number from
-    another producer, the sender's disk was rolled back: that is a *conflict*, and the sender must use new numbers.
+    A *producer* is the process of the sender that numbered a message. Suppose that the inbox has accepted the numbers
+    1 to 5 of a sequence from producer A. The next span may be:
+
+    - 4 to 7 from A: 4 and 5 are duplicates, and 6 and 7 are new.
+    - 9, which follows 8 at its sender: there is a *gap*, so nothing is stored.
+    - 4 to 7 from B: the sender's disk was rolled back. That is a *conflict*, and the sender must use new numbers.
     """
 
     def __init__(
@@ -181,413 +750,25 @@ class Deduplicator:
         return stored.producer_id in (UNKNOWN, self._table.history_of(*sequence).at(stored.last))
 
 
-class DurableInbox:
-    """The durable messages that this node keeps for its agents.
+class InboxPolicy:
+    """Applies the mesh's access policy to stored messages.
 
-    A batch is committed before it is acknowledged, so the sender may delete what this node has acknowledged. The
-    ``DurableReceiver`` state machine then decides which span a handler gets next, when a failed message is retried,
-    and when it becomes a dead letter. This class carries out those effects: it checks the policy, loads and decrypts
-    payloads, counts attempts in the journal, and reports the outcomes to the senders. Used on the loop's thread.
+    A forwarded span names the real sender's node as its *origin*, and may carry that node's signature as a *proof*.
     """
 
-    def __init__(
-        self,
-        runtime: NodeRuntime,
-        mailboxes: Mailboxes,
-        journal: MessageJournal,
-        acks: DurableBatchAcks,
-        attempts: int,
-        silence_s: float,
-        *,
-        locator: AgentLocator,
-        signer: BroadcastSigning,
-        on_room: Callable[[], object],
-        take_over: Callable[[StoredSpan, int], Awaitable[object]],
-        is_ephemeral: bool,
-    ) -> None:
-        """Load the inbox from the journal, which blocks.
-
-        A message becomes a dead letter after ``attempts`` failures. A handler is cancelled if it reports no progress
-        for ``silence_s``. ``on_room`` is called when ``held_bytes`` has decreased. ``take_over(span, agent_id)`` stores
-        messages in this node's outbox, for another receiver.
-        """
+    def __init__(self, runtime: NodeRuntime, locator: AgentLocator, spans: InboxSpans) -> None:
         self._runtime = runtime
         self._locator = locator
-        self._acks = acks
-        self._incidents = runtime.incidents
-        self._on_room = on_room
-        self._take_over = take_over
-        self._signer = signer
-        # Maps a sequence to its row that waits for earlier messages, which have taken another path.
-        self._held_back_rows: dict[SequenceKey, int] = {}
-        self._span_ended = asyncio.Event()
-        self._max_attempts = attempts
-        self.table = InboxTable(journal)
-        # The seed differs for each start of a node, but is the same when a simulation is repeated.
-        rng = random.Random(f"{runtime.node_id} {runtime.incarnation}")
-        self.machine = DurableReceiver(rng, attempts)
-        self.spans = InboxSpans(self.table, self.machine)
-        self.letter_expiries = LetterExpiries(runtime, self.table)
-        self._progress = WorkProgress(self.machine, acks, is_ephemeral=is_ephemeral)
-        # On an ephemeral machine, the reporter has the senders keep copies of the dead letters.
-        self.reporter = LetterReporter(runtime, locator, acks, self._progress) if is_ephemeral else None
-        self._updates = InboxUpdates(runtime.loop, self.table, self._incidents, self._progress)
-        self._deduplicator = Deduplicator(runtime, self.machine, self.table, locator, acks, self._progress)
-        self._dispatcher = InboxDispatcher(runtime, mailboxes, self._on_handler_progress, silence_s)
-        # ``work`` keeps work items from being handled here after their sender has reassigned them.
-        self.work = ReceivedWork(
-            runtime, self.machine, self.spans, self._updates, self._dispatcher, locator, acks, self._progress
-        )
-        self.held_bytes = 0  # The messages that are being stored, or have not ended, have this size.
-        self.store_error = ""  # If the last messages could not be stored, this says why.
-        # Maps the id of a reassigned or replayed message to the agent that handled it, or to 0 if it was passed on.
-        self.outcomes: dict[str, int] = {}
-        # The journal has yet to commit these batches. The key is a batch's callback.
-        self._uncommitted_batches: dict[object, list[StoredSpan]] = {}
-        # A message has ended on its last attempt, and its deletion may not have been submitted yet.
-        self._has_ended_at_last_attempt = False
-        # The spans in these rows were refused, and end within the same tick.
-        self._refused_on_arrival: dict[int, None] = {}
-        self._is_leaving = False
-        self._forget_at = 0.0
-        self._restored = self.table.load_now()
-        self._restored_letters = self.table.letter_heads_now()
+        self._spans = spans
 
-    def start(self) -> None:
-        """Begin to deliver the messages that an earlier process has left in the journal."""
-        now = self._runtime.clock()
-        restored = [part for stored in self._restored for part in self._restore(stored, now)]
-        self._restored = []
-        for _, stored, failure in self._restored_letters:
-            self.letter_expiries.add(stored, [stored.message_id])
-            if self.reporter is not None:
-                self.reporter.add(stored, [stored.first], failure)
-        self._restored_letters = []
-        self._apply(self.machine.restore(now, self.table.last_numbers, restored))
-
-    def _restore(self, stored: StoredSpan, now: float) -> list[ReceivedSpan]:
-        """Track a row that was read from the journal, and return its parts that have not ended."""
-        self.spans.add(stored)
-        self._acks.senders[stored.journal_id] = stored.from_node
-        self.work.track(stored)
-        parts = parts_by_attempts(received_span(stored, now, self._runtime), stored.attempts)
-        unended = [part for part in parts if part.attempts != ENDED]
-        # Count the messages that have ended before an earlier one of the row. Each of them is a part by itself.
-        stored.ended_out_of_order = len(parts) - len(unended)
-        self.held_bytes += stored.payload_bytes + MESSAGE_BYTES * (len(stored.senders) - stored.ended_out_of_order)
-        return unended
-
-    def leave(self) -> None:
-        """Give no more messages to handlers, and tell the senders that the interrupted attempts do not count."""
-        self._is_leaving = True
-        self._updates.is_leaving = True
-        self.work.is_leaving = True
-        self._acks.leave()
-        for stored, number, attempt in self._interrupted():
-            self._progress.report_attempts(stored, number, number, attempt - 1)
-
-    def flush(self) -> None:
-        """Write everything, because the node is leaving. Each interrupted attempt is subtracted from its count."""
-        for stored, number, attempt in self._interrupted():
-            self._updates.record_attempt(stored, number, attempt - 1)
-        self._updates.flush()
-
-    def _interrupted(self) -> Iterator[tuple[StoredSpan, int, int]]:
-        """Yield (span, number, counted attempt) for each message that a mailbox or a handler still has."""
-        for dispatched in self._dispatcher.unfinished():
-            for number in range(dispatched.next, dispatched.last + 1):
-                attempt = dispatched.stored.attempts.get(number, 0)
-                if attempt > 0:
-                    yield dispatched.stored, number, attempt
-
-    # -- storing batches -----------------------------------------------------------------------------------------------
-
-    def receive(self, node_id: str, batch: DurableBatch, release: Callable[[], None]) -> None:
-        """Store a batch, then acknowledge it. ``release`` is called when it is stored, or will not be."""
-        self._acks.senders[batch.journal_id] = node_id
-        checked, new_spans = self._deduplicator.check(node_id, batch)
-        for stored in new_spans:
-            if stored.expires_ms:
-                start_ttl(stored, self._runtime)
-            is_forwarded = stored.origin and node_id != self._runtime.node_id
-            if is_forwarded and has_proof(stored):
-                # If the proof is invalid, this attributes the span to the node that has delivered it.
-                check_origin(stored, self._signer, is_from_server=self._locator.may_serve(node_id))
-        size = sum(stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first) for stored in new_spans)
-        self.held_bytes += size
-
-        def done(_: None, error: Exception | None) -> None:
-            del self._uncommitted_batches[done]
-            release()
-            # A batch without new messages writes nothing, and so says nothing about the journal's health.
-            if new_spans:
-                self.store_error = "" if error is None else str(error)
-            if error is None:
-                if new_spans:
-                    self._incidents.end(IncidentKind.JOURNAL_FAILED, source="new messages")
-                self._committed(checked, new_spans)
-            else:
-                self._commit_failed(new_spans, size, error)
-
-        self._uncommitted_batches[done] = new_spans
-        if not new_spans:
-            done(None, None)
-            return
-        try:
-            self.table.store(new_spans, done)
-        except JournalError as error:  # The journal is closed, or too many sequences have messages.
-            done(None, error)
-
-    def is_storing_for(self, agent_id: int) -> bool:
-        """Whether messages for an agent have arrived, and wait for their commit."""
-        return any(
-            stored.to_agent == agent_id for new_spans in self._uncommitted_batches.values() for stored in new_spans
-        )
-
-    def _committed(self, checked: FirstNewNumbers, new_spans: list[StoredSpan]) -> None:
-        now = self._runtime.clock()
-        for stored in new_spans:
-            self.spans.add(stored)
-            self.work.track(stored)
-            if stored.earlier_attempts:
-                stored.attempts[stored.first] = stored.earlier_attempts
-            self._runtime.statistics.durable_kept += 1 + stored.last - stored.first
-        admitted = [self._expire_if_refused(received_span(stored, now, self._runtime), now) for stored in new_spans]
-        deliveries = self.machine.stored(now, admitted)
-        # Acknowledge before delivering, because the sender is waiting and handlers may be slow.
-        self._apply(self.machine.answers(checked))
-        if new_spans and not self._uncommitted_batches:
-            # No other batch is being committed, so send the collected acks now.
-            self._acks.send_collected()
-        self._apply(deliveries)
-
-    def _commit_failed(self, new_spans: list[StoredSpan], size: int, error: Exception) -> None:
-        """Forget spans that could not be stored, so that they count as new when they are sent again."""
-        reason = f"cannot store incoming durable messages, so their senders will retry: {error}"
-        self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="new messages", reason=reason)
-        now = self._runtime.clock()
-        self.machine.undo(now, [received_span(stored, now, self._runtime) for stored in new_spans])
-        self.held_bytes -= size
-        self._on_room()
-
-    def _expire_if_refused(self, span: ReceivedSpan, now: float) -> ReceivedSpan:
-        """Have a span removed at once if the policy refuses it, so that it takes no space while its agent is absent.
-
-        The state machine removes an expired span without waiting for the agent, so the span is marked as expired.
-        ``_delete`` then finds it in ``_refused_on_arrival``, and reports the real reason.
-        """
-        if self._runtime.access.enforced is None:
-            return span
-        part, may_send = self._policy_decision(span)
-        if may_send is False and part == span:
-            self._refused_on_arrival[span.row] = None
-            return span._replace(expires_at=now)
-        return span
-
-    # -- events --------------------------------------------------------------------------------------------------------
-
-    def serve(self, agent_id: int, *, is_present: bool) -> None:
-        """Start or stop delivering to an agent of this node."""
-        if is_present:
-            self.work.agent_registered(agent_id)
-        self._apply(self.machine.serve(self._runtime.clock(), agent_id, SLOTS if is_present else 0))
-
-    def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
-        """Process what a sender says or asks about its work items."""
-        journal_owner = self._acks.senders.setdefault(ack.journal_id, node_id)
-        if journal_owner != node_id:
-            return
-        now = self._runtime.clock()
-        for update in ack.assignments:
-            self._apply(self.work.receive_assignment(now, ack.journal_id, update))
-        for position in ack.asked:
-            self.work.answer_poll(ack.journal_id, position)
-        for position in ack.reclaimed:
-            self.work.answer_reclaim(now, ack.journal_id, position)
-
-    def bookmarks(self) -> Iterator[Bookmark]:
-        """Yield a *bookmark*, this node's progress, for each sequence whose sender may have kept copies."""
-        for sequence in list(map(SequenceKey._make, self.table.last_numbers)):
-            sender = self._acks.senders.get(sequence.journal_id, "")
-            if not self._locator.is_known(sender) or self._locator.keeps_copies(sender, self._runtime.node_id):
-                yield self.bookmark_of(sequence)
-
-    def bookmark_of(self, sequence: SequenceKey) -> Bookmark:
-        """Return how far a sequence has been stored and handled, and which of its messages have failed.
-
-        A replayed dead letter counts as failed until it ends, because the messages after it have been handled.
-        """
-        failed = self.reporter.unresolved_numbers(sequence) if self.reporter is not None else set()
-        stored = self.machine.last(sequence)
-        waiting = (span.first for span in self.machine.unended_spans(sequence) if span.first not in failed)
-        ended = min(waiting, default=stored + 1) - 1
-        return Bookmark(*sequence, self._runtime.node_id, stored, ended, sorted(failed))
-
-    def give_away(self, sequence: SequenceKey, spans: Iterable[ReceivedSpan]) -> None:
-        """Delete spans that are in this node's outbox now (``takeover.py``), and resume their sequence."""
-        self._apply(self.machine.give_away(self._runtime.clock(), sequence, frozenset(spans)))
-
-    def handle_timeout(self, now: float) -> float:
-        """Run the timers that are due. Returns when to call this again."""
-        due = self.machine.next_deadline()
-        if due is not None and due <= now:
-            self._apply(self.machine.handle_timeout(now))
-        self.work.handle_timeout(now)
-        due = self._dispatcher.handle_timeout(now)
-        if self.reporter is not None:
-            due = min(due, self.reporter.handle_timeout(now))
-        if now >= self._forget_at:
-            self._forget_at = now + FORGET_IDLE_S
-            self.machine.forget_idle()
-            self._acks.forget_senders(key.journal_id for key in self.machine.sequences)
-        forget_at = self._forget_at if self.machine.sequences else None
-        return earliest(due, self.machine.next_deadline(), self.work.next_deadline(), forget_at)
-
-    def _apply(self, effects: Iterable[ReceiverEffect]) -> None:
-        self._runtime.timers.wake(TimerGroup.MESSAGES)
-        for effect in effects:
-            if isinstance(effect, DeliverSpan):
-                if not self._is_leaving:
-                    self._deliver(effect)
-            elif isinstance(effect, DeleteMessages):
-                self._delete(effect)
-            elif isinstance(effect, AckStored):
-                self._acks.add_stored(effect)
-            elif isinstance(effect, Gap):
-                self._acks.add_gap(effect)
-            else:
-                self._make_dead_letter(effect)
-
-    # -- delivering to handlers ----------------------------------------------------------------------------------------
-
-    def _deliver(self, effect: DeliverSpan) -> None:
-        """Give a span to its handler, unless it must first wait, or must not be handled here.
-
-        If the policy treats the span's senders differently, only its leading ``part`` is processed now.
-        """
-        stored = self.spans.by_row[effect.span.row]
-        part, may_send = self._policy_decision(effect.span)
-        is_journal_behind = self._updates.uncommitted >= MAX_UNCOMMITTED
-        must_wait_for_journal = effect.must_record_attempt or stored.payloads is None or is_journal_behind
-        if self._locator.is_pattern_mismatch(stored):
-            self._runtime.tasks.spawn(self._return_to_queue(effect.span))
-        elif not may_send:  # The policy may have changed while the messages waited.
-            self._runtime.loop.call_soon(self._refuse_or_retry, effect.span, part, may_send)
-        elif self.spans.earlier_on_other_paths(stored):
-            self._runtime.tasks.spawn(self._deliver_in_order(effect, part, stored))
-        elif must_wait_for_journal:
-            self._runtime.tasks.spawn(self._commit_attempt_and_deliver(effect, part, stored))
-        else:
-            self._dispatch(DispatchedSpan(effect.span, part.last, stored, effect.attempt, counted=0))
-
-    async def _return_to_queue(self, span: ReceivedSpan) -> None:
-        """Move events to this node's backlog of their queue, because a deploy has changed their agent's pattern."""
-        copy = await self.spans.copy_of(span)
-        if copy is None:
-            self._drop(span, LossCause.DAMAGED, DAMAGED)
-            return
-        try:
-            await self._take_over(copy, address_of(copy.target))
-        except JournalError as error:
-            self._apply(self.machine.failed(self._runtime.clock(), span, str(error)))
-        else:
-            self._apply(self.machine.handled(self._runtime.clock(), span, span.last, cause=RemovalCause.MOVED))
-
-    async def _deliver_in_order(self, effect: DeliverSpan, allowed: ReceivedSpan, stored: StoredSpan) -> None:
-        """Hold a span back until its sender's earlier messages have ended, and then deliver its ``allowed`` part.
-
-        An ephemeral sender has a permanent node deliver its messages. If it switches from node A to node B, they arrive
-        here in two sequences, and those from B must not overtake those from A.
-        """
-        sequence = effect.span.sequence
-
-        def must_wait_for(earlier: StoredSpan) -> bool:
-            # Do not wait for a span that is stuck behind another held-back span, because that could deadlock.
-            held_back_row = self._held_back_rows.get(sequence._replace(journal_id=earlier.journal_id))
-            is_stuck = held_back_row is not None and held_back_row != earlier.row
-            return not is_stuck
-
-        self._held_back_rows[sequence] = stored.row
-        while any(map(must_wait_for, self.spans.earlier_on_other_paths(stored))):
-            self._span_ended.clear()
-            await self._span_ended.wait()
-        del self._held_back_rows[sequence]
-        if not self._is_leaving:
-            await self._commit_attempt_and_deliver(effect, allowed, stored)
-
-    async def _commit_attempt_and_deliver(self, effect: DeliverSpan, allowed: ReceivedSpan, stored: StoredSpan) -> None:
-        """Deliver the ``allowed`` part of a span on the slow path: first commit the attempt, and read the payloads."""
-        span = effect.span
-        if self._has_ended_at_last_attempt:
-            # Delete the finished message first, or it would become a dead letter if this span killed the process.
-            await self._updates.wait_until_submitted()
-            self._has_ended_at_last_attempt = False
-        self._progress.report_attempts(stored, allowed.first, allowed.last, effect.attempt)
-        counting = self._updates.commit_attempt(stored, allowed, effect.attempt)
-        _, is_intact = await asyncio.gather(counting, self.spans.load(span, stored))
-
-        # The handler may kill this process, so a sender that could resend the message must know of the attempt first.
-        sender_has_copy = stored.is_reassignable or self._progress.is_ephemeral
-        if effect.must_record_attempt and sender_has_copy and self._locator.is_up(stored.from_node):
-            await self._acks.wait_until_received(stored.from_node)
-
-        part, may_send = self._policy_decision(allowed)
-        if not may_send:  # The policy has changed meanwhile.
-            self._refuse_or_retry(span, part, may_send)
-        elif is_intact:
-            self._dispatch(DispatchedSpan(span, part.last, stored, effect.attempt, counted=part.last))
-        else:
-            self._drop(span, LossCause.DAMAGED, DAMAGED)
-
-    def _dispatch(self, dispatched: DispatchedSpan) -> None:
-        """Give messages to their agent. A sealed span has a single sender, and stays encrypted in the journal."""
-        stored = dispatched.stored
-        # Senders mark a sealed message by adding ``SEALED`` to its type.
-        if stored.message_type >= SEALED:
-            node_id = stored.sender_node or self._runtime.node_id
-            try:
-                purpose = purpose_of_message(stored.senders[0], stored.to_agent)
-                dispatched.opened = unsealed(self._runtime, node_id, stored.payloads or (), purpose)
-            except Refused as error:
-                text = f"cannot decrypt a sealed message: {error}"
-                self._runtime.loop.call_soon(self._drop, dispatched.span, LossCause.REFUSED, text)
-                return
-        self._dispatcher.dispatch(dispatched)
-
-    def _on_handler_progress(self, dispatched: DispatchedSpan) -> None:
-        """Tell the state machine which messages a handler has finished or failed, and count its next attempt.
-
-        The handler has finished all messages before ``dispatched.next``. The state machine already knows of those
-        before ``dispatched.reported``.
-        """
-        now = self._runtime.clock()
-        span = dispatched.span
-        if dispatched.next > dispatched.reported:
-            dispatched.reported = dispatched.next
-            # A handler that still runs, or has failed, has begun the next message. Otherwise the rest is requeued.
-            has_begun_next = not dispatched.is_over or dispatched.error is not None
-            self._apply(self.machine.handled(now, span, dispatched.next - 1, has_begun_next=has_begun_next))
-        if dispatched.error is not None:
-            # A node that leaves stops its handlers, which is no fault of the message.
-            if not self._is_leaving:
-                self._apply(self.machine.failed(now, span, dispatched.error))
-        elif not dispatched.is_over and dispatched.next > dispatched.counted:
-            # The handler has reached a message whose attempt is not counted yet.
-            dispatched.counted = dispatched.next
-            attempt = dispatched.attempt if dispatched.next == span.first else 1
-            self._updates.record_attempt(dispatched.stored, dispatched.next, attempt, may_wait=attempt == 1)
-            self._progress.report_attempts(dispatched.stored, dispatched.next, dispatched.next, attempt)
-
-    # -- the access policy ---------------------------------------------------------------------------------------------
-
-    def _policy_decision(self, span: ReceivedSpan) -> tuple[ReceivedSpan, bool | None]:
+    def check(self, span: ReceivedSpan) -> tuple[ReceivedSpan, bool | None]:
         """Return the longest prefix of a span that gets a single policy decision, and that decision.
 
         The decision is True for allowed, False for refused, and None if it cannot be made yet.
 
         If the span was delivered on behalf of another node, this also replaces false sender ids with ``NOBODY``.
         """
-        stored = self.spans.by_row[span.row]
+        stored = self._spans.by_row[span.row]
         if stored.origin:
             # The original node can speak only for its own agents.
             stored.senders = [
@@ -620,37 +801,8 @@ class DurableInbox:
         is_unproven = has_proof(stored) and not ticket_of(stored) and self._runtime.access.enforced is not None
         return f"{stored.sender_node} forwarded the message without its sender's valid signature" if is_unproven else ""
 
-    def _refuse_or_retry(self, span: ReceivedSpan, part: ReceivedSpan, may_send: bool | None) -> None:
-        """End messages that are forbidden. If their sender is not known now, try again later."""
-        now = self._runtime.clock()
-        if may_send is None:
-            self._apply(self.machine.failed(now, span, SENDER_UNKNOWN))
-        else:
-            self._apply(self.machine.handled(now, span, part.last, cause=RemovalCause.REFUSED))
-
-    # -- ending messages -----------------------------------------------------------------------------------------------
-
-    def _delete(self, effect: DeleteMessages) -> None:
-        for span in effect.spans:
-            if effect.cause is RemovalCause.HANDLED:
-                self._runtime.statistics.durable_handled += span.length
-                self._report_outcome(span, effect.cause.value, "")
-                if self._has_moved(self.spans.by_row[span.row]):
-                    self.record_outcome(self.spans.ids_of(span), span.sequence.to_agent)
-            elif effect.cause is RemovalCause.MOVED:
-                self.record_outcome(self.spans.ids_of(span), handled_by=0)  # No agent has handled them yet.
-            elif effect.cause is RemovalCause.REFUSED or span.row in self._refused_on_arrival:
-                self._refuse(span)
-                continue
-            else:
-                self._record_loss(LossCause.EXPIRED, span, "the message's TTL expired before it was handled")
-                self._report_outcome(span, RemovalCause.EXPIRED.value, "")
-            self._end(span)
-
-    def _refuse(self, span: ReceivedSpan) -> None:
-        """Make dead letters of messages that the policy refuses, so that they can be replayed once it allows them."""
-        self._refused_on_arrival.pop(span.row, None)
-        stored = self.spans.by_row[span.row]
+    def report_refusal(self, span: ReceivedSpan, stored: StoredSpan) -> str:
+        """Return why a span is refused. If the reason is its forwarding, also count the refusal."""
         sender = stored.senders[span.first - stored.first]
         text = self._forwarding_refusal(stored)
         if text:
@@ -658,168 +810,59 @@ class DurableInbox:
             self._runtime.access.count_refusal(stored.sender_node, what, span.length)
         else:
             text = self._runtime.access.explain_message(stored.sender_node, sender, stored.to_agent, stored.group)
-        self._record_loss(LossCause.REFUSED, span, text)
-        self._report_outcome(span, LossCause.REFUSED, text)
-        self._report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text)
-        self._end(span, FailedAttempts(text, self._runtime.wall_ms(), attempts=0))
+        return text
 
-    def _drop(self, span: ReceivedSpan, cause: LossCause, text: str) -> None:
-        """Report the messages of a span as lost, because they cannot be given to a handler."""
-        self._record_loss(cause, span, text)
-        self._report_outcome(span, cause, text)
-        self._end(span)
-        self._apply(self.machine.lost(self._runtime.clock(), span))
 
-    def _make_dead_letter(self, effect: MakeDeadLetter) -> None:
-        span = effect.span
-        (message_id,) = self.spans.ids_of(span)
-        self._record_loss(LossCause.DEAD_LETTER, span, effect.error)
-        self._report_outcome(span, "handler_error", effect.error)
-        self._report_dead_letter(message_id, span.sequence.to_agent, effect.error)
-        self._end(span, FailedAttempts(effect.error, self._runtime.wall_ms(), effect.attempts))
+class PathOrder:
+    """Keeps an ephemeral sender's messages in order when they arrive by several paths.
 
-    def _end(self, span: ReceivedSpan, failure: FailedAttempts | None = None) -> None:
-        """Remove messages that have ended. With a ``failure``, they become dead letters."""
-        stored = self.spans.by_row[span.row]
-        if failure is None and stored.attempts.get(span.first, 0) >= self._max_attempts:
-            self._has_ended_at_last_attempt = True
-        if failure is not None:
-            self.letter_expiries.add(stored, self.spans.ids_of(span))
-        if self.reporter is not None:
-            if failure is not None:
-                self.reporter.add(stored, range(span.first, span.last + 1), failure)
-            elif stored.first == stored.last:  # A replayed dead letter is a span by itself.
-                self.reporter.resolve(stored.journal_id, key_in_span(stored, span.first))
+    Such a sender has a permanent node forward its messages. If it switches from node A to node B, they arrive here in
+    two sequences. A span from B is then *held back* until the earlier ones from A have ended.
+    """
 
-        # The row, and the memory of its payloads, are released only when all its messages have ended.
-        is_row_finished = stored.end(span.first, span.last)
-        self.held_bytes -= MESSAGE_BYTES * span.length
-        if is_row_finished:
-            self.spans.remove(stored)
-            if self._held_back_rows:
-                self._span_ended.set()
-            self.held_bytes -= stored.payload_bytes
-            self._on_room()
-        self._updates.record_ended(stored, span, failure, is_row_finished=is_row_finished)
+    def __init__(self, spans: InboxSpans) -> None:
+        self._spans = spans
+        self.held_back_rows: dict[SequenceKey, int] = {}
+        # While rows are held back, the inbox sets this event whenever it removes a row.
+        self.row_ended = asyncio.Event()
 
-        if stored.is_reassignable or self._progress.is_ephemeral:
-            if failure is not None:
-                self._progress.add_dead_letter(span)
-            self._progress.report_ended(span.sequence)
+    async def wait_for_turn(self, sequence: SequenceKey, stored: StoredSpan) -> None:
+        """Return when no earlier span on another path must be delivered first."""
 
-    def _report_outcome(self, span: ReceivedSpan, outcome: str, error: str) -> None:
-        stored = self.spans.by_row[span.row]
-        # The report may be batched with later ones if the sender is unlikely to await it, or more messages follow.
-        may_wait = (stored.may_defer_outcome or span.last < self.machine.last(span.sequence)) and not self._is_leaving
-        self._acks.add_outcome(span, outcome, error, stored.producer_id, may_wait=may_wait)
+        def must_wait_for(earlier: StoredSpan) -> bool:
+            # Do not wait for a span that is stuck behind another held-back span, because that could deadlock.
+            held_back_row = self.held_back_rows.get(sequence._replace(journal_id=earlier.journal_id))
+            is_stuck = held_back_row is not None and held_back_row != earlier.row
+            return not is_stuck
 
-    def _record_loss(self, cause: LossCause, span: ReceivedSpan, detail: str) -> None:
-        stored = self.spans.by_row[span.row]
-        senders = stored.senders[span.first - stored.first :]
-        for message_id, from_agent in zip(self.spans.ids_of(span), senders, strict=False):
-            self._runtime.losses.record_durable(
-                cause,
-                message_id,
-                from_agent=from_agent,
-                to_agent=stored.to_agent,
-                from_node=stored.sender_node,
-                detail=detail,
-            )
+        self.held_back_rows[sequence] = stored.row
+        while any(map(must_wait_for, self._spans.earlier_on_other_paths(stored))):
+            self.row_ended.clear()
+            await self.row_ended.wait()
+        del self.held_back_rows[sequence]
 
-    # -- dead letters --------------------------------------------------------------------------------------------------
 
-    def _report_dead_letter(self, message_id: str, to_agent: int, error: str) -> None:
-        reason = (
-            f"message {message_id} to agent {to_agent} was dead-lettered ({error[:200]!r}): inspect it with 'zmesh "
-            "dead-letters list' or network.dead_letters(), then replay or purge it"
-        )
-        self._incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason)
+class MovedMessages:
+    """Remembers what became of the latest reassigned or replayed messages, for ``why``.
 
-    async def dead_letter_unsent(self, message: StoredSpan, text: str) -> None:
-        """Keep a message of this node as a dead letter, since its agent may not get it. Raises ``JournalError``."""
-        failure = FailedAttempts(text, message.timestamp_ms, attempts=0)
-        await wait_for_callback(partial(self.table.dead_letter_unsent, message, failure))
-        self._runtime.losses.record_durable(
-            LossCause.REFUSED, message.message_id, from_agent=message.senders[0], to_agent=message.to_agent, detail=text
-        )
-        self._report_dead_letter(message.message_id, message.to_agent, text)
+    Other messages need no entry, because their ids name their agent and their place in its sequence.
+    """
 
-    async def dead_letters(self) -> list[DeadLetter]:
-        """All dead letters, the oldest first. Raises ``JournalError``."""
-        await self._updates.wait_until_submitted()
-        return await self.written_dead_letters()
+    def __init__(self) -> None:
+        # Maps a message's id to the agent that has handled it, or to ``NOT_HANDLED``.
+        self.handled_by: dict[str, int] = {}
 
-    async def written_dead_letters(self) -> list[DeadLetter]:
-        """The dead letters that are on the disk already. Raises ``JournalError``."""
-        return await wait_for_callback(self.table.dead_letters)
-
-    async def replay(self, letters: list[int]) -> int:
-        """Deliver the dead letters with these numbers again, with no attempt counted. Returns how many there were."""
-        await self._updates.wait_until_submitted()
-        found: list[StoredSpan] = await wait_for_callback(lambda done: self.table.replay(letters, done))
-        now = self._runtime.clock()
-        spans = [span for stored in found for span in self._restore(stored, now)]
-        self.record_outcome([stored.message_id for stored in found], handled_by=0)
-        self._apply(self.machine.readmit(now, spans))
-        return len(found)
-
-    async def letters(self, letters: list[int]) -> list[StoredSpan]:
-        """The dead letters with these numbers, including their payloads, except those that are gone."""
-        await self._updates.wait_until_submitted()
-        return await wait_for_callback(lambda done: self.table.letters(letters, done))
-
-    async def purge(self, letters: list[int] | None) -> int:
-        """Delete these dead letters, or all. Returns how many there were."""
-        await self._updates.wait_until_submitted()
-        if self.reporter is not None:
-            chosen = set(letters or ())
-            for listed in await self.written_dead_letters():
-                if letters is None or listed.letter in chosen:
-                    self.reporter.resolve(listed.message.journal_id, key_of_entry(listed.message))
-        return await wait_for_callback(lambda done: self.table.purge(letters, done))
-
-    # -- what became of messages, for ``why`` and for incidents --------------------------------------------------------
-
-    def _has_moved(self, stored: StoredSpan) -> bool:
+    def applies_to(self, stored: StoredSpan) -> bool:
         """Whether the messages were replayed, or renumbered so that their ids no longer match their numbers."""
-        if stored.message_id in self.outcomes:
+        if stored.message_id in self.handled_by:
             return True
         unmoved_suffix = f":{stored.to_agent:x}:{stored.priority}:{stored.first:x}"
         return not stored.message_id.endswith(unmoved_suffix)
 
-    def record_outcome(self, ids: Iterable[str], handled_by: int) -> None:
-        """Remember which agent has handled messages; 0 if another agent has them now."""
+    def record(self, ids: Iterable[str], handled_by: int) -> None:
+        """Remember which agent has handled messages. ``NOT_HANDLED`` never replaces an agent."""
         for message_id in ids:
-            self.outcomes[message_id] = handled_by or self.outcomes.get(message_id, 0)
-            if len(self.outcomes) > MAX_OUTCOMES:
-                del self.outcomes[next(iter(self.outcomes))]
-
-    def last_numbers(self, prefix: str, to_agent: int, priority: int, number: int) -> tuple[int, int]:
-        """The last stored number of a message's sequence, at this process's start and now.
-
-        ``prefix`` is the first part of the message's id: its producer id, or with earlier versions the beginning of its
-        journal's id.
-        """
-        for key in map(SequenceKey._make, self.table.last_numbers):
-            if (key.to_agent, key.priority) == (to_agent, priority) and self.machine.accepted(key):
-                producer_id = self.table.history_of(*key).at(number)
-                if prefix in (key.journal_id[:6].hex(), f"{producer_id:012x}"):
-                    return self.table.last_at_start(key), self.machine.last(key)
-        return 0, 0
-
-    @property
-    def has_unfinished(self) -> bool:
-        """Whether agents have been given messages that they have not finished."""
-        return any(self._dispatcher.unfinished())
-
-    def stalled_agents(self, now: float, for_s: float) -> Iterator[tuple[int, str, float]]:
-        """Yield (agent, message id, seconds of silence) for each silent agent that has messages waiting."""
-        for dispatched in self._dispatcher.unfinished():
-            span = dispatched.span
-            silent_s = now - max(dispatched.began_at, dispatched.seen_at)
-            if silent_s < for_s or dispatched.next > span.last:
-                continue
-            has_unstarted_messages = not dispatched.is_busy or dispatched.next < span.last
-            if has_unstarted_messages or any(self.machine.waiting_spans(span.sequence)):
-                message_id = dispatched.stored.ids()[dispatched.next - dispatched.stored.first]
-                yield span.sequence.to_agent, message_id, silent_s
+            if handled_by != NOT_HANDLED or message_id not in self.handled_by:
+                self.handled_by[message_id] = handled_by
+            if len(self.handled_by) > MAX_OUTCOMES:
+                del self.handled_by[next(iter(self.handled_by))]

@@ -63,6 +63,9 @@ RANDOM_ID_WAIT_S: Final = 3600.0
 PLAN_TTL_MS: Final = 250  # Plans are short-lived, because members expire and sessions end without any notice.
 MAX_PLANS: Final = 10_000  # The cache of plans is emptied at this size.
 
+# Members are listed by (the pattern that they have joined, their queue's name). The name is "" outside a queue.
+PatternAndQueue = tuple[str, str]
+
 
 class PublishPlan(NamedTuple):
     """Who gets an agent's durable messages to a topic. Computing this takes 250 function calls, so it is cached."""
@@ -147,6 +150,9 @@ class Recipients:
     async def publish(self, from_agent: int, group: str, payload: bytes, options: SendOptions) -> Receipt:
         """Store a copy for each member of a group, and one for each of its queues.
 
+        The receipt tracks only the copies that the policy allows. Beside them, each refused copy is stored as a dead
+        letter, and a spare copy may be held for durable groups that this node does not know yet.
+
         Raises ``JournalError``, ``UnknownAgent``, ``UsageError``.
         """
         # A durable message must fit into one chunk of a link, which has ``ATTACHMENT_BYTES``.
@@ -181,7 +187,6 @@ class Recipients:
         self._durable.check_room(sum(map(len, copies.values())))
         store = partial(self._durable.publish, from_agent, group, options)
         commits: list[Awaitable[Any]] = list(starmap(store, copies.items()))
-        member_copy_count = len(commits)
         may_have_durable_groups = options.encoding is not Encoding.BYTES and not options.is_sealed
         if may_have_durable_groups:
             copy_for_unknown_groups = self._held.copy_for_later(from_agent, group, (*copies, *refused), len(data))
@@ -193,7 +198,8 @@ class Recipients:
 
         # ``gather`` would cost two more iterations of the event loop.
         results = [await commits[0]] if len(commits) == 1 else await asyncio.gather(*commits)
-        receipts: list[Receipt] = results[:member_copy_count]
+        receipts: list[Receipt] = results[: len(copies)]
+        # There are no receipts if all subscribers are on older nodes.
         message_id = receipts[0].message_id if receipts else f"{group}:earlier"
         receipt = Receipt(GroupDelivery(receipts), 0, message_id)
         if older_nodes:
@@ -228,6 +234,8 @@ class Recipients:
     def _work_of(self, copy: MemberCopy) -> int:
         return self._durable.work_of(copy.to_agent)
 
+    # -- plans: who gets the copies ------------------------------------------------------------------------------------
+
     def forget_plans(self) -> None:
         """Call this when the mesh, its agents or its policy have changed."""
         self._plans.clear()
@@ -260,8 +268,8 @@ class Recipients:
         )
         return plan
 
-    def _choices_for_members(self, from_agent: int, keys: list[tuple[str, str]]) -> Iterator[list[MemberCopy]]:
-        """Yield a choice of one receiver for each member outside a queue. ``keys`` are (pattern, queue name)."""
+    def _choices_for_members(self, from_agent: int, keys: list[PatternAndQueue]) -> Iterator[list[MemberCopy]]:
+        """Yield a choice of one receiver for each member outside a queue."""
         members: dict[int, StoredGroupMember] = {}
         for pattern, queue_name in keys:
             if not queue_name:
@@ -272,27 +280,28 @@ class Recipients:
             yield [MemberCopy(agent_id, int(wait_s * MS_PER_S))]
 
     def _choices_for_queues(
-        self, from_agent: int, group: str, keys: list[tuple[str, str]]
+        self, from_agent: int, group: str, keys: list[PatternAndQueue]
     ) -> Iterator[list[MemberCopy]]:
         """Yield the possible receivers of each queue's one copy."""
         served = [(pattern, name) for pattern, name in keys if name and self._known_members.current((pattern, name))]
         now_ms = self._runtime.wall_ms()
         for queue in self._directory.table.targets(group, served, now_ms):
             target = encode_target(queue)
-            key = queue.pattern, queue.name
-            receivers = self._available_members(queue, group, now_ms, from_agent)
+            available = self._available_members(queue, group, now_ms, from_agent)
+            receivers = available or self._fallback_receivers(queue, target, group, from_agent)
             if receivers:
                 yield [MemberCopy(agent_id, target=target) for agent_id in receivers]
-                continue
-            # No member can take the event now. If the group is durable, or has a member that may receive the event
-            # later, the copy waits in the queue's backlog.
-            away = [member for member in self._known_members.current(key) if member != from_agent]
-            if key in self._directory.table.records or any(
-                self.may_receive_from_group(member, group, target) for member in away
-            ):
-                yield [MemberCopy(address_of(target), target=target)]
-            elif away:  # The policy forbids them all, which ``publish`` reports.
-                yield [MemberCopy(agent_id, target=target) for agent_id in away]
+
+    def _fallback_receivers(self, queue: GroupQueue, target: str, group: str, from_agent: int) -> list[int]:
+        """The possible receivers of a queue's copy while no member can take it. ``target`` is the encoded queue."""
+        key = queue.pattern, queue.name
+        members = [member for member in self._known_members.current(key) if member != from_agent]
+        is_durable = key in self._directory.table.records
+        if is_durable or any(self.may_receive_from_group(member, group, target) for member in members):
+            # The copy waits in the queue's backlog, which has a made-up agent id.
+            return [address_of(target)]
+        # If there are members, the policy forbids them all, which ``publish`` reports.
+        return members
 
     # -- ``AgentLocator``: agents and nodes ----------------------------------------------------------------------------
 
@@ -340,11 +349,12 @@ class Recipients:
         """Return the groups whose members can take a queue's events now, best first.
 
         A deploy may change a queue's pattern while events wait. So besides the queue's own group, these are the groups
-        that have replaced it, and then those that have split off from it.
+        that have replaced it, and then those that have split off from it. For example, if "orders.*" has replaced
+        "orders.new" as the pattern of the queue "billing", the new members can take the events that wait for the old.
         """
         keys = list(self._directory.table.with_successors(queue))
         if len(keys) > 1:
-            keys.sort(key=self._lacks_healthy_member)
+            keys.sort(key=self._lacks_healthy_member)  # Groups with a healthy member come first.
         own_and_successors = [EligibleGroup(pattern) for pattern, _ in keys]
         eligible = []
         for group in (*own_and_successors, *self._directory.table.split_off(queue)):
@@ -352,13 +362,15 @@ class Recipients:
             # Prefer the members that are ready, and fall back to any that is present.
             for members in (self._ready_members(key), self._known_members.current(key)):
                 present = (member for member in members if self.reachability(member) is Reachability.PRESENT)
-                allowed = tuple(member for member in present if self.may_receive_from_group(member, *key))
+                allowed = tuple(
+                    member for member in present if self.may_receive_from_group(member, group.pattern, queue.name)
+                )
                 if allowed:
                     eligible.append(group._replace(members=allowed))
                     break
         return eligible
 
-    def _lacks_healthy_member(self, key: tuple[str, str]) -> bool:
+    def _lacks_healthy_member(self, key: PatternAndQueue) -> bool:
         agents_of = self._registry.agents_of
         return not any(agents_of(node_id)[agent_id].healthy for agent_id, node_id, _ in self._registry.members(key))
 
@@ -387,8 +399,9 @@ class Recipients:
             members = self._available_members(target, work.group, work.timestamp_ms, work.senders[0])
             # A member in maintenance gets a queue's events only from their sender, and only if no other is left.
             key = target.pattern, target.name
-            stored = self._known_members.by_key.get(key, ())
-            return [member for member in members if member not in stored or member in self._ready_members(key)]
+            # The others in ``members`` belong to a group that has replaced this queue, or has split off from it.
+            own_members = self._known_members.by_key.get(key, ())
+            return [member for member in members if member not in own_members or member in self._ready_members(key)]
         found: list[int] = []
         with suppress(UnknownAgent):
             capable = self._registry.capable(target.name)
@@ -396,7 +409,7 @@ class Recipients:
             found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, target.name)]
         return [agent_id for agent_id in found if self.reachability(agent_id) is Reachability.PRESENT]
 
-    def _ready_members(self, key: tuple[str, str]) -> list[int]:
+    def _ready_members(self, key: PatternAndQueue) -> list[int]:
         """The members of a queue that take work now: they are healthy, and their nodes are not in maintenance."""
         may = self._runtime.access.may
         pattern, _ = key

@@ -6,12 +6,8 @@
 An *ephemeral* machine, such as a container, may vanish with its journal. It therefore forwards its outgoing messages to
 a permanent node, its *server*. Permanent nodes that send to it *keep* their messages until they are handled.
 
-- A *span* is consecutive messages that share a row of the journal. A *batch* is the spans that are sent together.
-- An *ack* carries reports and questions about spans, in either direction.
-- A *dead letter*, or *letter*, is a message whose delivery was given up. Callers name it by its number in the journal.
-- A *work item* may be handled by any of several agents. It is *reassignable*: its sender keeps it until it is handled.
-- A *backlog* is a queue group's messages that are not assigned to a member yet.
-- A message's id has the form ``PRODUCER:AGENT:PRIORITY:NUMBER``, in hexadecimal. The producer is the sending process.
+A *batch* is the spans that are sent together. An *ack* carries reports and questions about them, in either direction.
+Callers name a dead letter, or *letter*, by its number in the journal.
 
 The class ``Outbox`` is not part of the journal: it is the send buffer of a link to another node.
 """
@@ -48,9 +44,10 @@ from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
 from zmesh.messaging.durable.letter_copies.copies import LetterCopies
 from zmesh.messaging.durable.letter_copies.keys import key_of_entry
+from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
 from zmesh.messaging.durable.locator import AgentLocator, encode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox, new_producer_id
-from zmesh.messaging.durable.receiver import DurableInbox
+from zmesh.messaging.durable.receiver import NOT_HANDLED, DurableInbox
 from zmesh.messaging.durable.stopped_node import (
     dead_letter_report,
     waits_at_receiver,
@@ -78,6 +75,7 @@ from zmesh.messaging.protocol.durable.codec import (
 )
 from zmesh.messaging.protocol.frames import SEALED, Kind, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import SendOptions, check_destination, checked_letters
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
@@ -153,6 +151,22 @@ class DurableMessages:
         self._registry = registry
         self._initial_sync = peers
         self._signer = signer
+        self._silence_s = silence_s
+        self._takeover_s = takeover_s
+        self._link_to = link_to
+        self._incidents = runtime.incidents
+        self._limit_bytes = limit_bytes
+        self._inbox_limit_bytes = inbox_limit_bytes
+        self._attempts = attempts
+
+        # These parts are created when the journal is opened, except for ``_server``, which is created on first use.
+        self._journal: MessageJournal | None = None
+        self.outbox: DurableOutbox | None = None
+        self.inbox: DurableInbox | None = None
+        # Once the journal is open, ``_tick`` runs these periodic checks.
+        self._watchers: tuple[OrphanedWork, WaitingMessages, StoredExpiries] | tuple[()] = ()
+        # Its ``correct`` updates the expiry times in the journal if the wall clock has been set.
+        self._expiries: StoredExpiries | None = None
         # These are the two sides of forwarding. Only an ephemeral machine has a forwarder.
         self._forwarder: Forwarder | None = None
         self._server: ForwardingServer | None = None
@@ -163,21 +177,8 @@ class DurableMessages:
         self._recovery: KeptRecovery | None = None
         # A *bookmark* says which messages an ephemeral node had handled when it left, so that they are not resent.
         self._bookmarks: BookmarkExchange | None = None
-        self._logged_counts = (0, 0, 0)  # ``ONLY_HERE_WARNING`` was last logged with these numbers.
-        self._silence_s = silence_s
-        self._takeover_s = takeover_s
-        self._link_to = link_to
-        self._incidents = runtime.incidents
-        self._limit_bytes = limit_bytes
-        self._inbox_limit_bytes = inbox_limit_bytes
-        self._attempts = attempts
-        self._journal: MessageJournal | None = None
-        self.outbox: DurableOutbox | None = None
-        self.inbox: DurableInbox | None = None
-        # Once the journal is open, ``_tick`` runs these periodic checks.
-        self._watchers: tuple[OrphanedWork, WaitingMessages, StoredExpiries] | tuple[()] = ()
-        # Its ``correct`` updates the expiry times in the journal if the wall clock has been set.
-        self._expiries: StoredExpiries | None = None
+        self._loss_warnings: EphemeralLossWarnings | None = None
+
         # If batches have arrived but the journal cannot be opened, this says why.
         self._open_error = ""
         self._opening = asyncio.Lock()
@@ -226,7 +227,9 @@ class DurableMessages:
             on_ephemeral = is_ephemeral(self._registry.certificate_of(self._runtime.node_id))
             self._journal, outbox, inbox = await in_thread(self._load_journal, self._storage, on_ephemeral)
             self._bookmarks = BookmarkExchange(self._runtime, self._registry, self.locator, outbox.acks, inbox)
-            if not on_ephemeral:
+            if on_ephemeral:
+                self._loss_warnings = EphemeralLossWarnings(self._runtime, self.locator, self._storage)
+            else:
                 self._copies = LetterCopies(self._runtime, self._registry, outbox, inbox)
                 self._recovery = KeptRecovery(
                     self._runtime, self._initial_sync, self.locator, self._bookmarks, outbox.kept, self._copies
@@ -309,111 +312,148 @@ class DurableMessages:
             return False
         return not (self.inbox.spans.by_row or self.outbox.backlogs.all or self.outbox.all_stored())
 
-    async def drain_and_transfer(self, timeout_s: float) -> None:
-        """Before this node leaves, give the messages that it has published to queues to members that are present."""
-        if self.outbox is not None:
-            with suppress(TimeoutError):
-                # A backlog takes twice as long, because its rows are assigned before they are sent.
-                async with asyncio.timeout(2 * timeout_s if self.outbox.backlogs.all else timeout_s):
-                    await self.outbox.assigner.drain_and_transfer()
-
-    async def hand_over(self, timeout_s: float) -> None:
-        """Before this node leaves, make sure that no message is needlessly lost or repeated.
-
-        A permanent node waits briefly for the outcomes of its kept messages. An ephemeral node reports its progress and
-        its dead letters to permanent nodes, and moves its undelivered messages to its server.
-        """
-        if self._recovery is not None:
-            await self._recovery.finish(timeout_s)
-        if self._bookmarks is not None and self.inbox is not None and self.inbox.reporter is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await asyncio.sleep(0)  # This lets the handlers that have just returned report that.
-                    await self._bookmarks.store_own()
-                    await self.inbox.reporter.wait_for_answers()
-            self._log_absent_senders(self.inbox)
-        if self._forwarder is not None:
-            await self._forwarder.finish(timeout_s)
-            await self._log_remaining()
-
-    async def begin_shutdown(self) -> None:
-        """Without a server, log now what would be lost, because the node may be killed before ``hand_over``."""
-        if self._forwarder is not None and not self._forwarder.has_server:
-            await self._log_remaining()
-
-    async def _log_remaining(self) -> None:
-        """Warn of the messages that exist only on this ephemeral machine, if their numbers have changed."""
-        if self.outbox is None or self.inbox is None or self.inbox.reporter is None:
-            return
-        reporter = self.inbox.reporter
-        received = filter(self._may_be_only_copy, self.inbox.spans.by_row.values())
-        undelivered = self.outbox.count_unstored()
-        # ``senders`` has one entry per message.
-        unhandled = sum(len(span.senders) - span.ended_out_of_order for span in received)
-        dead_letters = 0
-        with suppress(JournalError):
-            for letter in await self.inbox.written_dead_letters():
-                if not reporter.is_at_sender(letter.message.journal_id, key_of_entry(letter.message)):
-                    dead_letters += 1
-        counts = undelivered, unhandled, dead_letters
-        if counts != self._logged_counts:
-            self._logged_counts = counts
-            if any(counts):
-                logger.warning(ONLY_HERE_WARNING, *counts, self._storage)
-            else:
-                logger.warning("the durable messages that existed only on this machine are safe now")
-
-    def _may_be_only_copy(self, received: StoredSpan) -> bool:
-        return not (received.is_reassignable or self._is_kept(received))
-
-    def _is_kept(self, received: StoredSpan) -> bool:
-        """Whether the sender keeps a usable copy. A sealed copy is useless, since only this machine can read it."""
-        # A *sealed* message is encrypted for its receiver, and has ``SEALED`` added to its type.
-        return received.message_type < SEALED and self.locator.keeps_copies(received.from_node, self._runtime.node_id)
-
-    def _log_absent_senders(self, inbox: DurableInbox) -> None:
-        counts: Counter[str] = Counter()
-        for span in filter(self._is_kept, inbox.spans.by_row.values()):
-            if not (span.is_reassignable or self.locator.is_up(span.from_node)):
-                counts[span.from_node] += len(span.senders) - span.ended_out_of_order
-        for node_id, count in counts.items():
-            logger.warning(AT_ABSENT_SENDER, count, node_id)
-
-    def stop_delivering(self) -> None:
-        """Stop delivering before the handlers are cancelled, so that their interrupted attempts do not count."""
-        if self.inbox is not None:
-            self.inbox.leave()
-
-    def leave(self, error: NetworkError) -> None:
-        """Receive, send and deliver nothing more, because the node leaves. What handlers have done still counts."""
-        self._is_closed = True
-        self._dispatcher.unregister(Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
-        if self._forwarder is not None:
-            self._forwarder.close(error)
-        if self._recovery is not None:
-            self._recovery.close()
-        if self.outbox is not None and self.inbox is not None:
-            self.outbox.close(error)
-            self.inbox.leave()
-
-    async def close(self) -> None:
-        """Commit everything, and close the file. The node's next process continues with the messages in it."""
-        if self._expiries is not None:
-            await self._expiries.correct()
-        if self.inbox is not None:
-            # Let the handlers that were just stopped, or have just returned, report that.
-            await asyncio.sleep(0)
-            self.inbox.flush()
-        if self.outbox is not None:
-            self.outbox.flush()
-        self.outbox = self.inbox = None
-        if self._journal is not None:
-            await in_thread(self._journal.close)
-
     async def open_outbox(self) -> DurableOutbox:
         """Open the journal if necessary, and return its outbox. Raises ``JournalError``, ``NotJoined``."""
         outbox, _ = await self._open()
         return outbox
+
+    # -- receiving -----------------------------------------------------------------------------------------------------
+
+    def receive(self, link: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
+        """Process another node's batches and acks. Returns how many records are held. Raises ``ProtocolViolation``."""
+        node_id = link.origin.node_id
+        if record_group.kind is Kind.DURABLE_ACK:
+            for payload in record_group.payloads:
+                self._receive_ack(node_id, decode_durable_ack(payload))
+            return 0
+        batches = [decode_durable_batch(payload) for payload in record_group.payloads]
+        for batch in batches:
+            release = partial(credit_window.release, credit_bytes)
+            # Only the batches between an ephemeral machine and its server have the field ``recalled``, even if empty.
+            is_forwarded = batch.recalled is not None
+            if is_forwarded:
+                self._runtime.tasks.spawn(self._store_forwarded(link, batch, release))
+            else:
+                self._receive_batch(PendingBatch(node_id, batch, release, credit_window))
+        return len(batches)
+
+    def _receive_own_batch(self, batch: DurableBatch) -> None:
+        # A local batch holds no credit, so there is nothing to release.
+        self._receive_batch(PendingBatch(self._runtime.node_id, batch, lambda: None, None))
+
+    def _receive_batch(self, arrived: PendingBatch) -> None:
+        """Pass a batch to the inbox. It waits if the inbox is full or not open, or if earlier batches are waiting."""
+        if self.inbox is not None and not self._pending and self.has_room(arrived.batch):
+            self.inbox.receive(arrived.node_id, arrived.batch, arrived.release)
+            return
+        self._pending.add(arrived)
+        if self.inbox is not None:
+            reason = (
+                f"the durable inbox is full ({self._inbox_limit_bytes} bytes, durable_inbox_limit_bytes), so new "
+                "messages wait at their senders: make sure that this node's agents are handling messages, or raise "
+                "the limit"
+            )
+            self._full_at = self._runtime.clock()
+            self._incidents.begin(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
+        elif len(self._pending) == 1:
+            self._runtime.tasks.supervise("opening the journal", self._open_for_pending)
+
+    def has_room(self, batch: DurableBatch) -> bool:
+        """Whether the inbox has room for a batch. An empty one accepts any batch, whatever the limit is."""
+        held = self.inbox.held_bytes if self.inbox is not None else 0
+        return not held or held + size_of(batch) <= self._inbox_limit_bytes
+
+    def _take_pending(self) -> None:
+        self._is_taking_pending = False
+        inbox = self.inbox
+        if inbox is not None and not self._is_closed:
+            while (pending := self._pending.next(self.has_room)) is not None:
+                inbox.receive(pending.node_id, pending.batch, pending.release)
+
+    def _room_made(self) -> None:
+        if self._pending and not self._is_taking_pending:
+            self._is_taking_pending = True
+            self._runtime.loop.call_soon(self._take_pending)
+
+    async def _open_for_pending(self) -> None:
+        while self._pending and self.inbox is None and not self._is_closed:
+            try:
+                await self._open()
+            except JournalError as error:
+                self._open_error = str(error)
+                reason = f"cannot store durable messages: {error}"
+                self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
+                await asyncio.sleep(RETRY_S)
+
+    async def _store_forwarded(self, link: Outbox, batch: ForwardedBatch, release: Callable[[], None]) -> None:
+        """As a server, store an ephemeral sender's batch. As such a sender, take back spans that the server returns."""
+        with suppress(JournalError, NotJoined):  # The batch is declined.
+            await self._open()
+        self._server = self._server or ForwardingServer(self._runtime, self._signer, self.locator)
+        try:
+            if self._forwarder and self._journal and batch.journal_id == self._journal.journal_id:
+                self._forwarder.receive_copies(link.origin.node_id, batch)
+            elif self._is_closed or self._forwarder:
+                # A node that is leaving, or is ephemeral itself, declines the batch.
+                await self._server.store(link, batch, None)
+            else:
+                await self._server.store(link, batch, self.outbox)
+        finally:
+            release()
+
+    # -- acks ----------------------------------------------------------------------------------------------------------
+
+    def _receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
+        """Process an ack about messages of this node's journal, or from a node that has sent messages here."""
+        if self._journal is None or self.outbox is None or self.inbox is None:
+            # No journal is open. Create one only if the peer waits for an answer: it has ``asked`` for the status of
+            # messages, or has sent letters or bookmarks.
+            has_letters_or_bookmarks = isinstance(ack, LetterAck) and (ack.letters or ack.bookmarks)
+            is_question = ack.asked or has_letters_or_bookmarks
+            if is_question and self._storage is not None and not self._storage.exists():
+                self._runtime.tasks.spawn(self._open_and_answer(node_id, ack))
+            return
+        if isinstance(ack, LetterAck) and ack.letters:
+            self._receive_letters(node_id, ack, self.inbox)
+        elif isinstance(ack, LetterAck) and ack.bookmarks is not None and self._bookmarks is not None:
+            self._runtime.tasks.spawn(self._bookmarks.receive(node_id, ack.bookmarks))
+        elif ack.journal_id == self._journal.journal_id:
+            # An ack names the journal of the messages' sender, so this one is about messages that this node has sent.
+            if self._forwarder is not None:
+                self._forwarder.receive_outcomes(node_id, ack.handled)
+            self.outbox.receive_ack(node_id, ack)
+            if self.outbox.kept.lost and self._recovery is not None:
+                self._recovery.start_due()
+        else:
+            self.inbox.receive_ack(node_id, ack)
+
+    def _receive_letters(self, node_id: str, ack: LetterAck, inbox: DurableInbox) -> None:
+        """On an ephemeral machine, process the answers to its reports of dead letters. Elsewhere, process reports."""
+        if inbox.reporter is not None:
+            obsolete = inbox.reporter.receive(node_id, ack.journal_id, ack.letters)
+            if obsolete:
+                self._runtime.tasks.spawn(_purge_originals(inbox, ack.journal_id, obsolete))
+        elif self._copies is not None and self.locator.keeps_copies(self._runtime.node_id, node_id):
+            self._runtime.tasks.spawn(self._copies.receive(node_id, ack.journal_id, ack.letters))
+
+    async def _open_and_answer(self, node_id: str, ack: DurableBatchAck) -> None:
+        """Create the journal, in order to answer a question about messages that were in a lost one.
+
+        The answer shows the sender that this node no longer has those messages.
+        """
+        with suppress(JournalError, NotJoined):
+            await self._open()
+            self._receive_ack(node_id, ack)
+
+    def _receive_own_ack(self, ack: DurableBatchAck) -> None:
+        """Pass an ack between the outbox and the inbox of this node."""
+        if self.outbox is None or self.inbox is None:
+            return
+        # Only an outbox sends these two fields.
+        if ack.assignments or ack.reclaimed:
+            self.inbox.receive_ack(self._runtime.node_id, ack)
+        else:
+            self.outbox.receive_ack(self._runtime.node_id, ack)
 
     # -- messages to groups --------------------------------------------------------------------------------------------
 
@@ -495,6 +535,8 @@ class DurableMessages:
             rows = {key: None if group is None else msgpack.encode(group) for key, group in groups.items()}
             await wait_for_callback(partial(MemberTable(self._journal).store_groups, rows))
 
+    # -- events --------------------------------------------------------------------------------------------------------
+
     def serve(self, agent_id: int, *, is_present: bool) -> None:
         """Start or stop delivering to an agent of this node."""
         if is_present:
@@ -527,141 +569,76 @@ class DurableMessages:
             self._incidents.end(IncidentKind.INBOX_FULL, source=str(self._storage))
         return min([due, *(watcher.handle_timeout(now) for watcher in self._watchers)])
 
-    # -- receiving -----------------------------------------------------------------------------------------------------
+    # -- shutting down, in the order of the calls ----------------------------------------------------------------------
 
-    def receive(self, link: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
-        """Process another node's batches and acks. Returns how many records are held. Raises ``ProtocolViolation``."""
-        node_id = link.origin.node_id
-        if record_group.kind is Kind.DURABLE_ACK:
-            for payload in record_group.payloads:
-                self._receive_ack(node_id, decode_durable_ack(payload))
-            return 0
-        batches = [decode_durable_batch(payload) for payload in record_group.payloads]
-        for batch in batches:
-            release = partial(credit_window.release, credit_bytes)
-            # Only the batches between an ephemeral machine and its server have the field ``recalled``, even if empty.
-            is_forwarded = batch.recalled is not None
-            if is_forwarded:
-                self._runtime.tasks.spawn(self._store_forwarded(link, batch, release))
-            else:
-                self._receive_batch(PendingBatch(node_id, batch, release, credit_window))
-        return len(batches)
+    async def begin_shutdown(self) -> None:
+        """Without a server, log now what would be lost, because the node may be killed before ``hand_over``."""
+        if self._forwarder is not None and not self._forwarder.has_server:
+            await self._log_remaining()
 
-    async def _store_forwarded(self, link: Outbox, batch: ForwardedBatch, release: Callable[[], None]) -> None:
-        """As a server, store an ephemeral sender's batch. As such a sender, take back spans that the server returns."""
-        with suppress(JournalError, NotJoined):  # The batch is declined.
-            await self._open()
-        self._server = self._server or ForwardingServer(self._runtime, self._signer, self.locator)
-        try:
-            if self._forwarder and self._journal and batch.journal_id == self._journal.journal_id:
-                self._forwarder.receive_copies(link.origin.node_id, batch)
-            elif self._is_closed or self._forwarder:
-                # A node that is leaving, or is ephemeral itself, declines the batch.
-                await self._server.store(link, batch, None)
-            else:
-                await self._server.store(link, batch, self.outbox)
-        finally:
-            release()
+    async def drain_and_transfer(self, timeout_s: float) -> None:
+        """Before this node leaves, give the messages that it has published to queues to members that are present."""
+        if self.outbox is not None:
+            with suppress(TimeoutError):
+                # A backlog takes twice as long, because its rows are assigned before they are sent.
+                async with asyncio.timeout(2 * timeout_s if self.outbox.backlogs.all else timeout_s):
+                    await self.outbox.assigner.drain_and_transfer()
 
-    def _receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
-        """Process an ack about messages of this node's journal, or from a node that has sent messages here."""
-        if self._journal is None or self.outbox is None or self.inbox is None:
-            # No journal is open. Create one only if the peer waits for an answer: it has ``asked`` for the status of
-            # messages, or has sent letters or bookmarks.
-            has_letters_or_bookmarks = isinstance(ack, LetterAck) and (ack.letters or ack.bookmarks)
-            is_question = ack.asked or has_letters_or_bookmarks
-            if is_question and self._storage is not None and not self._storage.exists():
-                self._runtime.tasks.spawn(self._open_and_answer(node_id, ack))
-            return
-        if isinstance(ack, LetterAck) and ack.letters:
-            self._receive_letters(node_id, ack, self.inbox)
-        elif isinstance(ack, LetterAck) and ack.bookmarks is not None and self._bookmarks is not None:
-            self._runtime.tasks.spawn(self._bookmarks.receive(node_id, ack.bookmarks))
-        elif ack.journal_id == self._journal.journal_id:
-            # An ack names the journal of the messages' sender, so this one is about messages that this node has sent.
-            if self._forwarder is not None:
-                self._forwarder.receive_outcomes(node_id, ack.handled)
-            self.outbox.receive_ack(node_id, ack)
-            if self.outbox.kept.lost and self._recovery is not None:
-                self._recovery.start_due()
-        else:
-            self.inbox.receive_ack(node_id, ack)
-
-    def _receive_letters(self, node_id: str, ack: LetterAck, inbox: DurableInbox) -> None:
-        """On an ephemeral machine, process the answers to its reports of dead letters. Elsewhere, process reports."""
-        if inbox.reporter is not None:
-            obsolete = inbox.reporter.receive(node_id, ack.journal_id, ack.letters)
-            if obsolete:
-                self._runtime.tasks.spawn(_purge_originals(inbox, ack.journal_id, obsolete))
-        elif self._copies is not None and self.locator.keeps_copies(self._runtime.node_id, node_id):
-            self._runtime.tasks.spawn(self._copies.receive(node_id, ack.journal_id, ack.letters))
-
-    async def _open_and_answer(self, node_id: str, ack: DurableBatchAck) -> None:
-        """Create the journal, in order to answer a question about messages that were in a lost one.
-
-        The answer shows the sender that this node no longer has those messages.
-        """
-        with suppress(JournalError, NotJoined):
-            await self._open()
-            self._receive_ack(node_id, ack)
-
-    def _receive_own_ack(self, ack: DurableBatchAck) -> None:
-        """Pass an ack between the outbox and the inbox of this node."""
-        if self.outbox is None or self.inbox is None:
-            return
-        # Only an outbox sends these two fields.
-        if ack.assignments or ack.reclaimed:
-            self.inbox.receive_ack(self._runtime.node_id, ack)
-        else:
-            self.outbox.receive_ack(self._runtime.node_id, ack)
-
-    def _receive_own_batch(self, batch: DurableBatch) -> None:
-        # A local batch holds no credit, so there is nothing to release.
-        self._receive_batch(PendingBatch(self._runtime.node_id, batch, lambda: None, None))
-
-    def _receive_batch(self, arrived: PendingBatch) -> None:
-        """Pass a batch to the inbox. It waits if the inbox is full or not open, or if earlier batches are waiting."""
-        if self.inbox is not None and not self._pending and self.has_room(arrived.batch):
-            self.inbox.receive(arrived.node_id, arrived.batch, arrived.release)
-            return
-        self._pending.add(arrived)
+    def stop_delivering(self) -> None:
+        """Stop delivering before the handlers are cancelled, so that their interrupted attempts do not count."""
         if self.inbox is not None:
-            reason = (
-                f"the durable inbox is full ({self._inbox_limit_bytes} bytes, durable_inbox_limit_bytes), so new "
-                "messages wait at their senders: make sure that this node's agents are handling messages, or raise "
-                "the limit"
-            )
-            self._full_at = self._runtime.clock()
-            self._incidents.begin(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
-        elif len(self._pending) == 1:
-            self._runtime.tasks.supervise("opening the journal", self._open_for_pending)
+            self.inbox.leave()
 
-    def has_room(self, batch: DurableBatch) -> bool:
-        """Whether the inbox has room for a batch. An empty one accepts any batch, whatever the limit is."""
-        held = self.inbox.held_bytes if self.inbox is not None else 0
-        return not held or held + size_of(batch) <= self._inbox_limit_bytes
+    async def hand_over(self, timeout_s: float) -> None:
+        """Before this node leaves, make sure that no message is needlessly lost or repeated.
 
-    def _take_pending(self) -> None:
-        self._is_taking_pending = False
-        inbox = self.inbox
-        if inbox is not None and not self._is_closed:
-            while (pending := self._pending.next(self.has_room)) is not None:
-                inbox.receive(pending.node_id, pending.batch, pending.release)
+        A permanent node waits briefly for the outcomes of its kept messages. An ephemeral node reports its progress and
+        its dead letters to permanent nodes, and moves its undelivered messages to its server.
+        """
+        if self._recovery is not None:
+            await self._recovery.finish(timeout_s)
+        if self._bookmarks is not None and self.inbox is not None and self.inbox.reporter is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await asyncio.sleep(0)  # This lets the handlers that have just returned report that.
+                    await self._bookmarks.store_own()
+                    await self.inbox.reporter.wait_for_answers()
+            if self._loss_warnings is not None:
+                self._loss_warnings.log_absent_senders(self.inbox)
+        if self._forwarder is not None:
+            await self._forwarder.finish(timeout_s)
+            await self._log_remaining()
 
-    def _room_made(self) -> None:
-        if self._pending and not self._is_taking_pending:
-            self._is_taking_pending = True
-            self._runtime.loop.call_soon(self._take_pending)
+    def leave(self, error: NetworkError) -> None:
+        """Receive, send and deliver nothing more, because the node leaves. What handlers have done still counts."""
+        self._is_closed = True
+        self._dispatcher.unregister(Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
+        if self._forwarder is not None:
+            self._forwarder.close(error)
+        if self._recovery is not None:
+            self._recovery.close()
+        if self.outbox is not None and self.inbox is not None:
+            self.outbox.close(error)
+            self.inbox.leave()
 
-    async def _open_for_pending(self) -> None:
-        while self._pending and self.inbox is None and not self._is_closed:
-            try:
-                await self._open()
-            except JournalError as error:
-                self._open_error = str(error)
-                reason = f"cannot store durable messages: {error}"
-                self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
-                await asyncio.sleep(RETRY_S)
+    async def close(self) -> None:
+        """Commit everything, and close the file. The node's next process continues with the messages in it."""
+        if self._expiries is not None:
+            await self._expiries.correct()
+        if self.inbox is not None:
+            # Let the handlers that were just stopped, or have just returned, report that.
+            await asyncio.sleep(0)
+            self.inbox.flush()
+        if self.outbox is not None:
+            self.outbox.flush()
+        self.outbox = self.inbox = None
+        if self._journal is not None:
+            await in_thread(self._journal.close)
+
+    async def _log_remaining(self) -> None:
+        if self.outbox is None or self.inbox is None or self.inbox.reporter is None or self._loss_warnings is None:
+            return
+        await self._loss_warnings.log_only_here(self.outbox, self.inbox, self.inbox.reporter)
 
     # -- dead letters --------------------------------------------------------------------------------------------------
 
@@ -690,8 +667,7 @@ class DurableMessages:
         found = await inbox.letters(numbers)
         sent = [self._redirect_dead_letter(outbox, letter, to) for letter in found]
         await asyncio.gather(*sent)
-        # 0 means that the messages were passed on to another agent.
-        inbox.record_outcome([letter.message_id for letter in found], handled_by=0)
+        inbox.moved.record([letter.message_id for letter in found], handled_by=NOT_HANDLED)
         # After a crash before this purge, the other agent may get the messages twice, with the same ids.
         await self.purge(numbers)
         return len(found)
@@ -754,8 +730,12 @@ class DurableMessages:
             return waits_at_receiver(*found)
         if state is not None:
             return report_with(state, "delivered to the agent's node; this journal keeps a copy until it is handled")
+        return await self._report_not_waiting(inbox, message_id)
 
-        past = self._report_ended(inbox, message_id)  # Do this before awaiting, while no more messages can end.
+    async def _report_not_waiting(self, inbox: DurableInbox, message_id: str) -> MessageReport | None:
+        """Report on a message that is a dead letter, has ended otherwise, or cannot be stored, in that priority."""
+        # Do this before awaiting, while no more messages can end.
+        past = _report_ended(self._runtime, inbox, message_id)
         store_error = INBOX_FULL if self._pending else inbox.store_error
         # Wait for unwritten dead letters only if this message has ended, because a full disk can delay them for long.
         # The loss log knows durable messages only by id, so their session and number are given as "" and 0.
@@ -771,42 +751,11 @@ class DurableMessages:
         """The report for a message that this node does not know, while it cannot store messages for its agent."""
         if not store_error or not is_durable_id(message_id):
             return None
-        _, to_agent, *_ = message_id.split(":")
+        _producer, to_agent, *_ = message_id.split(":")
         if int(to_agent, 16) not in self._agents:
             return None
         return report_with(
             MessageState.SENT, f"messages for this agent cannot be stored on this node right now: {store_error}"
-        )
-
-    def _report_ended(self, inbox: DurableInbox, message_id: str) -> MessageReport | None:
-        """Report on a message that is gone: handled, unless this process has lost it, or another agent has got it."""
-        loss_log = self._runtime.losses.log
-        loss = loss_log.find("", 0, message_id)
-        if not is_durable_id(message_id) or (loss is not None and loss.cause != LossCause.DEAD_LETTER):
-            return None
-        handled_by = inbox.outcomes.get(message_id)
-        if handled_by is not None:
-            return _handled_or_passed_on(handled_by)
-        if loss is not None:
-            return None
-
-        # No record names the message. Its id shows whether the inbox has had it, and whether this process received it.
-        prefix, *numbers = message_id.split(":")
-        try:
-            to_agent, priority, number = (int(text, 16) for text in numbers)
-        except ValueError:
-            return None
-        last_at_start, last = inbox.last_numbers(prefix, to_agent, priority, number)
-        if not 0 < number <= last:
-            return None
-        if number > last_at_start and not loss_log.may_have_forgotten("", 0):
-            return _handled_or_passed_on(to_agent)
-        text = (
-            "no longer in this journal: it was handled, unless it expired, was reassigned to another agent, was "
-            "corrupt, or was purged"
-        )
-        return report_with(
-            MessageState.DELIVERED, f"{text}; this node's record of lost messages does not go back that far"
         )
 
 
@@ -863,7 +812,95 @@ class PendingBatches:
         return self._waiting.popleft() if self._waiting and has_room(self._waiting[0].batch) else None
 
 
+# -- reports on messages that have ended -------------------------------------------------------------------------------
+
+
+def _report_ended(runtime: NodeRuntime, inbox: DurableInbox, message_id: str) -> MessageReport | None:
+    """Report on a message that is gone: handled, unless this process has lost it, or another agent has got it."""
+    loss = runtime.losses.log.find("", 0, message_id)
+    if not is_durable_id(message_id) or (loss is not None and loss.cause != LossCause.DEAD_LETTER):
+        return None
+    handled_by = inbox.moved.handled_by.get(message_id)
+    if handled_by is not None:
+        return _handled_or_passed_on(handled_by)
+    if loss is not None:
+        return None
+    return _infer_report_from_id(runtime, inbox, message_id)
+
+
+def _infer_report_from_id(runtime: NodeRuntime, inbox: DurableInbox, message_id: str) -> MessageReport | None:
+    """Report on a message that no record names, by its id: ``PRODUCER:AGENT:PRIORITY:NUMBER``, in hexadecimal.
+
+    Suppose that its sequence stood at 10 when this process started, and stands at 20 now. Message 25 has not arrived.
+    Message 15 was handled, or a complete loss log would name it. Message 5 may have been lost by an earlier process.
+    """
+    prefix, *numbers = message_id.split(":")
+    try:
+        to_agent, priority, number = (int(text, 16) for text in numbers)
+    except ValueError:
+        return None
+    last_at_start, last = inbox.last_numbers(prefix, to_agent, priority, number)
+    if not 0 < number <= last:
+        return None
+    if number > last_at_start and not runtime.losses.log.may_have_forgotten("", 0):
+        return _handled_or_passed_on(to_agent)
+    text = (
+        "no longer in this journal: it was handled, unless it expired, was reassigned to another agent, was "
+        "corrupt, or was purged"
+    )
+    return report_with(MessageState.DELIVERED, f"{text}; this node's record of lost messages does not go back that far")
+
+
 def _handled_or_passed_on(handled_by: int) -> MessageReport:
-    if handled_by:
+    if handled_by != NOT_HANDLED:
         return report_with(MessageState.HANDLED, f"stored on this node, and handled by agent {handled_by}")
     return report_with(MessageState.DELIVERED, "stored on this node, then reassigned to another agent")
+
+
+# -- warnings at shutdown ----------------------------------------------------------------------------------------------
+
+
+class EphemeralLossWarnings:
+    """Tells the operator of a stopping node which messages are at risk if its ephemeral machine vanishes."""
+
+    def __init__(self, runtime: NodeRuntime, locator: AgentLocator, storage: MessageStorage | None) -> None:
+        self._runtime = runtime
+        self._locator = locator
+        self._storage = storage
+        self._logged_counts = (0, 0, 0)  # ``ONLY_HERE_WARNING`` was last logged with these numbers.
+
+    async def log_only_here(self, outbox: DurableOutbox, inbox: DurableInbox, reporter: LetterReporter) -> None:
+        """Warn of the messages that exist only on this ephemeral machine, if their numbers have changed."""
+        received = filter(self._may_be_only_copy, inbox.spans.by_row.values())
+        undelivered = outbox.count_unstored()
+        # ``senders`` has one entry per message.
+        unhandled = sum(len(span.senders) - span.ended_out_of_order for span in received)
+        dead_letters = 0
+        with suppress(JournalError):
+            for letter in await inbox.written_dead_letters():
+                if not reporter.is_at_sender(letter.message.journal_id, key_of_entry(letter.message)):
+                    dead_letters += 1
+        counts = undelivered, unhandled, dead_letters
+        if counts != self._logged_counts:
+            self._logged_counts = counts
+            if any(counts):
+                logger.warning(ONLY_HERE_WARNING, *counts, self._storage)
+            else:
+                logger.warning("the durable messages that existed only on this machine are safe now")
+
+    def _may_be_only_copy(self, received: StoredSpan) -> bool:
+        return not (received.is_reassignable or self._is_kept(received))
+
+    def _is_kept(self, received: StoredSpan) -> bool:
+        """Whether the sender keeps a usable copy. A sealed copy is useless, since only this machine can read it."""
+        # A *sealed* message is encrypted for its receiver, and has ``SEALED`` added to its type.
+        return received.message_type < SEALED and self._locator.keeps_copies(received.from_node, self._runtime.node_id)
+
+    def log_absent_senders(self, inbox: DurableInbox) -> None:
+        """Warn of the unhandled messages whose only other copy is at a sender that is not running."""
+        counts: Counter[str] = Counter()
+        for span in filter(self._is_kept, inbox.spans.by_row.values()):
+            if not (span.is_reassignable or self._locator.is_up(span.from_node)):
+                counts[span.from_node] += len(span.senders) - span.ended_out_of_order
+        for node_id, count in counts.items():
+            logger.warning(AT_ABSENT_SENDER, count, node_id)

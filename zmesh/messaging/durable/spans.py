@@ -74,8 +74,9 @@ class OutboxSpans:
         self.kept: dict[OutboxKey, dict[SentSpan, None]] = {}
         self._cached_bytes = 0
         self._to_delete: list[StoredSpan] = []  # These spans are deleted at the end of this tick.
-        # These acknowledged spans are deleted when ``GATHER_S`` has passed. The list is None while no timer runs.
-        self._gathered: list[StoredSpan] | None = None
+        # While a timer of ``GATHER_S`` runs, acknowledged spans are gathered, to be deleted together when it fires.
+        self._is_gathering = False
+        self._gathered: list[StoredSpan] = []
 
     def add(self, stored: StoredSpan) -> SentSpan:
         """Keep a span in memory, and its payloads if there is room."""
@@ -157,18 +158,19 @@ class OutboxSpans:
 
     def delete_acked(self, stored: StoredSpan) -> None:
         """Delete a span's row within ``GATHER_S``. If a crash comes first, the span is only sent as a duplicate."""
-        if self._gathered is not None:
+        if self._is_gathering:
             self._gathered.append(stored)
             return
         # The first span after a quiet time is deleted at once. Those that follow are gathered.
-        self._gathered = []
+        self._is_gathering = True
         self._loop.call_later(GATHER_S, self.flush)
         self.delete_soon(stored)
 
     def flush(self) -> None:
         """Submit all waiting deletions to the journal."""
-        self._to_delete += self._gathered or ()
-        self._gathered = None
+        self._to_delete += self._gathered
+        self._gathered.clear()
+        self._is_gathering = False
         self._delete()
 
     def _delete(self) -> None:
@@ -249,16 +251,7 @@ class InboxSpans:
         """Read the payloads of a span, and of the next ones of its sequence. Returns False if they are damaged."""
         if stored.payloads is not None:
             return True
-        to_read = {stored.row: stored}
-        size = stored.payload_bytes
-        for upcoming in self._machine.upcoming(span.sequence, READ_AHEAD):
-            ahead = self.by_row[upcoming.row]
-            size += ahead.payload_bytes
-            if size > READ_AHEAD_BYTES:
-                break
-            if ahead.payloads is None:
-                to_read[ahead.row] = ahead
-
+        to_read = self._rows_to_read(span, stored)
         found = await read_payloads(self.table, list(to_read))
         for row, payloads in found.items():
             ahead = to_read[row]
@@ -271,6 +264,19 @@ class InboxSpans:
                 ahead.payloads = payloads[-remaining:]
                 self._cached_bytes += ahead.payload_bytes
         return stored.row in found
+
+    def _rows_to_read(self, span: ReceivedSpan, stored: StoredSpan) -> dict[int, StoredSpan]:
+        """The span's own row, and the uncached ones that follow it within the limits of the read-ahead."""
+        to_read = {stored.row: stored}
+        size = stored.payload_bytes
+        for upcoming in self._machine.upcoming(span.sequence, READ_AHEAD):
+            ahead = self.by_row[upcoming.row]
+            size += ahead.payload_bytes
+            if size > READ_AHEAD_BYTES:
+                break
+            if ahead.payloads is None:
+                to_read[ahead.row] = ahead
+        return to_read
 
     async def copy_of(self, span: ReceivedSpan) -> StoredSpan | None:
         """The messages of a span with their payloads; None if they are damaged, or have ended meanwhile."""
@@ -329,7 +335,7 @@ class InboxUpdates:
         # row that the message would have as a span by itself.
         self._attempts: dict[int, int] = {}
         self._writing: EndedMessages | None = None
-        # The event is set while no deletion is being written.
+        # The event is cleared when a deletion begins, and set when it has finished.
         self._is_idle = asyncio.Event()
         self._is_idle.set()
         self._is_scheduled = False
@@ -344,6 +350,11 @@ class InboxUpdates:
         """Record that ``span``, which is all or part of the row ``stored``, has ended.
 
         With a ``failure``, its messages become dead letters. ``is_row_finished`` means that the row has no others left.
+        ``stored.end`` must have been called. For example, in a row with the messages 1 to 5:
+
+        - 1 and 2 end: the row is shortened, and ``stored.first`` is 3.
+        - 5 ends, out of order: a row can have no holes, so the message stays in it, with the count ``ENDED``.
+        - 3 and 4 end: the row is finished, and is deleted with all its counts.
         """
         count = span.length
         self.uncommitted += count
@@ -364,25 +375,15 @@ class InboxUpdates:
         if failure is not None:
             # One entry covers the first message, and ``more`` messages after it.
             self._ended.new_dead_letters.append(NewDeadLetter(stored.row, span.first, failure, more=count - 1))
+        # Storing a row's last message as a dead letter deletes the row. A second deletion could remove the message
+        # after a user has requeued it.
+        is_deleted_with_letter = failure is not None and span.last >= stored.last
         if not is_row_finished:
             self._ended.shortened[stored.row] = stored
-        elif failure is None or span.last < stored.last:
-            # Delete the finished row. The exception is a row whose last message becomes a dead letter, because storing
-            # that letter deletes the row. A second deletion could remove the message after a user has requeued it.
+        elif not is_deleted_with_letter:
             self._ended.spans.append(stored)
         if self._must_write_now:
             self._write_soon()
-
-    @property
-    def _must_write_now(self) -> bool:
-        """Whether to write the ended messages now, instead of gathering more."""
-        if not self._is_gathering:
-            return True
-        return self._ended.message_count >= MAX_GATHERED or bool(self._ended.new_dead_letters)
-
-    def _stop_gathering(self) -> None:
-        self._is_gathering = False
-        self.write()
 
     def record_attempt(self, stored: StoredSpan, number: int, attempt: int, *, may_wait: bool = False) -> None:
         """Count an attempt: a handler is given the message for the ``attempt``-th time.
@@ -442,6 +443,17 @@ class InboxUpdates:
             self._ended = EndedMessages()
             self._delete(self._writing)
 
+    @property
+    def _must_write_now(self) -> bool:
+        """Whether to write the ended messages now, instead of gathering more."""
+        if not self._is_gathering:
+            return True
+        return self._ended.message_count >= MAX_GATHERED or bool(self._ended.new_dead_letters)
+
+    def _stop_gathering(self) -> None:
+        self._is_gathering = False
+        self.write()
+
     def flush(self) -> None:
         """Write everything at once, because the journal will be closed."""
         if self._writing is not None:
@@ -465,7 +477,7 @@ class InboxUpdates:
             reason = f"cannot delete handled messages from the journal yet: {error}"
             self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="handled messages", reason=reason)
             self._loop.call_later(RETRY_S, self._delete_again, ended)
-        elif ended is self._writing:
+        elif ended is self._writing:  # Otherwise ``flush`` has stopped waiting for this transaction.
             self._incidents.end(IncidentKind.JOURNAL_FAILED, source="handled messages")
             self.uncommitted -= ended.message_count
             self._progress.dead_letters_committed(ended.new_dead_letters)

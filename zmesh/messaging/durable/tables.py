@@ -129,7 +129,7 @@ class OutboxTable(SpanTable):
 
     def heads(self, sequence: tuple[int, int], after: int, limit: int, done: Done[list[StoredSpan]]) -> None:
         """Read up to ``limit`` spans of a sequence that end after this number, in order and without payloads."""
-        (sequence_id,) = self._table.ids_of([_OUTBOX_KEY.pack(*sequence)])
+        (sequence_id,) = self._table.id_allocator.ids_of([_OUTBOX_KEY.pack(*sequence)])
         base = sequence_id << NUMBER_BITS
         self.journal.submit(partial(self._table.load, after=base | after, last=base | MAX_NUMBER, limit=limit), done)
 
@@ -175,7 +175,7 @@ class OutboxTable(SpanTable):
     def _record_numbers(self, spans: Sequence[StoredSpan]) -> list[int]:
         """Record that the spans' numbers are used. Returns the id of each span's sequence."""
         keys = [_OUTBOX_KEY.pack(span.to_agent, span.priority) for span in spans]
-        ids = self._table.ids_of(keys)
+        ids = self._table.id_allocator.ids_of(keys)
         for key, span in zip(keys, spans, strict=True):
             self._producers.record(key, span, self._sequences.get(key).last_in_file)
             self._sequences.update(key, last_in_file=span.last)
@@ -314,7 +314,7 @@ class InboxTable(SpanTable):
         """
         check(all(len(span.journal_id) == JOURNAL_ID_BYTES for span in spans), "a journal id does not have 16 bytes")
         keys = [_INBOX_KEY.pack(span.journal_id, span.to_agent, span.priority) for span in spans]
-        rows = list(map(pack_row, self._table.ids_of(keys), spans))
+        rows = list(map(pack_row, self._table.id_allocator.ids_of(keys), spans))
         for key, span in zip(keys, spans, strict=True):
             self._producers.record(key, span, span.follows)
         self._producers.store(self._table.insert_next, rows, done)

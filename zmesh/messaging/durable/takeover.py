@@ -5,21 +5,17 @@ first one is gone or stuck. If the sender is gone too, the item is *orphaned*, a
 sender's behalf, by moving it from this node's inbox to its outbox. ``WaitingMessages`` reports the messages that still
 wait for an agent after that.
 
-An agent is *served* while the inbox delivers to it. A sender *reclaims* work when it asks this node to give it back.
-
-A *sequence* is the messages from one sender to one agent at one priority, and a *span* is a run of consecutive ones.
-A work item's *target* is the capability or queue group that it was sent to, and other messages have none. In this file,
-*workers* are the agents of that target. Until a member has room, the items of a queue group wait in the outbox under a
-made-up agent id, the queue's *address*.
+An agent is *served* while the inbox delivers to it. A work item's *target* is the capability or queue group that it was
+sent to, and other messages have none.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Container, Iterable
 from itertools import islice
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -45,7 +41,7 @@ from zmesh.messaging.runtime import NodeRuntime
 # Work is taken over only after this delay. The sender may reassign it first, or this node may still find the sender
 # after a start or a partition.
 UNATTENDED_S: Final = 5.0
-# A sender that has reclaimed a sequence within this time is attending to it.
+# A sender that has *reclaimed* a sequence (asked for its work back) within this time is attending to it.
 RECLAIM_S: Final = 3 * CHECK_S
 WAITING_S: Final = 15.0  # Waiting this long for an absent agent is reported. A restart takes less time.
 # A handler is reported if it is silent for this long while messages wait. The limit is high, because work can be slow.
@@ -74,6 +70,7 @@ class OrphanedWork:
         self._locator = locator
         self._inbox = inbox
         self._outbox = outbox
+        self._movable = MovableWork(runtime, locator, inbox)
         # Records since when each sequence has had work that others could do, while its agent or sender is away.
         self._orphaned_since: dict[SequenceKey, float] = {}
         # These sequences are being taken over.
@@ -95,7 +92,9 @@ class OrphanedWork:
             has_sender = self._locator.is_up(sender)
             if is_served and has_sender:
                 continue
-            has_movable_work = any(self._movable(sequence, is_served=is_served, includes_running=True))
+            # The span that is being delivered counts too, because some of its messages may not have started.
+            unended = self._inbox.machine.unended_spans(sequence)
+            has_movable_work = any(self._movable.among(unended, is_served=is_served))
             if not has_movable_work:
                 continue
 
@@ -136,15 +135,70 @@ class OrphanedWork:
             return True
         return not machine.is_served(sequence.to_agent) and machine.suspend(now, sequence, SUSPENSION_S)
 
-    def _movable(
-        self, sequence: SequenceKey, *, is_served: bool, includes_running: bool = False
-    ) -> Iterable[tuple[ReceivedSpan, list[int]]]:
-        """The waiting spans of a sequence that other agents could handle, each with these agents.
+    async def _take_over(self, sequence: SequenceKey, *, is_served: bool, only_replayed: bool) -> None:
+        """Store some work in the outbox, then delete it from the inbox. After a crash in between, both have it."""
+        at_once = self._max_moved_spans
+        committed = []
+        try:
+            candidates = self._movable.to_take_over(sequence, is_served=is_served, only_replayed=only_replayed)
+            chosen = list(islice(candidates, at_once))
+            storing = await self._submit_to_outbox(chosen, is_served=is_served)
+            results = await asyncio.gather(*storing.values(), return_exceptions=True)
+            committed = [
+                span for span, result in zip(storing, results, strict=True) if not isinstance(result, Exception)
+            ]
 
-        ``includes_running`` includes the span that is being delivered, some of whose messages may not have started.
-        """
-        machine = self._inbox.machine
-        spans = machine.unended_spans(sequence) if includes_running else machine.waiting_spans(sequence)
+            has_failures = len(committed) < len(storing)
+            self._max_moved_spans = 1 if has_failures else min(2 * at_once, MOVED_AT_ONCE)
+            if len(committed) == at_once:
+                self._check_at = 0.0  # More work may be waiting, so check again immediately.
+                self._runtime.timers.wake()
+        finally:
+            del self._moving[sequence]
+            self._inbox.give_away(sequence, committed)
+
+    async def _submit_to_outbox(
+        self, chosen: list[tuple[ReceivedSpan, list[int]]], *, is_served: bool
+    ) -> dict[ReceivedSpan, Awaitable[object]]:
+        """Address each span that can still be read to its least busy worker. Returns the commits to await."""
+        copies = [(span, workers, await self._inbox.spans.copy_of(span)) for span, workers in chosen]
+
+        storing: dict[ReceivedSpan, Awaitable[object]] = {}
+        for span, workers, copy in copies:
+            if copy is None:
+                continue
+            if not is_served:
+                # The item may have killed a process before its attempt was counted.
+                copy.is_poison_candidate = True
+            least_busy = min(workers, key=self._outbox.work_of)
+            storing[span] = self._outbox.take_over(copy, least_busy)
+        return storing
+
+
+class MovableWork:
+    """Finds the work items that could leave their agent, and their *workers*: the agents that could take them."""
+
+    def __init__(self, runtime: NodeRuntime, locator: AgentLocator, inbox: DurableInbox) -> None:
+        self._runtime = runtime
+        self._locator = locator
+        self._inbox = inbox
+
+    def to_take_over(
+        self, sequence: SequenceKey, *, is_served: bool, only_replayed: bool
+    ) -> Iterable[tuple[ReceivedSpan, list[int]]]:
+        """Yield the spans to move now, each with the agents that could handle it."""
+        stays_up_to = 0
+        # An item that waits for its next attempt stays with its agent. ``blocked_after`` returns that item's number,
+        # provided that the attempt is at least ``for_s`` away.
+        if is_served:
+            stays_up_to = self._inbox.machine.blocked_after(self._runtime.clock(), sequence, for_s=0.0) or 0
+        for span, workers in self.among(self._inbox.machine.waiting_spans(sequence), is_served=is_served):
+            is_left_to_sender = only_replayed and span.is_reassignable
+            if not is_left_to_sender and span.first > stays_up_to:
+                yield span, workers
+
+    def among(self, spans: Iterable[ReceivedSpan], *, is_served: bool) -> Iterable[tuple[ReceivedSpan, list[int]]]:
+        """Yield those spans of one sequence that other agents could handle, each with these agents."""
         # Spans with the same key have the same workers, so the results are cached.
         workers: dict[tuple[object, ...], list[int]] = {}
         for span in spans:
@@ -195,51 +249,12 @@ class OrphanedWork:
         local_workers = [worker for worker in workers if self._locator.home_of(worker) == self._runtime.node_id]
         return local_workers or workers
 
-    def _to_take_over(
-        self, sequence: SequenceKey, *, is_served: bool, only_replayed: bool
-    ) -> Iterable[tuple[ReceivedSpan, list[int]]]:
-        """Yield the spans to move now, each with the agents that could handle it."""
-        stays_up_to = 0
-        # An item that waits for its next attempt stays with its agent. ``blocked_after`` returns that item's number,
-        # provided that the attempt is at least ``for_s`` away.
-        if is_served:
-            stays_up_to = self._inbox.machine.blocked_after(self._runtime.clock(), sequence, for_s=0.0) or 0
-        for span, workers in self._movable(sequence, is_served=is_served):
-            is_left_to_sender = only_replayed and span.is_reassignable
-            if not is_left_to_sender and span.first > stays_up_to:
-                yield span, workers
 
-    async def _take_over(self, sequence: SequenceKey, *, is_served: bool, only_replayed: bool) -> None:
-        """Store some work in the outbox, then delete it from the inbox. After a crash in between, both have it."""
-        at_once = self._max_moved_spans
-        committed = []
-        try:
-            candidates = self._to_take_over(sequence, is_served=is_served, only_replayed=only_replayed)
-            chosen = list(islice(candidates, at_once))
-            copies = [(span, workers, await self._inbox.spans.copy_of(span)) for span, workers in chosen]
+class WaitingSample(NamedTuple):
+    """What waits for one agent."""
 
-            storing = {}
-            for span, workers, copy in copies:
-                if copy is None:
-                    continue
-                if not is_served:
-                    # The item may have killed a process before its attempt was counted.
-                    copy.is_poison_candidate = True
-                least_busy = min(workers, key=self._outbox.work_of)
-                storing[span] = self._outbox.take_over(copy, least_busy)
-            results = await asyncio.gather(*storing.values(), return_exceptions=True)
-            committed = [
-                span for span, result in zip(storing, results, strict=True) if not isinstance(result, Exception)
-            ]
-
-            has_failures = len(committed) < len(storing)
-            self._max_moved_spans = 1 if has_failures else min(2 * at_once, MOVED_AT_ONCE)
-            if len(committed) == at_once:
-                self._check_at = 0.0  # More work may be waiting, so check again immediately.
-                self._runtime.timers.wake()
-        finally:
-            del self._moving[sequence]
-            self._inbox.give_away(sequence, committed)
+    first_spans: list[StoredSpan]
+    message_count: int  # This includes the messages beyond ``first_spans``.
 
 
 class WaitingMessages:
@@ -259,7 +274,7 @@ class WaitingMessages:
         self._absent: list[str] = []
         self._stuck: list[str] = []
         # The last result of ``_find_waiting``, and the state of the journal for which it was computed.
-        self._found: dict[int, tuple[list[StoredSpan], int]] = {}
+        self._found: dict[int, WaitingSample] = {}
         self._searched_state: object = None
         self._check_at = 0.0
 
@@ -274,19 +289,30 @@ class WaitingMessages:
         self._since = {agent: self._since.get(agent, now) for agent in (*of_inbox, *of_outbox)}
         overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
 
-        # Collect what waits for the overdue agents, in memory and in the backlogs of queues.
         # The search looks at every message, so it is repeated only if these agents or the numbers of spans change.
         state = overdue, len(self._inbox.spans.by_row), len(self._outbox.all_stored())
         if state != self._searched_state:
             self._searched_state = state
             self._found = self._find_waiting(overdue.intersection(of_inbox), overdue.intersection(of_outbox))
+        if overdue or self._absent:
+            self._report_absent(self._found_with_backlogs(overdue), of_inbox)
+        self._check_stuck(now)
+        return self._check_at if self._since or self._inbox.has_unfinished else inf
+
+    def _found_with_backlogs(self, overdue: set[int]) -> dict[int, WaitingSample]:
+        """Return the last search's result, plus the backlogs of overdue queue groups.
+
+        Until a member has room, a queue's items wait in the outbox under a made-up agent id, the queue's *address*.
+        """
         waiting = dict(self._found)
         for (address, _), backlog in self._outbox.backlogs.all.items():
             if address in overdue:
                 spans, count = waiting.get(address, (backlog.oldest, 0))
-                waiting[address] = spans, count + backlog.count
+                waiting[address] = WaitingSample(spans, count + backlog.count)
+        return waiting
 
-        # End the problems that are solved, and begin or update the others.
+    def _report_absent(self, waiting: dict[int, WaitingSample], of_inbox: Container[int]) -> None:
+        """End the problems that are solved, and begin or update the others."""
         sources = {agent: _source(agent, spans[0].target) for agent, (spans, _) in waiting.items()}
         for source in self._absent:
             if source not in sources.values():
@@ -295,8 +321,6 @@ class WaitingMessages:
         for agent, (spans, count) in waiting.items():
             reason = _explain(agent, spans, count) + self._where_to_start(spans, is_in_inbox=agent in of_inbox)
             self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=sources[agent], reason=reason)
-        self._check_stuck(now)
-        return self._check_at if self._since or self._inbox.has_unfinished else inf
 
     def _where_to_start(self, spans: list[StoredSpan], *, is_in_inbox: bool) -> str:
         """Return an addition to the advice if the missing agent must run on this node, and otherwise ""."""
@@ -324,7 +348,7 @@ class WaitingMessages:
         for source, reason in stuck.items():
             self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
-    def _find_waiting(self, received: set[int], unsent: set[int]) -> dict[int, tuple[list[StoredSpan], int]]:
+    def _find_waiting(self, received: set[int], unsent: set[int]) -> dict[int, WaitingSample]:
         """Map each agent to its first few waiting spans, and the total number of its waiting messages.
 
         The inbox is searched for the agents in ``received``, and the outbox for those in ``unsent``. Copies for the
@@ -343,7 +367,7 @@ class WaitingMessages:
                     waiting.setdefault(span.to_agent, []).append(span)
         # ``senders`` has one entry per message.
         return {
-            agent: (spans[:MAX_NAMED], sum(len(span.senders) - span.ended_out_of_order for span in spans))
+            agent: WaitingSample(spans[:MAX_NAMED], sum(len(span.senders) - span.ended_out_of_order for span in spans))
             for agent, spans in waiting.items()
         }
 

@@ -86,23 +86,19 @@ class MessageJournal(Protocol):
 
 
 class MessageTable:
-    """The outbox or the inbox, with its sequences. All methods but ``ids_of`` run in the journal's thread."""
+    """The outbox or the inbox, with its sequences. All methods run in the journal's thread."""
 
     def __init__(self, journal: MessageJournal, table: str, max_sequences: int = MAX_SEQUENCES) -> None:
         self.sequences = SequenceNumbers(f"{table}_streams")
-        self._max_id = max_sequences
-        self._free_ids: deque[int] = deque()
-        self._idle_search_cursor = 0  # The search for ids without rows continues after this one.
+        self.id_allocator = SequenceIdAllocator(journal, table, self.sequences, max_sequences)
         self.journal = journal
         self._table = table
-        # The id of the last committed row saves ``insert_next`` a query. It is 0 unless it is known for certain.
-        self._newest_row_id = 0
 
         self._insert = f"INSERT INTO {table} VALUES (?, ?, ?)"  # noqa: S608  # one of two names, here and below
         self._insert_into_view = f"INSERT INTO new_{table} VALUES (?, ?, ?, ?, ?, ?, ?)"  # noqa: S608  # as above
         self._inserts = BulkStatement(f"INSERT INTO {table} VALUES ", "(?, ?, ?)")  # noqa: S608  # as above
         self._update = f"UPDATE {table} SET head = ?, payload = ? WHERE row = ?"  # noqa: S608  # as above
-        self._select_heads = f"SELECT row, head FROM {table} WHERE row > ? AND row <= ? ORDER BY row LIMIT ?"  # noqa: S608  # as above
+        self._select_heads = _select_heads(table)
         self._select_row = f"SELECT head, payload FROM {table} WHERE row = ?"  # noqa: S608  # as above
         self._deletes = BulkStatement(f"DELETE FROM {table} WHERE row IN (", "?", ")")  # noqa: S608  # as above
 
@@ -112,77 +108,12 @@ class MessageTable:
             connection.execute(statement)
         self.sequences.read(connection)
 
-    # -- the ids of sequences ------------------------------------------------------------------------------------------
-
-    def ids_of(self, keys: Sequence[bytes]) -> list[int]:
-        """Return the id for each sequence key, and assign ids where necessary. Raises ``JournalError``.
-
-        Only ids up to ``MAX_SEQUENCES`` fit into a row id. Once all are taken, ids are recycled: sequences without
-        rows get ids above that limit, which preserves their last numbers and frees their old ids. This method blocks
-        only to commit such changes of ids.
-        """
-        sequences = self.sequences
-        ids = []
-        for key in keys:
-            sequence_id = sequences.get(key).id
-            is_usable = 0 < sequence_id <= self._max_id
-            if not is_usable:
-                sequence_id = self._take_free_id(keys)
-                sequences.move(self.journal, {key: sequence_id})
-            ids.append(sequence_id)
-        return ids
-
-    def _take_free_id(self, needed_keys: Sequence[bytes]) -> int:
-        """Return an id that was never used, or else a recycled one."""
-        if self.sequences.next_id <= self._max_id:
-            return self.sequences.next_id
-        # Refilling early lets late deletions of old rows finish before their id is used again.
-        if len(self._free_ids) < RECYCLED_IDS:
-            self._free_more_ids(set(needed_keys))
-        return self._free_ids.popleft()
-
-    def _free_more_ids(self, needed: Container[bytes]) -> None:
-        """Refill ``_free_ids`` from sequences without rows, except those whose keys are in ``needed``."""
-        idle = self.journal.run(partial(self._find_idle_ids, needed))
-        # Park the idle sequences under new ids above the limit, where they keep their last numbers.
-        idle_keys = filter(None, map(self.sequences.key_of, idle))
-        parking_ids = {key: new_id for new_id, key in enumerate(idle_keys, start=self.sequences.next_id)}
-        self.sequences.move(self.journal, parking_ids)
-        self._free_ids += idle
-        if not self._free_ids:
-            raise JournalError(
-                f"the journal has messages of {self._max_id:,} streams (one per agent and priority), which is its "
-                "limit: start the receiving agents, or purge waiting messages and dead letters"
-            )
-
-    def _find_idle_ids(self, needed: Container[bytes], connection: sqlite3.Connection) -> list[int]:
-        """The next ids that have neither rows nor dead letters."""
-        # The sequence id within the cached row id may be about to pass to another sequence.
-        self._newest_row_id = 0
-        letters = connection.execute("SELECT row FROM dead_letters").fetchall()
-        skipped = {*self._free_ids, *(row_id >> NUMBER_BITS for (row_id,) in letters)}
-        idle = []
-        for _ in range(self._max_id):
-            # After the highest id, the search wraps around to 1.
-            self._idle_search_cursor = self._idle_search_cursor % self._max_id + 1
-            sequence_id = self._idle_search_cursor
-            base = sequence_id << NUMBER_BITS
-            has_rows = connection.execute(self._select_heads, (base, base | MAX_NUMBER, 1)).fetchall()
-            is_unavailable = has_rows or sequence_id in skipped or self.sequences.key_of(sequence_id) in needed
-            if not is_unavailable:
-                idle.append(sequence_id)
-                if len(idle) == RECYCLED_IDS:
-                    break
-        return idle
-
-    # -- rows ----------------------------------------------------------------------------------------------------------
-
     def insert(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
         """Store rows, and the last numbers of their sequences.
 
         Outside a transaction, there must be exactly one row. It is written atomically, through a view with a trigger.
         """
-        self._newest_row_id = 0
+        self.sequences.newest_row_id = None
         if connection.in_transaction:
             self._inserts.run(connection, rows)
             self.sequences.write(connection, rows)
@@ -190,7 +121,7 @@ class MessageTable:
             (row,) = rows
             row_id, _, _ = row
             connection.execute(self._insert_into_view, row + self.sequences.pack(row_id))
-            self._newest_row_id = row_id
+            self.sequences.newest_row_id = row_id
 
     def insert_next(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
         """Like ``insert``, but raise ``JournalError`` if a row would leave a gap in its sequence.
@@ -198,9 +129,10 @@ class MessageTable:
         If a transaction fails, later messages in the queue must not be stored. Otherwise the sequence's last number
         would be beyond the missing messages, which would be dropped as duplicates when they are sent again.
         """
-        # Map each sequence's id to its last number, beginning with the one that is known without a query. If none is
-        # known, the entry is a harmless ``{0: 0}``.
-        last_numbers = {self._newest_row_id >> NUMBER_BITS: self._newest_row_id & MAX_NUMBER}
+        last_numbers: dict[int, int] = {}  # The key is a sequence's id.
+        newest = self.sequences.newest_row_id
+        if newest is not None:
+            last_numbers[newest >> NUMBER_BITS] = newest & MAX_NUMBER
         for row_id, head, _ in rows:
             sequence_id = row_id >> NUMBER_BITS
             # A row's head names the number that must precede its messages, or ``UNCHECKED`` if any number may.
@@ -278,15 +210,8 @@ class MessageTable:
         self.delete(connection, [row_id])
 
 
-# -- the last numbers of sequences -------------------------------------------------------------------------------------
-
-
-def _upsert_last_number(table: str, values: str) -> str:
-    """Return the statement that stores a sequence's last number, unless the table already has a higher one."""
-    return (
-        f"INSERT INTO {table} VALUES ({values}) ON CONFLICT (stream) DO UPDATE "  # noqa: S608  # only constants
-        "SET last = excluded.last, checksum = excluded.checksum WHERE excluded.last > last"
-    )
+def _select_heads(table: str) -> str:
+    return f"SELECT row, head FROM {table} WHERE row > ? AND row <= ? ORDER BY row LIMIT ?"  # noqa: S608  # only constants
 
 
 def _insert_view_statements(table: str) -> tuple[str, str]:
@@ -305,6 +230,96 @@ def _insert_view_statements(table: str) -> tuple[str, str]:
         f"{store_number}; {store_copy}; END"
     )
     return view, trigger
+
+
+# -- the ids of sequences ----------------------------------------------------------------------------------------------
+
+
+class SequenceIdAllocator:
+    """Gives each sequence that needs rows an id that fits into a row id: one from 1 to ``max_sequences``.
+
+    Once all those ids are taken, they are recycled. For example, with a limit of 2, sequence A has the id 1 and no rows
+    left, B has the id 2, and C needs one. A is *parked* under the id 3, where it keeps its last number but can have no
+    rows, and C gets the id 1. If A is used again, it gets a recycled id in the same way.
+    """
+
+    def __init__(self, journal: MessageJournal, table: str, sequences: SequenceNumbers, max_sequences: int) -> None:
+        self._journal = journal
+        self._sequences = sequences
+        self._select_heads = _select_heads(table)
+        self._max_id = max_sequences
+        self._free_ids: deque[int] = deque()
+        self._idle_search_cursor = 0  # The search for ids without rows continues after this one.
+
+    def ids_of(self, keys: Sequence[bytes]) -> list[int]:
+        """Return the id for each sequence key, and assign ids where necessary. Raises ``JournalError``.
+
+        The call blocks only if ids must be recycled.
+        """
+        sequences = self._sequences
+        ids = []
+        for key in keys:
+            sequence_id = sequences.get(key).id
+            is_usable = 0 < sequence_id <= self._max_id
+            if not is_usable:
+                sequence_id = self._take_free_id(keys)
+                sequences.move(self._journal, {key: sequence_id})
+            ids.append(sequence_id)
+        return ids
+
+    def _take_free_id(self, needed_keys: Sequence[bytes]) -> int:
+        """Return an id that was never used, or else a recycled one."""
+        if self._sequences.next_id <= self._max_id:
+            return self._sequences.next_id
+        # Refilling early lets late deletions of old rows finish before their id is used again.
+        if len(self._free_ids) < RECYCLED_IDS:
+            self._free_more_ids(set(needed_keys))
+        return self._free_ids.popleft()
+
+    def _free_more_ids(self, needed: Container[bytes]) -> None:
+        """Refill ``_free_ids`` from sequences without rows, except those whose keys are in ``needed``."""
+        idle = self._journal.run(partial(self._find_idle_ids, needed))
+        # Park the idle sequences under new ids above the limit, where they keep their last numbers.
+        idle_keys = filter(None, map(self._sequences.key_of, idle))
+        parking_ids = {key: new_id for new_id, key in enumerate(idle_keys, start=self._sequences.next_id)}
+        self._sequences.move(self._journal, parking_ids)
+        self._free_ids += idle
+        if not self._free_ids:
+            raise JournalError(
+                f"the journal has messages of {self._max_id:,} streams (one per agent and priority), which is its "
+                "limit: start the receiving agents, or purge waiting messages and dead letters"
+            )
+
+    def _find_idle_ids(self, needed: Container[bytes], connection: sqlite3.Connection) -> list[int]:
+        """The next ids that have neither rows nor dead letters. Runs in the journal's thread."""
+        # The sequence id within the cached row id may be about to pass to another sequence.
+        self._sequences.newest_row_id = None
+        letters = connection.execute("SELECT row FROM dead_letters").fetchall()
+        skipped = {*self._free_ids, *(row_id >> NUMBER_BITS for (row_id,) in letters)}
+        idle = []
+        for _ in range(self._max_id):
+            # After the highest id, the search wraps around to 1.
+            self._idle_search_cursor = self._idle_search_cursor % self._max_id + 1
+            sequence_id = self._idle_search_cursor
+            base = sequence_id << NUMBER_BITS
+            has_rows = connection.execute(self._select_heads, (base, base | MAX_NUMBER, 1)).fetchall()
+            is_unavailable = has_rows or sequence_id in skipped or self._sequences.key_of(sequence_id) in needed
+            if not is_unavailable:
+                idle.append(sequence_id)
+                if len(idle) == RECYCLED_IDS:
+                    break
+        return idle
+
+
+# -- the last numbers of sequences -------------------------------------------------------------------------------------
+
+
+def _upsert_last_number(table: str, values: str) -> str:
+    """Return the statement that stores a sequence's last number, unless the table already has a higher one."""
+    return (
+        f"INSERT INTO {table} VALUES ({values}) ON CONFLICT (stream) DO UPDATE "  # noqa: S608  # only constants
+        "SET last = excluded.last, checksum = excluded.checksum WHERE excluded.last > last"
+    )
 
 
 class SequenceState(Struct, array_like=True, frozen=True):
@@ -367,6 +382,9 @@ class SequenceNumbers:
         self.states: dict[bytes, bytes] = {}
         # The index is a sequence's id.
         self._keys: list[bytes | None] = [None]
+        # The id of the last committed row, if it is known for certain, saves a query for its sequence's last number.
+        # Only the journal's thread uses it.
+        self.newest_row_id: int | None = None
         # ``read`` counts here the sequences whose two copies differed.
         self.repaired = 0
 
@@ -536,7 +554,15 @@ class ProducerTable:
             _, _, payload = rows[0]
             is_one_statement = len(rows) == 1 and len(payload) <= MAX_VIEW_BYTES
             self._journal.store(sink, rows, done, is_atomic=is_one_statement)
-            return
+        else:
+            self._store_with_histories(sink, rows, done)
+
+    def _store_with_histories(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
+        """Write rows and the histories of ``_in_next_write`` in one transaction.
+
+        Invariant: no span is committed without its producer. A changed history is therefore written with every span of
+        its sequence until one of those transactions has succeeded, because the earlier ones may still fail.
+        """
         written = {key: self._sequences.get(key).encoded_producers for key in self._in_next_write}
         self._in_next_write.clear()
 
