@@ -36,7 +36,7 @@ RESIDUES = {
         "Groups Publisher PublishedTopic TopicPublisher TopicMeter LocalMembers ConflatingPublisher ObserverFeeds"
         " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
         " ServedSlot.keys RunningKey ActorState AgentKey StrongValue LoopThread Origin AckWaiters TicketQueue"
-        " ItemTtls _RunningTtl"
+        " EvictedTopics GrantedGroups ItemTtls _RunningTtl"
     ),
     "recent nodes": (
         "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"

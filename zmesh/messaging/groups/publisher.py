@@ -53,6 +53,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.replay import PAGE_BYTES, RECORD_BYTES
 from zmesh.messaging.protocol.topic_codec import BusyNotice, RetainedRequest, Withdrawal
 from zmesh.messaging.protocol.topics import TAIL_WAIT, PastTopic
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 
 # A node can publish to this many groups at once. Each takes a few kB on this node and on every subscriber.
@@ -135,28 +136,21 @@ class Publisher:
         self.published: dict[str | None, PublishedTopic] = {}
         self._evict_at_count = SPARE_TOPICS
         # This many topics had retained messages at the last eviction. They do not count against peers' subscriptions.
-        self._retaining = 0
-        # This remembers where the message numbering of each evicted topic stopped. If a recreated topic started from 1
-        # again, message ids would repeat, and subscribers could drop new messages as duplicates.
-        self._past: OrderedDict[bytes, PastTopic] = OrderedDict()
-        # This holds the first message number for any topic that is not in ``_past``. When ``_past`` overflows and drops
-        # a topic, this number is raised above that topic's last message number, so that no number is reused.
-        self._default_past = PastTopic()
+        self._retaining_count = 0
+        self._evicted = EvictedTopics()
         self._patterns = PatternSubscribers()
         # These topics may have unacknowledged messages. Each value is the time at which ``tick`` next checks the topic
         # for overdue acknowledgements.
         self._behind: dict[PublishedTopic, float] = {}
         # This maps each peer to the subscriptions (groups or patterns) that it has lost through a policy change.
-        self._forbidden: dict[str, dict[str, None]] = {}
-        # This maps each peer to the groups that it has subscribed to, for checking against a new policy. A group stays
-        # listed after the peer unsubscribes, because the PUB socket may still be sending the group's messages.
-        self._granted: dict[str, dict[str, None]] = {}
+        self._ended_by_policy: dict[str, dict[str, None]] = {}
+        self._granted = GrantedGroups(runtime)
         # The announcement tells all members that this node publishes, and tracks which of them have yet to subscribe.
         self.announcement = PublisherAnnouncement(record.set_publishing, self._hears_broadcasts)
         # The history keeps recent frames, so that a subscription that arrives late can catch up.
         self.history = FrameHistory(runtime, record.set_publications)
         self._policy = runtime.access.enforced
-        self._lag_check_at = 0.0
+        self._incidents_check_at = 0.0
         # Slow subscribers can ask this node to limit how much it publishes.
         self._throttles = Throttles(runtime, unicast, self, away)
         positions = PositionRequests(runtime, links)
@@ -203,60 +197,13 @@ class Publisher:
             if group is None:
                 topic = BroadcastTopic(self._parts, self._trees)
             else:
-                topic = PublishedTopic(name, self._parts, self._past.pop(name, self._default_past))
+                topic = PublishedTopic(name, self._parts, self._evicted.take(name))
             self._topics[name] = topic
         return topic
 
-    def flush(self) -> None:
-        """Send the buffered messages now, instead of waiting for the event loop to send them."""
-        self._parts.flusher.send_now()
-
-    @property
-    def is_sending(self) -> bool:
-        """Whether any reachable subscriber has yet to receive a published message."""
-        busy = self._large.busy_nodes() + self.conflating_publisher.busy_nodes()
-        nodes = [node_id for node_id in busy if node_id not in self._away]
-        nodes += {node_id: None for topic in self._behind for node_id in topic.machine.awaited()}
-        links = [self._links.get(node_id) for node_id in nodes]
-        # A subscriber is unreachable if its connection was lost, or has not come up within ``SUBSCRIBE_TIMEOUT_S``.
-        opened_before = self._runtime.clock() - SUBSCRIBE_TIMEOUT_S
-        return any(link is None or not link.connection.has_failed_to_connect(opened_before) for link in links)
-
-    def unconfirmed(self) -> Iterator[tuple[str, str, range]]:
-        """Yield each subscriber that has not confirmed all messages of a topic, their id prefix and their numbers."""
-        for topic in self._behind:
-            for node_id, subscriber in topic.machine.subscribers.items():
-                if subscriber.position < topic.machine.next_record:
-                    yield node_id, topic.receipt_prefix, range(subscriber.position, topic.machine.next_record)
-
-    @property
-    def is_inviting(self) -> bool:
-        """Whether a node that was invited a moment ago has yet to catch up."""
-        return self.invitations.has_unanswered(self._runtime.clock() - SUBSCRIBE_TIMEOUT_S)
-
-    @property
-    def is_crowded(self) -> bool:
-        """Whether there are so many topics that ``forget_idle`` should run before another is created."""
-        return len(self._topics) >= self._evict_at_count
-
-    def forget_idle(self) -> None:
-        """Evict idle topics, which would pile up in a program that uses each group name only once."""
-        for name, topic in list(self._topics.items()):
-            if name != BROADCAST_TOPIC and topic.is_idle:
-                self._forget(topic)
-        self._evict_at_count = 2 * len(self._topics) + SPARE_TOPICS
-        self._retaining = sum(1 for topic in self.published.values() if topic.retained)
-
-    def _forget(self, topic: PublishedTopic) -> None:
-        del self._topics[topic.topic]
-        self.published.pop(topic.origin.group, None)
-        self._behind.pop(topic, None)
-        past = topic.machine.past()
-        if past.next_record > self._default_past.next_record:
-            self._past[topic.topic] = past
-        if len(self._past) > MAX_PAST_TOPICS:
-            _, oldest = self._past.popitem(last=False)
-            self._default_past = PastTopic(max(oldest.next_record, self._default_past.next_record))
+    def has_topic(self, group: str) -> bool:
+        """Whether the group's topic exists. A local publication or a peer's subscription creates the topic."""
+        return topic_of(group) in self._topics
 
     def next_number(self, group: str) -> int:
         """Return the number that the group's next frame will begin with, even if its topic was evicted."""
@@ -264,62 +211,23 @@ class Publisher:
         found = self._topics.get(name)
         if found is not None:
             return found.machine.next_record
-        return self._past.get(name, self._default_past).next_record
+        return self._evicted.next_number(name)
 
-    def has_topic(self, group: str) -> bool:
-        """Whether the group's topic exists. A local publication or a peer's subscription creates the topic."""
-        return topic_of(group) in self._topics
+    def flush(self) -> None:
+        """Send the buffered messages now, instead of waiting for the event loop to send them."""
+        self._parts.flusher.send_now()
 
-    def deliver_retained(self, group: str, agent_id: int, last: int) -> None:
-        """Deliver retained messages to a local agent: up to ``last`` from each topic that matches ``group``."""
-        mailbox = self._parts.mailboxes.get(agent_id)
-        if mailbox is None or not last:
-            return
-        topics = [topic for topic in self._topics.values() if topic.matches(group)]
-        # Topics share a batch, because a batch per topic would cost a late subscriber a third of its time.
-        page: list[ReceivedMessage] = []
-        size = 0
-        for topic in topics:
-            for message in topic.retained_for(agent_id, last):
-                page.append(message)
-                size += len(message.payload) + len(message.key) + RECORD_BYTES
-            is_page_complete = size >= PAGE_BYTES or topic is topics[-1]
-            if page and is_page_complete and not mailbox.closed:
-                mailbox.deliver(
-                    Batch(
-                        iter(page), len(page), NoCredit(), reply_to=None, credit_bytes=size // len(page), deadline=None
-                    )
-                )
-                page = []
-                size = 0
+    def renumbered(self) -> None:
+        """Drop all stored frames, because this node's incarnation number has changed.
 
-    def _offer_retained(self, node_id: str, control: RetainedRequest, _body: bytes | None) -> None:
-        """Give a ``newest=True`` subscriber the last ``control.last`` retained messages of each matching topic."""
-        if (node_id, control.topic) not in self.conflating_publisher.buffers or not control.last:
-            return
-        pattern = group_of(control.topic) or ""
+        The frames contain the former number, so subscribers would reject them as stale. Encoding them with the new
+        number could deliver them twice to a node that has already accepted them. They therefore count as missed.
+        """
+        self.history.drop_frames()
         for topic in self._topics.values():
-            if topic.retained is not None and topic.matches(pattern):
-                records = topic.retained.last_records(control.last)
-                self.conflating_publisher.offer_retained(node_id, control.topic, topic.origin.group or "", records)
+            topic.drop_frames()
 
-    def count_durable(self, from_agent: int, group: str, size: int) -> None:
-        """Add a durable message of ``size`` bytes to the traffic statistics of the group's topic."""
-        self.topic(group).meter.add(self._runtime.clock(), 1, size, [TopicRecordGroup(from_agent, [])])
-
-    def peer_away(self, node_id: str, *, may_return: bool) -> None:
-        """Stop waiting for a peer that is dead or has left. The peer must already be in ``self._away``."""
-        self.announcement.peer_away(node_id)
-        if not may_return:
-            self._throttles.forget_peer(node_id)
-        for topic in self._behind:
-            topic.machine.release()
-            topic.update_room()
-
-    # -- subscriptions -------------------------------------------------------------------------------------------------
-
-    def _hears_broadcasts(self, node_id: str) -> bool:
-        return self.topic(None).machine.is_subscribed(node_id)
+    # -- subscriptions (for patterns, see docs/spec/05-broadcast.md, section 8) ----------------------------------------
 
     def subscribed(self, node_id: str, topic: bytes) -> bool:
         """Handle a peer's subscription on the publish socket. Returns False if it is refused."""
@@ -335,7 +243,9 @@ class Publisher:
         if not self._may_subscribe(node_id, group):
             return False
         if group is not None:
-            self._record_granted(node_id, group)
+            self._granted.add(node_id, group)
+            if self._granted.is_over_limit:
+                self.disconnect(self._granted.oldest_node)
             # A node before version 0.7 cannot ask to catch up. If it joined before it could know of this publisher,
             # ``late`` has the time of its joining, and its subscription starts from that time.
             self.invitations.rewind_older(node_id, topic, self.announcement.late.get(node_id))
@@ -350,7 +260,7 @@ class Publisher:
 
     def _subscribe_topic(self, node_id: str, name: bytes, group: str | None) -> bool:
         """Add and confirm a subscription to one group, or to broadcasts. Returns False if there are too many topics."""
-        is_within_limit = name in self._topics or self._evict_if_at_limit()
+        is_within_limit = name in self._topics or self._make_room_for_topic()
         if not is_within_limit:
             self._refuse_at_limit(node_id, f"{MAX_TOPICS_FOR_PEERS:,} topics")
             return False
@@ -363,168 +273,6 @@ class Publisher:
         if name == BROADCAST_TOPIC:
             self.announcement.stop_waiting(node_id)
         return True
-
-    def _record_granted(self, node_id: str, group: str) -> None:
-        groups = self._granted.setdefault(node_id, {})
-        if group in groups or len(groups) < MAX_GRANTED:
-            groups[group] = None
-        else:
-            groups[ALL_GROUPS] = None
-        if len(self._granted) > MAX_GRANTED_NODES:
-            self.disconnect(next(iter(self._granted)))
-
-    def _peers_with_forbidden_groups(self) -> list[str]:
-        """Return the peers that have subscribed to a group that the policy now forbids.
-
-        This reads the policy directly, because ``access.may`` records each refusal. A peer that has since unsubscribed
-        should not be recorded as refused.
-        """
-        access = self._runtime.access
-        policy = access.enforced
-        if policy is None:
-            return []
-        return [
-            node_id
-            for node_id, groups in self._granted.items()
-            if not all(policy.find(access.actor_of(node_id), Act.WATCH, group) for group in groups)
-        ]
-
-    def disconnect(self, node_id: str) -> None:
-        """Close a subscriber's connection. A subscriber that is still running will reconnect and subscribe again."""
-        self._granted.pop(node_id, None)
-        self.conflating_publisher.abandoned.pop(node_id, None)
-        self._publish_socket.cut(node_id)
-
-    def _may_subscribe(self, node_id: str, group: str | None) -> bool:
-        """Whether the policy lets a peer subscribe to a group or pattern. Broadcasts (None) are always allowed."""
-        return group is None or bool(self._runtime.access.may(node_id, Act.WATCH, group))
-
-    def policy_changed(self) -> None:
-        """End the subscriptions that the new policy forbids, and disconnect their peers.
-
-        If the new policy allows a subscription that an earlier policy ended, disconnect that peer too, so that it
-        reconnects and resubscribes.
-        """
-        changed: dict[str, None] = {}
-        for node_id, groups in self._forbidden.items():
-            for group in [group for group in groups if self._may_subscribe(node_id, group)]:
-                del groups[group]
-                changed[node_id] = None
-        for node_id, group in self._end_forbidden():
-            changed[node_id] = None
-            self._forbidden.setdefault(node_id, {})[group] = None
-        for node_id in changed | dict.fromkeys(self._peers_with_forbidden_groups()):
-            self.disconnect(node_id)
-        if changed or self._runtime.access.enforced is not self._policy:
-            # A node must not catch up on messages that an earlier policy kept from it.
-            self._policy = self._runtime.access.enforced
-            self.history.drop_frames()
-        self.invitations.invite_all_matching()
-
-    def renumbered(self) -> None:
-        """Drop all stored frames, because this node's incarnation number has changed.
-
-        The frames contain the former number, so subscribers would reject them as stale. Encoding them with the new
-        number could deliver them twice to a node that has already accepted them. They therefore count as missed.
-        """
-        self.history.drop_frames()
-        for topic in self._topics.values():
-            topic.drop_frames()
-
-    def _end_forbidden(self) -> list[tuple[str, str]]:
-        """End the forbidden subscriptions, and return them as (node, group or pattern)."""
-        ended: list[tuple[str, str]] = []
-        for topic in self._topics.values():
-            for node_id in list(topic.machine.subscribers):
-                if not self._may_subscribe(node_id, topic.origin.group):
-                    topic.machine.remove(node_id)
-                    topic.update_room()
-                    ended.append((node_id, topic.origin.group or ""))
-        for node_id, pattern in self._patterns.all():
-            if not self._may_subscribe(node_id, pattern):
-                self._patterns.discard(node_id, pattern)
-                ended.append((node_id, pattern))
-        for node_id, name in list(self.conflating_publisher.buffers):
-            if not self._may_subscribe(node_id, group_of(name)):
-                self.conflating_publisher.unsubscribe(
-                    node_id,
-                    name,
-                    LossCause.REFUSED,
-                    f"the policy does not allow node {node_id} to subscribe to the group",
-                )
-                ended.append((node_id, group_of(name) or ""))
-        return ended
-
-    def report_of(self, topic: bytes, prefix: str, number: int) -> MessageReport | None:
-        """Return the delivery status of a message, or None if this node did not publish the message."""
-        found = self._topics.get(topic)
-        end = found.machine.next_record if found is not None else self._past.get(topic, PastTopic()).next_record
-        if number >= end or (found is not None and found.receipt_prefix != prefix):
-            return None
-        node_id = self.conflating_publisher.waits_for(group_of(topic) or "", number)
-        if node_id is not None:
-            return report_with(
-                MessageState.QUEUED, f"this is the newest message, and is waiting for node {node_id} to fetch it"
-            )
-        if found is None or found.is_acknowledged(number):
-            return report_with(MessageState.DELIVERED, "published, and received by all subscribed nodes")
-        return report_with(MessageState.SENT, "published, but not yet acknowledged by every subscribed node")
-
-    def _evict_if_at_limit(self) -> bool:
-        """Evict idle topics if the limit is reached. Returns whether a peer's subscription may create a topic now."""
-        if len(self._topics) - self._retaining >= MAX_TOPICS_FOR_PEERS:
-            self.forget_idle()
-        return len(self._topics) - self._retaining < MAX_TOPICS_FOR_PEERS
-
-    def refuse_subscription(self) -> None:
-        """Count a subscription that is malformed, or exceeds a limit."""
-        self._runtime.statistics.dropped_malformed += 1
-
-    def _refuse_at_limit(self, node_id: str, limit: str) -> None:
-        self.refuse_subscription()
-        reason = f"this node serves its limit of {limit}, and refuses more from {node_id}: subscribe to fewer topics"
-        self._runtime.incidents.begin(IncidentKind.TOO_MANY_GROUPS, source="subscriptions", reason=reason)
-        self._runtime.timers.wake(TimerGroup.TOPICS)
-
-    def forget_peer(self, node_id: str) -> None:
-        """Forget the subscriptions of a node that is gone, or has a new incarnation."""
-        self.announcement.forget_peer(node_id)
-        self.invitations.forget_peer(node_id)
-        self._end_subscriptions(node_id)
-
-    def _receive_withdrawal(self, node_id: str, _withdrawal: Withdrawal, _body: bytes | None) -> None:
-        self._end_subscriptions(node_id)
-        self.invitations.reset(node_id)
-
-    def _end_subscriptions(self, node_id: str) -> None:
-        self._patterns.forget(node_id)
-        for name in self.conflating_publisher.topics_of(node_id):
-            self.conflating_publisher.unsubscribe(node_id, name)
-        self._forbidden.pop(node_id, None)
-        link = self._links.by_node.get(node_id)
-        # Drop the unsent control messages about the peer's subscriptions. Keep the messages about this node's own
-        # subscriptions.
-        if link is not None:
-            link.controls = [control for control in link.controls if control.kind in FROM_SUBSCRIBERS]
-        for topic in self._topics.values():
-            topic.machine.remove(node_id)
-            topic.update_room()
-
-    def forget_incarnation(self, node_id: str) -> None:
-        """Forget a peer's subscriptions, because its incarnation number has changed.
-
-        Usually the peer has restarted, but a running peer can also raise its number. This method therefore sends a TAIL
-        message for each wildcard or ``newest=True`` subscription. If the peer still wants the subscription, it
-        acknowledges the message, and this node restores the subscription.
-        """
-        topics = [*map(topic_of, self._patterns.of(node_id)), *self.conflating_publisher.topics_of(node_id)]
-        self.forget_peer(node_id)
-        for topic in topics:
-            # TAIL says how far the publisher has come, and a subscriber answers it with its POSITION.
-            control = TopicControl(TopicControlKind.TAIL, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
-            self._links.link_to_node(node_id).add_topic_control(control)
-
-    # -- patterns (docs/spec/05-broadcast.md, section 8) ---------------------------------------------------------------
 
     def _subscribe_pattern(self, node_id: str, name: bytes) -> bool:
         """Add a node's wildcard or ``newest=True`` subscription. Returns False if there are too many subscriptions."""
@@ -544,51 +292,32 @@ class Publisher:
                 topic.enlist(node_id)
         return True
 
-    def _confirm_pattern(self, node_id: str, topic: bytes) -> None:
-        control = TopicControl(TopicControlKind.SUBSCRIBED, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
+    def _confirm_pattern(self, node_id: str, name: bytes) -> None:
+        control = TopicControl(TopicControlKind.SUBSCRIBED, name, self._runtime.incarnation, NOTHING_PUBLISHED)
         self._links.link_to_node(node_id).add_topic_control(control)
 
-    # -- slow subscribers (docs/spec/05-broadcast.md, section 15) ------------------------------------------------------
+    def _hears_broadcasts(self, node_id: str) -> bool:
+        return self.topic(None).machine.is_subscribed(node_id)
 
-    def _matching(self, group: str | None) -> list[PublishedTopic]:
-        if group is not None and is_pattern(group):
-            return [topic for topic in self._topics.values() if topic.matches(group)]
-        topic = self._topics.get(topic_of(group))
-        return [] if topic is None else [topic]
+    def refuse_subscription(self) -> None:
+        """Count a subscription that is malformed, or exceeds a limit."""
+        self._runtime.statistics.dropped_malformed += 1
 
-    def receiving_nodes(self, group: str | None) -> list[str]:
-        """Return this node, and the peers that publishing to a group or pattern waits for."""
-        if group is None and self._trees.is_on:
-            peers = [node_id for node_id in self._parts.unicast.limits if node_id not in self._away]
-        else:
-            topics = [topic for topic in self._matching(group) if topic.machine.was_published_to]
-            peers = [node_id for topic in topics for node_id in topic.machine.active()]
-        return list(dict.fromkeys([self._runtime.node_id, *peers]))
+    def _refuse_at_limit(self, node_id: str, limit: str) -> None:
+        self.refuse_subscription()
+        reason = f"this node serves its limit of {limit}, and refuses more from {node_id}: subscribe to fewer topics"
+        self._runtime.incidents.begin(IncidentKind.TOO_MANY_GROUPS, source="subscriptions", reason=reason)
+        self._runtime.timers.wake(TimerGroup.TOPICS)
 
-    def update_room(self, group: str | None) -> None:
-        for topic in self._matching(group):
-            topic.update_room()
-
-    def _receive_busy_notice(self, node_id: str, _notice: BusyNotice, _body: bytes | None) -> None:
-        """Keep waiting for a subscriber that reports that it is busy with its messages, if the throttles allow that."""
-        now = self._runtime.clock()
-        patterns = self._patterns.of(node_id)
-        for topic in self._behind:
-            if node_id in topic.machine.awaited():
-                subscription = next(filter(topic.matches, patterns), topic.origin.group)
-                if self._throttles.may_wait_for_busy_node(node_id, subscription):
-                    topic.machine.keep_waiting(now, node_id)
-
-    # -- control messages and time -------------------------------------------------------------------------------------
+    # -- subscribers' control messages ---------------------------------------------------------------------------------
 
     def take_positions(self, node_id: str, controls: list[TopicControl]) -> Iterator[TopicControl]:
         """Handle acknowledgements (POSITION messages) on a fast path. Yields the unhandled messages, in order."""
         runtime = self._runtime
         topics = self._topics
         now = runtime.clock()
-        may_skip_authorization = runtime.access.enforced_or_observed is None and self._may_subscribe(
-            node_id, ALL_GROUPS
-        )
+        has_policy = runtime.access.enforced_or_observed is not None
+        may_skip_authorization = not has_policy and self._may_subscribe(node_id, ALL_GROUPS)
         for control in controls:
             topic = topics.get(control.topic) if may_skip_authorization and control.kind is POSITION else None
             if topic is not None and control.incarnation == runtime.incarnation:
@@ -605,10 +334,10 @@ class Publisher:
         group = control.topic[1:-1].decode(errors="replace") if topic is None else topic.origin.group
         if not self._may_subscribe(node_id, group) and control.kind is not TopicControlKind.UNSUBSCRIBED:
             return
-        if topic is None and control.topic[0] in (PATTERN, CONFLATED):
-            self._receive_pattern_control(node_id, control)
-        elif topic is not None:
+        if topic is not None:
             self._receive_topic_control(node_id, control, topic)
+        elif control.topic[0] in (PATTERN, CONFLATED):
+            self._receive_pattern_control(node_id, control)
         elif control.kind is TopicControlKind.POSITION:
             # POSITION is an acknowledgement, so the peer believes that it is subscribed. Restore its subscription. This
             # happens when a peer leaves a group and rejoins, and its UNSUBSCRIBED message arrives late.
@@ -646,12 +375,259 @@ class Publisher:
         elif control.kind is TopicControlKind.UNSUBSCRIBED:
             self._patterns.discard(node_id, pattern)
 
+    # -- peers that leave or restart -----------------------------------------------------------------------------------
+
+    def peer_away(self, node_id: str, *, may_return: bool) -> None:
+        """Stop waiting for a peer that is dead or has left. The peer must already be in ``self._away``."""
+        self.announcement.peer_away(node_id)
+        if not may_return:
+            self._throttles.forget_peer(node_id)
+        for topic in self._behind:
+            topic.machine.release()
+            topic.update_room()
+
+    def forget_peer(self, node_id: str) -> None:
+        """Forget the subscriptions of a node that is gone, or has a new incarnation."""
+        self.announcement.forget_peer(node_id)
+        self.invitations.forget_peer(node_id)
+        self._end_subscriptions(node_id)
+
+    def _receive_withdrawal(self, node_id: str, _withdrawal: Withdrawal, _body: bytes | None) -> None:
+        self._end_subscriptions(node_id)
+        self.invitations.reset(node_id)
+
+    def _end_subscriptions(self, node_id: str) -> None:
+        self._patterns.forget(node_id)
+        for name in self.conflating_publisher.topics_of(node_id):
+            self.conflating_publisher.unsubscribe(node_id, name)
+        self._ended_by_policy.pop(node_id, None)
+        link = self._links.by_node.get(node_id)
+        # Drop the unsent control messages about the peer's subscriptions. Keep the messages about this node's own
+        # subscriptions.
+        if link is not None:
+            link.controls = [control for control in link.controls if control.kind in FROM_SUBSCRIBERS]
+        for topic in self._topics.values():
+            topic.machine.remove(node_id)
+            topic.update_room()
+
+    def forget_incarnation(self, node_id: str) -> None:
+        """Forget a peer's subscriptions, because its incarnation number has changed.
+
+        Usually the peer has restarted, but a running peer can also raise its number. This method therefore sends a TAIL
+        message for each wildcard or ``newest=True`` subscription. If the peer still wants the subscription, it
+        acknowledges the message, and this node restores the subscription.
+        """
+        names = [*map(topic_of, self._patterns.of(node_id)), *self.conflating_publisher.topics_of(node_id)]
+        self.forget_peer(node_id)
+        for name in names:
+            # TAIL says how far the publisher has come, and a subscriber answers it with its POSITION.
+            control = TopicControl(TopicControlKind.TAIL, name, self._runtime.incarnation, NOTHING_PUBLISHED)
+            self._links.link_to_node(node_id).add_topic_control(control)
+
+    # -- the access policy ---------------------------------------------------------------------------------------------
+
+    def _may_subscribe(self, node_id: str, group: str | None) -> bool:
+        """Whether the policy lets a peer subscribe to a group or pattern. Broadcasts (None) are always allowed."""
+        return group is None or bool(self._runtime.access.may(node_id, Act.WATCH, group))
+
+    def policy_changed(self) -> None:
+        """End the subscriptions that the new policy forbids, and disconnect their peers.
+
+        If the new policy allows a subscription that an earlier policy ended, disconnect that peer too, so that it
+        reconnects and resubscribes.
+        """
+        affected_peers: dict[str, None] = {}
+        for node_id, groups in self._ended_by_policy.items():
+            for group in [group for group in groups if self._may_subscribe(node_id, group)]:
+                del groups[group]
+                affected_peers[node_id] = None
+        for node_id, group in self._end_forbidden():
+            affected_peers[node_id] = None
+            self._ended_by_policy.setdefault(node_id, {})[group] = None
+        for node_id in affected_peers | dict.fromkeys(self._granted.peers_with_forbidden_groups()):
+            self.disconnect(node_id)
+        if affected_peers or self._runtime.access.enforced is not self._policy:
+            # A node must not catch up on messages that an earlier policy kept from it.
+            self._policy = self._runtime.access.enforced
+            self.history.drop_frames()
+        self.invitations.invite_all_matching()
+
+    def _end_forbidden(self) -> list[tuple[str, str]]:
+        """End the forbidden subscriptions, and return them as (node, group or pattern)."""
+        ended: list[tuple[str, str]] = []
+        for topic in self._topics.values():
+            for node_id in list(topic.machine.subscribers):
+                if not self._may_subscribe(node_id, topic.origin.group):
+                    topic.machine.remove(node_id)
+                    topic.update_room()
+                    ended.append((node_id, topic.origin.group or ""))
+        for node_id, pattern in self._patterns.all():
+            if not self._may_subscribe(node_id, pattern):
+                self._patterns.discard(node_id, pattern)
+                ended.append((node_id, pattern))
+        for node_id, name in list(self.conflating_publisher.buffers):
+            if not self._may_subscribe(node_id, group_of(name)):
+                self.conflating_publisher.unsubscribe(
+                    node_id,
+                    name,
+                    LossCause.REFUSED,
+                    f"the policy does not allow node {node_id} to subscribe to the group",
+                )
+                ended.append((node_id, group_of(name) or ""))
+        return ended
+
+    def disconnect(self, node_id: str) -> None:
+        """Close a subscriber's connection. A subscriber that is still running will reconnect and subscribe again."""
+        self._granted.forget(node_id)
+        self.conflating_publisher.abandoned.pop(node_id, None)
+        self._publish_socket.cut(node_id)
+
+    # -- evicting idle topics ------------------------------------------------------------------------------------------
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether there are so many topics that ``forget_idle`` should run before another is created."""
+        return len(self._topics) >= self._evict_at_count
+
+    def forget_idle(self) -> None:
+        """Evict idle topics, which would pile up in a program that uses each group name only once."""
+        for name, topic in list(self._topics.items()):
+            if name != BROADCAST_TOPIC and topic.is_idle:
+                self._forget(topic)
+        self._evict_at_count = 2 * len(self._topics) + SPARE_TOPICS
+        self._retaining_count = sum(1 for topic in self.published.values() if topic.retained)
+
+    def _forget(self, topic: PublishedTopic) -> None:
+        del self._topics[topic.topic]
+        self.published.pop(topic.origin.group, None)
+        self._behind.pop(topic, None)
+        self._evicted.add(topic.topic, topic.machine.past())
+
+    def _make_room_for_topic(self) -> bool:
+        """Evict idle topics if the limit is reached. Returns whether a peer's subscription may create a topic now."""
+        if len(self._topics) - self._retaining_count >= MAX_TOPICS_FOR_PEERS:
+            self.forget_idle()
+        return len(self._topics) - self._retaining_count < MAX_TOPICS_FOR_PEERS
+
+    # -- retained messages ---------------------------------------------------------------------------------------------
+
+    def deliver_retained(self, group: str, agent_id: int, last: int) -> None:
+        """Deliver retained messages to a local agent: up to ``last`` from each topic that matches ``group``."""
+        mailbox = self._parts.mailboxes.get(agent_id)
+        if mailbox is None or not last:
+            return
+        topics = [topic for topic in self._topics.values() if topic.matches(group)]
+        # Topics share a batch, because a batch per topic would cost a late subscriber a third of its time.
+        page: list[ReceivedMessage] = []
+        size = 0
+        for topic in topics:
+            for message in topic.retained_for(agent_id, last):
+                page.append(message)
+                size += len(message.payload) + len(message.key) + RECORD_BYTES
+            is_page_complete = size >= PAGE_BYTES or topic is topics[-1]
+            if page and is_page_complete and not mailbox.closed:
+                mailbox.deliver(
+                    Batch(
+                        iter(page), len(page), NoCredit(), reply_to=None, credit_bytes=size // len(page), deadline=None
+                    )
+                )
+                page = []
+                size = 0
+
+    def _offer_retained(self, node_id: str, control: RetainedRequest, _body: bytes | None) -> None:
+        """Give a ``newest=True`` subscriber the last ``control.last`` retained messages of each matching topic."""
+        if (node_id, control.topic) not in self.conflating_publisher.buffers or not control.last:
+            return
+        pattern = group_of(control.topic) or ""
+        for topic in self._topics.values():
+            if topic.retained is not None and topic.matches(pattern):
+                records = topic.retained.last_records(control.last)
+                self.conflating_publisher.offer_retained(node_id, control.topic, topic.origin.group or "", records)
+
+    # -- status --------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether any reachable subscriber has yet to receive a published message."""
+        busy = self._large.busy_nodes() + self.conflating_publisher.busy_nodes()
+        nodes = [node_id for node_id in busy if node_id not in self._away]
+        nodes += {node_id: None for topic in self._behind for node_id in topic.machine.awaited()}
+        links = [self._links.get(node_id) for node_id in nodes]
+        # A subscriber is unreachable if its connection was lost, or has not come up within ``SUBSCRIBE_TIMEOUT_S``.
+        opened_before = self._runtime.clock() - SUBSCRIBE_TIMEOUT_S
+        return any(link is None or not link.connection.has_failed_to_connect(opened_before) for link in links)
+
+    def unconfirmed(self) -> Iterator[tuple[str, str, range]]:
+        """Yield each subscriber that has not confirmed all messages of a topic, their id prefix and their numbers."""
+        for topic in self._behind:
+            for node_id, subscriber in topic.machine.subscribers.items():
+                if subscriber.position < topic.machine.next_record:
+                    yield node_id, topic.receipt_prefix, range(subscriber.position, topic.machine.next_record)
+
+    @property
+    def is_inviting(self) -> bool:
+        """Whether a node that was invited a moment ago has yet to catch up."""
+        return self.invitations.has_unanswered(self._runtime.clock() - SUBSCRIBE_TIMEOUT_S)
+
+    def report_of(self, topic: bytes, prefix: str, number: int) -> MessageReport | None:
+        """Return the delivery status of a message, or None if this node did not publish the message."""
+        found = self._topics.get(topic)
+        end = found.machine.next_record if found is not None else self._evicted.known_end(topic)
+        if number >= end or (found is not None and found.receipt_prefix != prefix):
+            return None
+        node_id = self.conflating_publisher.waits_for(group_of(topic) or "", number)
+        if node_id is not None:
+            return report_with(
+                MessageState.QUEUED, f"this is the newest message, and is waiting for node {node_id} to fetch it"
+            )
+        if found is None or found.is_acknowledged(number):
+            return report_with(MessageState.DELIVERED, "published, and received by all subscribed nodes")
+        return report_with(MessageState.SENT, "published, but not yet acknowledged by every subscribed node")
+
+    def count_durable(self, from_agent: int, group: str, size: int) -> None:
+        """Add a durable message of ``size`` bytes to the traffic statistics of the group's topic."""
+        self.topic(group).meter.add(self._runtime.clock(), 1, size, [TopicRecordGroup(from_agent, [])])
+
+    # -- slow subscribers (docs/spec/05-broadcast.md, section 15) ------------------------------------------------------
+
+    def _matching(self, group: str | None) -> list[PublishedTopic]:
+        if group is not None and is_pattern(group):
+            return [topic for topic in self._topics.values() if topic.matches(group)]
+        topic = self._topics.get(topic_of(group))
+        return [] if topic is None else [topic]
+
+    def receiving_nodes(self, group: str | None) -> list[str]:
+        """Return this node, and the peers that publishing to a group or pattern waits for."""
+        if group is None and self._trees.is_on:
+            peers = [node_id for node_id in self._parts.unicast.limits if node_id not in self._away]
+        else:
+            topics = [topic for topic in self._matching(group) if topic.machine.was_published_to]
+            peers = [node_id for topic in topics for node_id in topic.machine.active()]
+        return list(dict.fromkeys([self._runtime.node_id, *peers]))
+
+    def update_room(self, group: str | None) -> None:
+        for topic in self._matching(group):
+            topic.update_room()
+
+    def _receive_busy_notice(self, node_id: str, _notice: BusyNotice, _body: bytes | None) -> None:
+        """Keep waiting for a subscriber that reports that it is busy with its messages, if the throttles allow that."""
+        now = self._runtime.clock()
+        patterns = self._patterns.of(node_id)
+        for topic in self._behind:
+            if node_id in topic.machine.awaited():
+                # The node receives the topic through its first matching pattern, or else by the group's name.
+                subscription = next(filter(topic.matches, patterns), topic.origin.group)
+                if self._throttles.may_wait_for_busy_node(node_id, subscription):
+                    topic.machine.keep_waiting(now, node_id)
+
+    # -- time ----------------------------------------------------------------------------------------------------------
+
     def tick(self, now: float) -> float:
         """Ask subscribers for overdue acknowledgements, and stop waiting for subscribers that lag for too long.
 
         Returns the time at which to call this method again.
         """
-        for node_id, name in self._large.progressing():
+        for node_id, name in self._large.poll_progress():
             if name in self._topics:
                 self._topics[name].machine.keep_waiting(now, node_id)
         for topic in [topic for topic, at in self._behind.items() if at <= now]:
@@ -665,13 +641,13 @@ class Publisher:
                 self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
 
         is_refusing = "subscriptions" in self._runtime.incidents.sources(IncidentKind.TOO_MANY_GROUPS)
-        if now >= self._lag_check_at:
-            self._lag_check_at = now + LAG_CHECK_S
+        if now >= self._incidents_check_at:
+            self._incidents_check_at = now + LAG_CHECK_S
             self._check_lagging()
             self._check_retained()
             if is_refusing:
                 self._check_subscription_limits()
-        has_fault = is_refusing or self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER)
+        has_incident = is_refusing or self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER)
 
         was_full = self.history.is_full
         history_due = self.history.tick(now)
@@ -680,12 +656,12 @@ class Publisher:
                 topic.update_room()
 
         throttles_due = self._throttles.tick(now) if self._throttles.groups else inf
-        faults_due = self._lag_check_at if has_fault else inf
-        return min(min(self._behind.values(), default=inf), history_due, throttles_due, faults_due)
+        incidents_due = self._incidents_check_at if has_incident else inf
+        return min(min(self._behind.values(), default=inf), history_due, throttles_due, incidents_due)
 
     def _check_subscription_limits(self) -> None:
         """End the incident about refused subscriptions once there is room for both kinds again."""
-        may_add_topic = self._evict_if_at_limit()
+        may_add_topic = self._make_room_for_topic()
         if may_add_topic and len(self.conflating_publisher.buffers) < MAX_SUBSCRIPTIONS:
             self._runtime.incidents.end(IncidentKind.TOO_MANY_GROUPS, source="subscriptions")
 
@@ -705,7 +681,81 @@ class Publisher:
         kind = IncidentKind.LAGGING_SUBSCRIBER
         for node_id in [problem.source for problem in incidents.problems() if problem.kind == kind]:
             subscribers = (topic.machine.subscribers.get(node_id) for topic in self._behind)
-            if node_id in self._away or not any(
-                subscriber is not None and subscriber.lagging for subscriber in subscribers
-            ):
+            lagging = (subscriber.lagging for subscriber in subscribers if subscriber is not None)
+            if node_id in self._away or not any(lagging):
                 incidents.end(kind, source=node_id)
+
+
+class EvictedTopics:
+    """Remembers where the numbering of evicted topics stopped, so that a recreated topic never reuses a number.
+
+    Otherwise message ids would repeat, and subscribers could drop new messages as duplicates. The table is limited:
+    once it has dropped a topic that stopped at 70, every topic that it does not list starts at 70 or above.
+    """
+
+    def __init__(self) -> None:
+        self._by_name: OrderedDict[bytes, PastTopic] = OrderedDict()
+        self._unlisted = PastTopic()
+
+    def add(self, name: bytes, past: PastTopic) -> None:
+        if past.next_record > self._unlisted.next_record:
+            self._by_name[name] = past
+        if len(self._by_name) > MAX_PAST_TOPICS:
+            _, oldest = self._by_name.popitem(last=False)
+            self._unlisted = PastTopic(max(oldest.next_record, self._unlisted.next_record))
+
+    def take(self, name: bytes) -> PastTopic:
+        """Remove and return the state from which a new or recreated topic starts."""
+        return self._by_name.pop(name, self._unlisted)
+
+    def next_number(self, name: bytes) -> int:
+        return self._by_name.get(name, self._unlisted).next_record
+
+    def known_end(self, name: bytes) -> int:
+        """Like ``next_number``, but a topic that is not listed counts as having published nothing."""
+        return self._by_name.get(name, PastTopic()).next_record
+
+
+class GrantedGroups:
+    """The groups that the PUB socket may be sending to each peer, for checking against a new policy.
+
+    A group stays listed until the peer is disconnected, because the socket may still send it after an UNSUBSCRIBED.
+    """
+
+    def __init__(self, runtime: NodeRuntime) -> None:
+        self._runtime = runtime
+        self._by_node: dict[str, dict[str, None]] = {}
+
+    def add(self, node_id: str, group: str) -> None:
+        groups = self._by_node.setdefault(node_id, {})
+        if group in groups or len(groups) < MAX_GRANTED:
+            groups[group] = None
+        else:
+            groups[ALL_GROUPS] = None
+
+    def forget(self, node_id: str) -> None:
+        self._by_node.pop(node_id, None)
+
+    @property
+    def is_over_limit(self) -> bool:
+        return len(self._by_node) > MAX_GRANTED_NODES
+
+    @property
+    def oldest_node(self) -> str:
+        return next(iter(self._by_node))
+
+    def peers_with_forbidden_groups(self) -> list[str]:
+        """Return the peers that have subscribed to a group that the policy now forbids.
+
+        This reads the policy directly, because ``access.may`` records each refusal. A peer that has since unsubscribed
+        should not be recorded as refused.
+        """
+        access = self._runtime.access
+        policy = access.enforced
+        if policy is None:
+            return []
+        return [
+            node_id
+            for node_id, groups in self._by_node.items()
+            if not all(policy.find(access.actor_of(node_id), Act.WATCH, group) for group in groups)
+        ]

@@ -4,9 +4,6 @@ A *feed* is this node's subscription to one topic of one publishing peer. The pu
 the feed's *position* is the number that it expects next. The feed sends the publisher *reports*: an acknowledgement of
 its position (POSITION), or a request to retransmit missing frames (REPAIR).
 
-A *prompt* report is sent after ``REPORT_DELAY_S``. During a steady stream of small frames, a *delayed* report waits for
-``SHARED_ACK_S`` instead, so that one acknowledgement covers many frames.
-
 The publisher sends three control messages: SUBSCRIBED confirms a subscription, TAIL says how far the topic has got, and
 GONE says that missing messages are no longer available. Reports, control messages and retransmissions use the *link*,
 the reliable connection between two nodes. All other frames normally arrive on a SUB socket, which may lose them.
@@ -14,21 +11,13 @@ the reliable connection between two nodes. All other frames normally arrive on a
 A *group* is a name that agents publish to. A *topic* is its form on the wire: one byte for the kind, the name, and a
 NUL. The kinds are ``GROUP`` (b"g"), ``PATTERN`` for a wildcard, and ``CONFLATED`` (b"n") for subscribers that want only
 the latest message (``newest=True``).
-An *observer*, such as ``zmesh listen``, watches a group without slowing its publishers.
-
-A publisher may learn of a subscription only after an agent has joined. This node then *catches up*: it asks at which
-message number the subscription should have started (``interests/catch_up.py``).
-
-The subscription to broadcasts doubles as a signal. It comes last, and tells the peer that it knows all of this node's
-subscriptions, and can start publishing. In a large mesh, broadcasts use no subscriptions, so ``decline_broadcasts``
-gives that signal instead.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import Final
 
@@ -99,51 +88,12 @@ TOO_SLOW: Final = "this node fell behind, because a subscriber reads too slowly"
 OUTAGE: Final = "the publisher could not reach this node for a while, and no longer has them"
 
 
-class ReportQueue:
-    """Collects the feeds that owe their publishers a report, and passes them to ``report`` after ``delay_s``."""
-
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, delay_s: float, report: Callable[[Iterable[TopicFeed]], None]
-    ) -> None:
-        self.feeds: dict[TopicFeed, None] = {}
-        self._loop = loop
-        self._delay_s = delay_s
-        self._report = report
-        self._timer: asyncio.TimerHandle | None = None
-        self._is_hurried = False
-        self._is_closed = False
-
-    def add(self, feed: TopicFeed) -> None:
-        self.feeds[feed] = None
-        if self._timer is None and not self._is_closed:
-            self._timer = self._loop.call_later(self._delay_s, self._expire)
-
-    def hurry(self) -> None:
-        """Report the waiting feeds after only ``REPORT_DELAY_S``."""
-        if self._timer is not None and not self._is_closed and not self._is_hurried:
-            self._is_hurried = True
-            self._timer.cancel()
-            self._timer = self._loop.call_later(REPORT_DELAY_S, self._expire)
-
-    def _expire(self) -> None:
-        self._timer = None
-        self._is_hurried = False
-        feeds = self.feeds
-        self.feeds = {}
-        self._report(feeds)
-
-    def close(self) -> None:
-        self._is_closed = True
-        if self._timer is not None:
-            self._timer.cancel()
-
-
 class Subscriptions:
     """This node's subscriptions to all peers.
 
     There is one ``PeerSubscription`` per peer, and one ``TopicFeed`` per peer and group. Each feed has a state machine,
     ``feed.subscriber``, that orders frames and detects gaps. This class does the I/O: it delivers frames to local
-    agents, sends acknowledgements and requests retransmissions. A ``RetainedReplay`` fetches earlier messages for an
+    agents, and has ``FeedReporter`` acknowledge them. A ``RetainedReplay`` fetches earlier messages for an
     agent that joins late.
 
     A feed's position is ``feed.subscriber.expected``, which is None until it is known where the subscription starts.
@@ -180,321 +130,18 @@ class Subscriptions:
         self.peers: dict[str, PeerSubscription] = {}
         # Only these peers have yet to connect or to confirm something, so ``tick`` skips all others.
         self.pending_peers: dict[PeerSubscription, None] = {}
-        self._prompt_reports = ReportQueue(runtime.loop, REPORT_DELAY_S, self._report_all)
-        self._delayed_reports = ReportQueue(runtime.loop, SHARED_ACK_S, self._report_all)
+        self._reporter = FeedReporter(runtime, links, self.peers, self._busy_notices)
         unicast.register(LargeRepair, self._receive_large)
 
     def close(self) -> None:
-        self._prompt_reports.close()
-        self._delayed_reports.close()
+        self._reporter.prompt.close()
+        self._reporter.delayed.close()
         for peer in self.peers.values():
             peer.close()
         self.peers.clear()
         self.pending_peers.clear()
 
-    @property
-    def is_in_groups(self) -> bool:
-        """Whether any local agent has joined a group, or observes one. Queue groups do not count."""
-        is_observing = self._observers.members.is_in_groups
-        return self._members.is_in_groups or is_observing or bool(self._conflating_subscribers.by_topic)
-
-    def is_joined(self, topic: bytes) -> bool:
-        """Whether a local agent has joined exactly this topic."""
-        return self._members.is_joined(topic) or topic in self._conflating_subscribers.by_topic
-
-    def joined_topics(self) -> list[bytes]:
-        """Return the topics that local agents have joined or observe."""
-        topics = (*self._members.topics, *self._conflating_subscribers.by_topic, *self._observers.members.topics)
-        return [topic for topic in topics if topic != BROADCAST_TOPIC]
-
-    # -- peers ---------------------------------------------------------------------------------------------------------
-
-    def feed(self, node_id: str, topic: bytes) -> TopicFeed | None:
-        """Return this node's subscription to a peer's topic, or None if there is none."""
-        peer = self.peers.get(node_id)
-        return None if peer is None else peer.feeds.get(topic)
-
-    def has_received(self, peer: PeerSubscription) -> bool:
-        """Whether the peer has published anything to a group that a local agent is in."""
-        is_conflating = self._conflating_subscribers.has_received(peer.node_id)
-        return is_conflating or any((feed.subscriber.expected or 0) > FIRST_NUMBER for feed in peer.feeds.values())
-
-    def _live_publishers(self) -> list[str]:
-        return [node_id for node_id, peer in self.peers.items() if not peer.is_away and self.has_received(peer)]
-
-    def connect(
-        self,
-        node_id: str,
-        incarnation: int,
-        address: PeerAddress | None,
-        *,
-        supports_conflation: bool,
-        supports_observers: bool,
-    ) -> None:
-        """Subscribe to a peer's messages. If ``address`` is None, the connection is made once an address is found.
-
-        ``supports_conflation`` is False if the peer is too old to support ``newest=True`` subscriptions. Such a peer
-        sends every message, and this node drops the superseded messages itself.
-        """
-        peer = self.peers.get(node_id)
-        if peer is not None and peer.incarnation == incarnation:
-            peer.move(address)
-            return
-        self.disconnect(node_id)
-        peer = self.peers[node_id] = PeerSubscription(
-            self._runtime,
-            self._links,
-            node_id,
-            incarnation,
-            address,
-            self.receive,
-            self._prompt_reports.add,
-            self._tick_soon,
-            supports_conflation,
-            supports_observers,
-        )
-        self._announce_observers(peer)
-        # ``reversed`` puts the broadcast topic last. When a publisher sees the subscription to broadcasts, it assumes
-        # that all of this node's group subscriptions have arrived.
-        for topic in (
-            *self._conflating_subscribers.by_topic,
-            *reversed(self._members.topics),
-        ):
-            if topic != BROADCAST_TOPIC or self._subscribes_to_broadcasts:
-                self._subscribe(peer, topic)
-
-    def _announce_observers(self, peer: PeerSubscription) -> list[asyncio.Event]:
-        """Tell a peer which groups local agents observe. Returns events that are set when the peer confirms."""
-        if not peer.supports_observers:
-            # An older peer knows no observers, so subscribe to their topics as for ordinary members.
-            topics = [topic for topic in self._observers.members.topics if topic != BROADCAST_TOPIC]
-            return [self._subscribe(peer, topic).answered for topic in topics]
-        if not self._observers.members.is_in_groups:
-            return []
-        # Hold back the subscription to broadcasts, so that the peer publishes nothing before it knows the observers.
-        confirmed = peer.expect_observers()
-
-        async def announce() -> None:
-            if peer.catching_up is not None:
-                # Catching up announces the observers first, with the time at which they began.
-                await asyncio.wait([peer.catching_up])
-            await self._observers.announce(peer.node_id)
-            confirmed.set()
-            # Let the peer start publishing, unless it has restarted or gone meanwhile.
-            if self.peers.get(peer.node_id) is peer:
-                peer.ask_for_broadcasts()
-                if not self._subscribes_to_broadcasts and not peer.feeds:
-                    self.decline_broadcasts(peer.node_id, peer.incarnation)
-
-        self._runtime.tasks.spawn(announce())
-        return [confirmed]
-
-    def announce_observers(self) -> list[asyncio.Event]:
-        """Tell all peers which groups local agents observe. Returns events that are set as the live peers confirm."""
-        confirmations: list[asyncio.Event] = []
-        for peer in self.peers.values():
-            events = self._announce_observers(peer)
-            if not peer.is_away:
-                confirmations += events
-        return confirmations
-
-    def _member_tables(self, node_id: str) -> Sequence[LocalMembers]:
-        """Return the tables of local agents to which this class delivers a peer's messages.
-
-        Group members are always included. Observers, such as ``zmesh listen``, normally get messages through a separate
-        protocol. They are included only if the peer is too old to support that protocol.
-        """
-        peer = self.peers.get(node_id)
-        if peer is None or peer.supports_observers:
-            return (self._members,)
-        return (self._members, self._observers.members)
-
-    def _subscribe(self, peer: PeerSubscription, topic: bytes) -> TopicFeed:
-        """Subscribe to a topic at one peer, and request the retained messages that local agents want."""
-        topic = peer.topic_for(topic)
-        is_new_feed = topic not in peer.feeds
-        feed = peer.subscribe(topic)
-        if topic[0] == CONFLATED and feed.is_confirmed:
-            self._conflating_subscribers.ask_retained(peer.node_id, topic)
-        if is_new_feed and topic[0] == GROUP:
-            for members in self._member_tables(peer.node_id):
-                # ``last`` is how many of the latest retained messages the agent wants.
-                for agent_id, last in members.retained_wanted(topic).items():
-                    self.replays.start(feed, agent_id, last, is_new=True)
-        if topic == BROADCAST_TOPIC and feed.subscriber.expected is None:
-            feed.subscriber.expected = self._tree_position(peer.node_id, peer.incarnation)
-        return feed
-
-    def peer_away(self, node_id: str) -> None:
-        """Stop waiting for a dead or departed peer to confirm subscriptions. Calling ``connect`` undoes this."""
-        peer = self.peers.get(node_id)
-        if peer is not None:
-            peer.go_away()
-
-    def disconnect(self, node_id: str) -> None:
-        """Remove a peer that is permanently gone, or has a new incarnation."""
-        peer = self.peers.pop(node_id, None)
-        if peer is not None:
-            peer.close()
-            self.pending_peers.pop(peer, None)
-            self._conflating_subscribers.forget_peer(node_id)
-            for feed in peer.feeds.values():
-                self.replays.end(feed.replays.values())
-                position = feed.subscriber.expected or 0
-                if position > FIRST_NUMBER:
-                    self._links.ended_sessions.receiving_ended(feed.origin, position)
-
-    def reconnected(self, node_id: str) -> None:
-        """Renew the wildcard and ``newest=True`` subscriptions after a reconnect, in case the peer has lost them.
-
-        Sending an acknowledgement (POSITION) is enough, because the peer also treats it as a request to subscribe.
-        """
-        peer = self.peers.get(node_id)
-        if peer is None:
-            return
-        for feed in peer.feeds.values():
-            if feed.topic[0] in (PATTERN, CONFLATED) and feed.is_confirmed:
-                self._send_control(feed, TopicControlKind.POSITION, feed.subscriber.expected or 0)
-
-    def renew(self, node_id: str) -> None:
-        """Subscribe to everything again at a peer that may have forgotten this node."""
-        peer = self.peers.get(node_id)
-        if peer is not None:
-            peer.ask_again()
-            self._announce_observers(peer)
-        self._conflating_subscribers.renew(node_id)
-
-    def policy_changed(self) -> None:
-        """Mark the subscriptions that the new access policy forbids, and resubscribe to those that it allows again."""
-        may = self._runtime.access.may_this_node
-        for peer in self.peers.values():
-            for feed in peer.feeds.values():
-                if feed.origin.group is not None and not may(Act.WATCH, feed.origin.group):
-                    feed.was_forbidden = True
-            if any(feed.was_forbidden for feed in peer.feeds.values()):
-                peer.ask_again()
-            self._tick_soon(peer)
-
-    # -- broadcasts, which come along trees in a large mesh ------------------------------------------------------------
-
-    def stop_broadcasts(self) -> list[tuple[str, int, int]]:
-        """Unsubscribe from broadcasts. Returns (node id, incarnation, next expected message number) for each peer."""
-        self._subscribes_to_broadcasts = False
-        feeds = [peer.feeds[BROADCAST_TOPIC] for peer in self.peers.values() if BROADCAST_TOPIC in peer.feeds]
-        for peer in self.peers.values():
-            self._unsubscribe(peer, BROADCAST_TOPIC)
-        positions = ((feed.node_id, feed.incarnation, feed.subscriber.expected) for feed in feeds)
-        return [(node_id, incarnation, position) for node_id, incarnation, position in positions if position]
-
-    def start_broadcasts(self) -> None:
-        """Subscribe to every peer's broadcasts again, starting after the last broadcast received from that peer."""
-        self._subscribes_to_broadcasts = True
-        for peer in self.peers.values():
-            self._subscribe(peer, BROADCAST_TOPIC)
-
-    def decline_broadcasts(self, node_id: str, incarnation: int) -> None:
-        """Tell a publisher not to wait for this node's subscription to broadcasts."""
-        control = TopicControl(TopicControlKind.UNSUBSCRIBED, BROADCAST_TOPIC, incarnation, 0)
-        self._links.link_to_node(node_id).add_topic_control(control)
-
-    # -- groups --------------------------------------------------------------------------------------------------------
-
-    def replay(self, topic: bytes, agent_id: int, last: int, *, is_observer: bool = False) -> None:
-        """Fetch retained messages for an agent that is joining ``topic``, up to ``last`` per publisher and group.
-
-        This covers only the groups that this node already subscribes to. ``_subscribe`` handles new groups.
-        """
-        pattern = group_of(topic) if topic[0] == PATTERN else None
-        if not last:
-            return
-        for peer in self.peers.values():
-            if is_observer and peer.supports_observers:
-                continue
-            for feed in peer.feeds.values():
-                if feed.topic == topic or (pattern is not None and matches(pattern, feed.origin.group or "")):
-                    # The group is new to the agent, unless another of its subscriptions already covers it.
-                    is_new = not self._members.is_received_by(agent_id, feed.topic)
-                    self.replays.start(feed, agent_id, last, is_new=is_new)
-
-    def subscribe(self, topic: bytes) -> None:
-        """Subscribe to a topic at every connected peer, without waiting."""
-        for peer in self.peers.values():
-            self._subscribe(peer, topic)
-
-    def feeds_of(self, topic: bytes) -> list[TopicFeed]:
-        """Return the subscriptions to a topic at the live peers."""
-        feeds = (peer.feeds.get(peer.topic_for(topic)) for peer in self.peers.values() if not peer.is_away)
-        return [feed for feed in feeds if feed is not None]
-
-    def start_at(self, peer: PeerSubscription, start: TopicStart, *, is_resumed: bool) -> None:
-        """Start a late subscription where the publisher says. Messages that the publisher has dropped count as lost.
-
-        ``is_resumed`` means that this node had the subscription when it last disconnected from the publisher.
-        """
-        topic = b"g" + start.group.encode() + b"\0"
-        feed = peer.feeds.get(topic) or self._subscribe_by_pattern(peer, topic)
-        if feed is None or feed.is_confirmed:
-            return
-        # A resumed subscription continues where ``disconnect`` has recorded its end.
-        received_below, _ = self._links.ended_sessions.received(feed.origin.id_prefix)
-        first = received_below if is_resumed and received_below else start.first
-        now = self._runtime.clock()
-        # Act as if the publisher had sent three control messages: the subscription starts at ``first``, the messages
-        # below ``start.oldest`` are gone, and the topic has reached ``start.end``. The feed then requests the rest.
-        self._apply(feed, feed.subscriber.receive_subscribed(now, first))
-        expected = feed.subscriber.expected or 0
-        effects = feed.subscriber.receive_gone(now, start.oldest)
-        self._apply(feed, effects, expected, "the publisher learned of the subscription too late")
-        self._apply_control(peer, TopicControl(TopicControlKind.SUBSCRIBED, topic, peer.incarnation, start.end))
-
-    def caught_up(self, peer: PeerSubscription) -> None:
-        """Process the confirmations that were postponed while this node caught up with a peer."""
-        postponed = peer.postponed
-        peer.postponed = {}
-        for control in postponed.values():
-            self._apply_control(peer, control)
-
-    def stop_replays(self, agent_id: int) -> None:
-        """Stop fetching retained messages for the groups that an agent has left."""
-        is_received_by = self._members.is_received_by
-        unwanted = [replay for replay in self.replays.of(agent_id) if not is_received_by(agent_id, replay.feed.topic)]
-        self.replays.drop(unwanted)
-
-    def unsubscribe_unused(self, topic: bytes) -> list[str]:
-        """Unsubscribe from ``topic`` if no local agent needs it. Returns the node ids of the live peers.
-
-        If ``topic`` is a wildcard pattern, also unsubscribe from the groups that are no longer needed.
-        """
-        for peer in self.peers.values():
-            peer_topic = peer.topic_for(topic)
-            candidates = list(peer.feeds) if peer_topic[0] == PATTERN else [peer_topic]
-            for other in candidates:
-                if not self._is_wanted(peer, other):
-                    self._unsubscribe(peer, other)
-        return [node_id for node_id, peer in self.peers.items() if not peer.is_away]
-
-    def _is_wanted(self, peer: PeerSubscription, topic: bytes) -> bool:
-        """Whether a local agent needs this node's subscription to a peer's topic."""
-        if topic[0] == CONFLATED:
-            return topic in self._conflating_subscribers.by_topic
-        if any(members.is_received(topic) for members in self._member_tables(peer.node_id)):
-            return True
-        if peer.supports_conflation:
-            return False
-
-        # An older peer serves ``newest=True`` subscribers through the regular topic.
-        conflated_topic = b"n" + topic[1:]
-        if conflated_topic in self._conflating_subscribers.by_topic:
-            return True
-        return topic[0] == GROUP and bool(self._conflating_subscribers.of(group_of(topic) or ""))
-
-    def _unsubscribe(self, peer: PeerSubscription, topic: bytes) -> None:
-        feed = peer.unsubscribe(topic)
-        if feed is not None:
-            self.replays.drop(feed.replays.values())
-            self._send_control(feed, TopicControlKind.UNSUBSCRIBED, 0)
-
-    # -- frames and control messages -----------------------------------------------------------------------------------
+    # -- frames --------------------------------------------------------------------------------------------------------
 
     def receive(  # noqa: C901  # Splitting this hot path would add calls.
         self, peer: PeerSubscription, path: LastArrival, data: bytes, body: bytes | None = None, is_burst: bool = False
@@ -550,7 +197,7 @@ class Subscriptions:
         )
 
         # A long run of frames keeps the report timers from firing. Tell the publishers that this node is only busy.
-        # ``_report_all`` resets ``due_at`` to infinity.
+        # ``due_at`` is infinite at the start of a run, because each report timer resets it.
         busy_notices = self._busy_notices
         if busy_notices.due_at == inf:
             busy_notices.due_at = now + NOTICE_INTERVAL_S
@@ -562,13 +209,13 @@ class Subscriptions:
         peer.last_frame_at = now
         # ``sharing_acks`` lists the peers that accept one acknowledgement for several frames.
         if is_streaming and size <= SMALL_FRAME_BYTES and peer.node_id in self._links.sharing_acks:
-            self._delayed_reports.add(feed)
+            self._reporter.delayed.add(feed)
             # Reporting early keeps the batches of reports small. After a burst, the batch is large anyway, and waiting
             # lets it cover the next burst too.
-            if not is_burst and len(self._delayed_reports.feeds) == MAX_DELAYED_REPORTS:
-                self._delayed_reports.hurry()
+            if not is_burst and len(self._reporter.delayed.feeds) == MAX_DELAYED_REPORTS:
+                self._reporter.delayed.hurry()
         else:
-            self._prompt_reports.add(feed)
+            self._reporter.prompt.add(feed)
 
         # The usual frame is the next in order. Any other goes through the state machine, which may hold it back.
         subscriber = feed.subscriber
@@ -578,20 +225,12 @@ class Subscriptions:
             if not subscriber.is_report_due:
                 return
         elif record_group.priority >= HIGH and not feed.replays:
-            self._apply(feed, subscriber.receive_urgent(now, frame.first, count, size, published, record_group.after))
+            effects = subscriber.receive_urgent(now, frame.first, count, size, published, record_group.after)
+            self._deliver_all(feed, effects)
         else:
-            self._apply(feed, subscriber.receive(now, frame.first, count, size, published))
+            self._deliver_all(feed, subscriber.receive(now, frame.first, count, size, published))
         self._runtime.timers.wake(TimerGroup.TOPICS)
-        self._report(feed, now)
-
-    def _receive_large(self, node_id: str, control: LargeRepair, body: bytes | None) -> None:
-        """Process a large frame from a link. If ``control.head`` is empty, ``body`` is the whole frame or page."""
-        peer = self.peers.get(node_id)
-        if peer is not None and body is not None:
-            if control.head:
-                self.receive(peer, peer.arrivals.link, control.head, body)
-            else:
-                self.receive_repairs(node_id, [body])
+        self._reporter.report(feed, now)
 
     def receive_repairs(self, node_id: str, repairs: Sequence[bytes]) -> None:
         """Process the retransmitted frames and the pages of retained messages that a peer has sent over its link."""
@@ -605,6 +244,15 @@ class Subscriptions:
             else:
                 self.receive(peer, peer.arrivals.link, data, is_burst=is_burst)
 
+    def _receive_large(self, node_id: str, control: LargeRepair, body: bytes | None) -> None:
+        """Process a large frame from a link. If ``control.head`` is empty, ``body`` is the whole frame or page."""
+        peer = self.peers.get(node_id)
+        if peer is not None and body is not None:
+            if control.head:
+                self.receive(peer, peer.arrivals.link, control.head, body)
+            else:
+                self.receive_repairs(node_id, [body])
+
     def _receive_retained(self, peer: PeerSubscription, data: bytes) -> None:
         end = data.find(b"\0") + 1
         feed = peer.feeds.get(b"g" + data[1:end])
@@ -614,18 +262,48 @@ class Subscriptions:
             except ProtocolViolation as violation:
                 self._runtime.refuse(peer.node_id, violation)
 
+    def _deliver_all(self, feed: TopicFeed, effects: Iterable[SubscriberEffect[PublishedMessages]]) -> None:
+        """Deliver the frames that a feed's state machine has released. Losses arise only in ``_skip_to``."""
+        for effect in effects:
+            if isinstance(effect, Deliver):
+                self._deliver(feed, effect.frame)
+
+    def _deliver(self, feed: TopicFeed, frame: PublishedMessages) -> None:
+        """Deliver a frame to the group's local members.
+
+        A frame from an older peer also goes to the ``newest=True`` subscribers and the observers. A current peer serves
+        those through protocols of their own.
+        """
+        if self._conflating_subscribers.by_topic and not feed.supports_conflation and feed.origin.group is not None:
+            self._conflating_subscribers.take_frame(feed.origin, feed.incarnation, frame)
+        # ``deliver`` returns the bytes that agents have not handled yet, which count against the flow control window.
+        held_bytes = self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays, self._busy_notices)
+        if held_bytes:
+            feed.hold(held_bytes, self._members.count(feed.topic))
+        if self._observers.by_id and feed.origin.group is not None:
+            # Skip the members' table, which comes first. For a current peer, that leaves nothing.
+            observer_tables = self._member_tables(feed.node_id)[1:]
+            for observers in observer_tables:
+                held_bytes = observers.deliver(feed.topic, feed.origin, frame, feed, feed.replays)
+                if held_bytes:
+                    feed.hold(held_bytes, self._members.count(feed.topic) + observers.count(feed.topic))
+
+    # -- control messages ----------------------------------------------------------------------------------------------
+
     def receive_control(self, node_id: str, control: TopicControl) -> None:
         """Process a publisher's control message about a topic: SUBSCRIBED, TAIL or GONE."""
         peer = self.peers.get(node_id)
-        if peer is None and control.topic == BROADCAST_TOPIC and not self._subscribes_to_broadcasts:
-            # The publisher still treats this node as a subscriber, so send UNSUBSCRIBED again.
-            self.decline_broadcasts(node_id, control.incarnation)
-        if peer is None or peer.incarnation != control.incarnation:
+        if peer is None:
+            if control.topic == BROADCAST_TOPIC and not self._subscribes_to_broadcasts:
+                # The publisher still treats this node as a subscriber, so send UNSUBSCRIBED again.
+                self.decline_broadcasts(node_id, control.incarnation)
+            return
+        if peer.incarnation != control.incarnation:
             return
         feed = peer.feeds.get(control.topic)
         is_confirmed = feed is not None and feed.is_confirmed
-        needs_catch_up = control.topic != BROADCAST_TOPIC and not is_confirmed
-        if peer.catching_up is None or not needs_catch_up:
+        awaits_catch_up = peer.catching_up is not None and control.topic != BROADCAST_TOPIC and not is_confirmed
+        if not awaits_catch_up:
             self._apply_control(peer, control)
         elif control.kind is TopicControlKind.SUBSCRIBED and len(peer.postponed) < MAX_TOPICS_PER_PEER:
             # The position in this confirmation may lie after messages that this node must still get. Use it only if the
@@ -642,21 +320,20 @@ class Subscriptions:
             return
         now = self._runtime.clock()
         if control.kind is TopicControlKind.GONE:
-            expected = feed.subscriber.expected or 0
-            self._apply(feed, feed.subscriber.receive_gone(now, control.position), expected)
+            self._skip_to(feed, control.position, now)
         elif control.kind is TopicControlKind.SUBSCRIBED:
             self._subscription_confirmed(peer, feed, control, now)
         else:
             # TAIL means that the publisher is waiting for an acknowledgement.
             feed.subscriber.receive_position(now, control.position)
             peer.prompt_until = now + PROMPT_POSITIONS_S
-            self._delayed_reports.hurry()
-        self._report(feed, now)
+            self._reporter.delayed.hurry()
+        self._reporter.report(feed, now)
 
     def _subscription_confirmed(
         self, peer: PeerSubscription, feed: TopicFeed, control: TopicControl, now: float
     ) -> None:
-        self._apply(feed, feed.subscriber.receive_subscribed(now, control.position))
+        self._deliver_all(feed, feed.subscriber.receive_subscribed(now, control.position))
         if control.topic[0] == CONFLATED and (feed.was_forbidden or not feed.is_confirmed):
             # After a quick leave and join, a request may have arrived while the publisher had no subscription.
             self._conflating_subscribers.renew(peer.node_id)
@@ -669,8 +346,252 @@ class Subscriptions:
             feed.was_forbidden = False
 
         self.replays.begin(feed)
+        # The peer waits to hear about broadcasts before it publishes. Release it once it knows every subscription.
         if not self._subscribes_to_broadcasts and all(other.is_confirmed for other in peer.feeds.values()):
             self.decline_broadcasts(peer.node_id, control.incarnation)
+
+    def _skip_to(self, feed: TopicFeed, oldest: int, now: float, cause: str = "") -> None:
+        """Give up the missing messages below number ``oldest``, and deliver the frames that have waited for them.
+
+        If the feed expects 5 and has buffered 7, skipping to 9 loses 5 and 6, delivers 7, and loses 8.
+        """
+        # The effects cover consecutive messages. ``number`` is the first message of the current effect.
+        number = feed.subscriber.expected or 0
+        for effect in feed.subscriber.receive_gone(now, oldest):
+            if isinstance(effect, Deliver):
+                count = sum(len(record_group.payloads) for record_group in effect.frame.record_groups)
+                number = effect.frame.first + count
+                self._deliver(feed, effect.frame)
+            elif isinstance(effect, Overtaken):
+                # These messages were urgent, and have been delivered ahead of their turn.
+                number += effect.count
+            elif isinstance(effect, Lost):
+                self._record_loss(feed, number, effect.count, cause)
+                feed.was_forbidden = False
+                self._replay_missed(feed, range(number, number + effect.count))
+                number += effect.count
+
+    def _record_loss(self, feed: TopicFeed, first: int, count: int, cause: str) -> None:
+        """Record the loss of ``count`` messages from number ``first`` on, tell their subscribers, and log a warning."""
+        node_id = feed.node_id
+        where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
+        detail = "the policy did not allow this node to receive them" if feed.was_forbidden else cause
+        if detail:
+            reason = detail
+        elif feed.subscriber.has_overflowed(first):
+            reason = TOO_SLOW
+        else:
+            reason = OUTAGE
+
+        id_prefix = feed.origin.id_prefix
+        self._runtime.losses.record(LossCause.TOPIC_GAP, id_prefix, first, count, detail=detail, from_node=node_id)
+        for members in self._member_tables(node_id):
+            members.report_missed(feed.topic, feed.origin, first, count, feed.was_forbidden)
+        logger.warning("lost %d message(s) from node %s in %s: %s", count, node_id, where, reason)
+
+    def _replay_missed(self, feed: TopicFeed, missed: range) -> None:
+        """Request the retained messages among those that agents have missed, in an outage or because of the policy."""
+        for agent_id, last in self._members.retained_wanted(feed.topic).items():
+            self.replays.start(feed, agent_id, last, is_new=False, missed=missed)
+
+    # -- catching up ---------------------------------------------------------------------------------------------------
+    #
+    # An agent may join when a topic is at message 10, and the publisher learn of it only at 14. SUBSCRIBED then
+    # says 14. So ``interests/catch_up.py`` asks the publisher for the true start, and passes 10 to ``start_at``.
+
+    def start_at(self, peer: PeerSubscription, start: TopicStart, *, is_resumed: bool) -> None:
+        """Start a late subscription where the publisher says. Messages that the publisher has dropped count as lost.
+
+        ``is_resumed`` means that this node had the subscription when it last disconnected from the publisher.
+        """
+        topic = b"g" + start.group.encode() + b"\0"
+        feed = peer.feeds.get(topic) or self._subscribe_by_pattern(peer, topic)
+        if feed is None or feed.is_confirmed:
+            return
+        # A resumed subscription continues where ``disconnect`` has recorded its end.
+        received_below, _ = self._links.ended_sessions.received(feed.origin.id_prefix)
+        first = received_below if is_resumed and received_below else start.first
+        now = self._runtime.clock()
+        # Act as if the publisher had sent three control messages: the subscription starts at ``first``, the messages
+        # below ``start.oldest`` are gone, and the topic has reached ``start.end``. The feed then requests the rest.
+        self._deliver_all(feed, feed.subscriber.receive_subscribed(now, first))
+        self._skip_to(feed, start.oldest, now, cause="the publisher learned of the subscription too late")
+        self._apply_control(peer, TopicControl(TopicControlKind.SUBSCRIBED, topic, peer.incarnation, start.end))
+
+    def caught_up(self, peer: PeerSubscription) -> None:
+        """Process the confirmations that were postponed while this node caught up with a peer."""
+        postponed = peer.postponed
+        peer.postponed = {}
+        for control in postponed.values():
+            self._apply_control(peer, control)
+
+    # -- peers ---------------------------------------------------------------------------------------------------------
+    #
+    # A peer waits with publishing until it knows all of this node's subscriptions. The subscription to broadcasts tells
+    # it so, and must come last. In a large mesh, where broadcasts use no subscriptions, ``decline_broadcasts`` does.
+
+    def feed(self, node_id: str, topic: bytes) -> TopicFeed | None:
+        """Return this node's subscription to a peer's topic, or None if there is none."""
+        peer = self.peers.get(node_id)
+        return None if peer is None else peer.feeds.get(topic)
+
+    def has_received(self, peer: PeerSubscription) -> bool:
+        """Whether the peer has published anything to a group that a local agent is in."""
+        is_conflating = self._conflating_subscribers.has_received(peer.node_id)
+        return is_conflating or any((feed.subscriber.expected or 0) > FIRST_NUMBER for feed in peer.feeds.values())
+
+    def _live_publishers(self) -> list[str]:
+        return [node_id for node_id, peer in self.peers.items() if not peer.is_away and self.has_received(peer)]
+
+    def connect(
+        self,
+        node_id: str,
+        incarnation: int,
+        address: PeerAddress | None,
+        *,
+        supports_conflation: bool,
+        supports_observers: bool,
+    ) -> None:
+        """Subscribe to a peer's messages. If ``address`` is None, the connection is made once an address is found.
+
+        ``supports_conflation`` is False if the peer is too old to support ``newest=True`` subscriptions. Such a peer
+        sends every message, and this node drops the superseded messages itself.
+        """
+        peer = self.peers.get(node_id)
+        if peer is not None and peer.incarnation == incarnation:
+            peer.move(address)
+            return
+        self.disconnect(node_id)
+        peer = self.peers[node_id] = PeerSubscription(
+            self._runtime,
+            self._links,
+            node_id,
+            incarnation,
+            address,
+            self.receive,
+            self._reporter.prompt.add,
+            self._tick_soon,
+            supports_conflation,
+            supports_observers,
+        )
+        self._announce_observers(peer)
+        # ``reversed`` puts the broadcast topic last.
+        for topic in (
+            *self._conflating_subscribers.by_topic,
+            *reversed(self._members.topics),
+        ):
+            if topic != BROADCAST_TOPIC or self._subscribes_to_broadcasts:
+                self._subscribe(peer, topic)
+
+    def peer_away(self, node_id: str) -> None:
+        """Stop waiting for a dead or departed peer to confirm subscriptions. Calling ``connect`` undoes this."""
+        peer = self.peers.get(node_id)
+        if peer is not None:
+            peer.go_away()
+
+    def disconnect(self, node_id: str) -> None:
+        """Remove a peer that is permanently gone, or has a new incarnation."""
+        peer = self.peers.pop(node_id, None)
+        if peer is not None:
+            peer.close()
+            self.pending_peers.pop(peer, None)
+            self._conflating_subscribers.forget_peer(node_id)
+            for feed in peer.feeds.values():
+                self.replays.end(feed.replays.values())
+                position = feed.subscriber.expected or 0
+                if position > FIRST_NUMBER:
+                    self._links.ended_sessions.receiving_ended(feed.origin, position)
+
+    def reconnected(self, node_id: str) -> None:
+        """Renew the wildcard and ``newest=True`` subscriptions after a reconnect, in case the peer has lost them.
+
+        Sending an acknowledgement (POSITION) is enough, because the peer also treats it as a request to subscribe.
+        """
+        peer = self.peers.get(node_id)
+        if peer is None:
+            return
+        for feed in peer.feeds.values():
+            if feed.topic[0] in (PATTERN, CONFLATED) and feed.is_confirmed:
+                _send_control(self._links, feed, TopicControlKind.POSITION, feed.subscriber.expected or 0)
+
+    def renew(self, node_id: str) -> None:
+        """Subscribe to everything again at a peer that may have forgotten this node."""
+        peer = self.peers.get(node_id)
+        if peer is not None:
+            peer.ask_again()
+            self._announce_observers(peer)
+        self._conflating_subscribers.renew(node_id)
+
+    def policy_changed(self) -> None:
+        """Mark the subscriptions that the new access policy forbids, and resubscribe to those that it allows again."""
+        may = self._runtime.access.may_this_node
+        for peer in self.peers.values():
+            for feed in peer.feeds.values():
+                if feed.origin.group is not None and not may(Act.WATCH, feed.origin.group):
+                    feed.was_forbidden = True
+            if any(feed.was_forbidden for feed in peer.feeds.values()):
+                peer.ask_again()
+            self._tick_soon(peer)
+
+    # -- broadcasts, which come along trees in a large mesh ------------------------------------------------------------
+
+    def stop_broadcasts(self) -> list[tuple[str, int, int]]:
+        """Unsubscribe from broadcasts. Returns (node id, incarnation, next expected message number) for each peer."""
+        self._subscribes_to_broadcasts = False
+        feeds = [peer.feeds[BROADCAST_TOPIC] for peer in self.peers.values() if BROADCAST_TOPIC in peer.feeds]
+        for peer in self.peers.values():
+            self._unsubscribe(peer, BROADCAST_TOPIC)
+        positions = ((feed.node_id, feed.incarnation, feed.subscriber.expected) for feed in feeds)
+        return [(node_id, incarnation, position) for node_id, incarnation, position in positions if position]
+
+    def start_broadcasts(self) -> None:
+        """Subscribe to every peer's broadcasts again, starting after the last broadcast received from that peer."""
+        self._subscribes_to_broadcasts = True
+        for peer in self.peers.values():
+            self._subscribe(peer, BROADCAST_TOPIC)
+
+    def decline_broadcasts(self, node_id: str, incarnation: int) -> None:
+        """Tell a publisher not to wait for this node's subscription to broadcasts."""
+        control = TopicControl(TopicControlKind.UNSUBSCRIBED, BROADCAST_TOPIC, incarnation, 0)
+        self._links.link_to_node(node_id).add_topic_control(control)
+
+    # -- groups --------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_in_groups(self) -> bool:
+        """Whether any local agent has joined a group, or observes one. Queue groups do not count."""
+        is_observing = self._observers.members.is_in_groups
+        return self._members.is_in_groups or is_observing or bool(self._conflating_subscribers.by_topic)
+
+    def is_joined(self, topic: bytes) -> bool:
+        """Whether a local agent has joined exactly this topic."""
+        return self._members.is_joined(topic) or topic in self._conflating_subscribers.by_topic
+
+    def joined_topics(self) -> list[bytes]:
+        """Return the topics that local agents have joined or observe."""
+        topics = (*self._members.topics, *self._conflating_subscribers.by_topic, *self._observers.members.topics)
+        return [topic for topic in topics if topic != BROADCAST_TOPIC]
+
+    def subscribe(self, topic: bytes) -> None:
+        """Subscribe to a topic at every connected peer, without waiting."""
+        for peer in self.peers.values():
+            self._subscribe(peer, topic)
+
+    def _subscribe(self, peer: PeerSubscription, topic: bytes) -> TopicFeed:
+        """Subscribe to a topic at one peer, and request the retained messages that local agents want."""
+        peer_topic = peer.topic_for(topic)
+        is_new_feed = peer_topic not in peer.feeds
+        feed = peer.subscribe(peer_topic)
+        if peer_topic[0] == CONFLATED and feed.is_confirmed:
+            self._conflating_subscribers.ask_retained(peer.node_id, peer_topic)
+        if is_new_feed and peer_topic[0] == GROUP:
+            for members in self._member_tables(peer.node_id):
+                # ``last`` is how many of the latest retained messages the agent wants.
+                for agent_id, last in members.retained_wanted(peer_topic).items():
+                    self.replays.start(feed, agent_id, last, is_new=True)
+        if peer_topic == BROADCAST_TOPIC and feed.subscriber.expected is None:
+            feed.subscriber.expected = self._tree_position(peer.node_id, peer.incarnation)
+        return feed
 
     def _subscribe_by_pattern(self, peer: PeerSubscription, topic: bytes) -> TopicFeed | None:
         """Subscribe to a group that a publisher has announced, if it matches a local agent's wildcard pattern."""
@@ -709,133 +630,124 @@ class Subscriptions:
         peer.idle_positions = idle
         peer.next_idle_scan_at = now + IDLE_FEED_S
 
-    def _apply(
-        self,
-        feed: TopicFeed,
-        effects: Iterable[SubscriberEffect[PublishedMessages]],
-        expected: int = 0,
-        cause: str = "",
-    ) -> None:
-        """Carry out the effects that a subscription's state machine has returned, such as delivering a frame.
+    def feeds_of(self, topic: bytes) -> list[TopicFeed]:
+        """Return the subscriptions to a topic at the live peers."""
+        feeds = (peer.feeds.get(peer.topic_for(topic)) for peer in self.peers.values() if not peer.is_away)
+        return [feed for feed in feeds if feed is not None]
 
-        ``expected`` is the feed's next message number before these effects. A ``Lost`` effect has only a count, so
-        ``expected`` is needed to work out which messages were lost. ``cause`` says why, if the caller knows.
+    def unsubscribe_unused(self, topic: bytes) -> list[str]:
+        """Unsubscribe from ``topic`` if no local agent needs it. Returns the node ids of the live peers.
+
+        If ``topic`` is a wildcard pattern, also unsubscribe from the groups that are no longer needed.
         """
-        for effect in effects:
-            if isinstance(effect, Deliver):
-                count = sum(len(record_group.payloads) for record_group in effect.frame.record_groups)
-                expected = effect.frame.first + count
-                self._deliver(feed, effect.frame)
-            elif isinstance(effect, Overtaken):
-                # These messages were urgent, and have been delivered ahead of their turn.
-                expected += effect.count
-            elif isinstance(effect, Lost):
-                self._record_loss(feed, expected, effect.count, cause)
-                self._replay_missed(feed, range(expected, expected + effect.count))
-                expected += effect.count
-            elif effect.repair:
-                # The remaining effect is ``ReportPosition``, with or without a request for a repair.
-                self._send_control(feed, TopicControlKind.REPAIR, effect.position)
-                if feed.node_id in self.peers:
-                    # The publisher may have closed the connection, which a SUB socket notices only when it sends.
-                    self.peers[feed.node_id].probe(feed.topic)
-            else:
-                self._send_control(feed, TopicControlKind.POSITION, effect.position)
+        for peer in self.peers.values():
+            peer_topic = peer.topic_for(topic)
+            candidates = list(peer.feeds) if peer_topic[0] == PATTERN else [peer_topic]
+            for other in candidates:
+                if not self._is_wanted(peer, other):
+                    self._unsubscribe(peer, other)
+        return [node_id for node_id, peer in self.peers.items() if not peer.is_away]
 
-    def _record_loss(self, feed: TopicFeed, first: int, count: int, cause: str) -> None:
-        """Record the loss of ``count`` messages from number ``first`` on, tell their subscribers, and log a warning."""
-        node_id = feed.node_id
-        where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
-        detail = "the policy did not allow this node to receive them" if feed.was_forbidden else cause
-        if detail:
-            reason = detail
-        elif feed.subscriber.has_overflowed(first):
-            reason = TOO_SLOW
-        else:
-            reason = OUTAGE
+    def _is_wanted(self, peer: PeerSubscription, topic: bytes) -> bool:
+        """Whether a local agent needs this node's subscription to a peer's topic."""
+        if topic[0] == CONFLATED:
+            return topic in self._conflating_subscribers.by_topic
+        if any(members.is_received(topic) for members in self._member_tables(peer.node_id)):
+            return True
+        if peer.supports_conflation:
+            return False
 
-        id_prefix = feed.origin.id_prefix
-        self._runtime.losses.record(LossCause.TOPIC_GAP, id_prefix, first, count, detail=detail, from_node=node_id)
-        for members in self._member_tables(node_id):
-            members.report_missed(feed.topic, feed.origin, first, count, feed.was_forbidden)
-        logger.warning("lost %d message(s) from node %s in %s: %s", count, node_id, where, reason)
+        # An older peer serves ``newest=True`` subscribers through the regular topic.
+        conflated_topic = b"n" + topic[1:]
+        if conflated_topic in self._conflating_subscribers.by_topic:
+            return True
+        return topic[0] == GROUP and bool(self._conflating_subscribers.of(group_of(topic) or ""))
 
-    def _deliver(self, feed: TopicFeed, frame: PublishedMessages) -> None:
-        """Deliver a frame to the group's local members.
+    def _unsubscribe(self, peer: PeerSubscription, topic: bytes) -> None:
+        feed = peer.unsubscribe(topic)
+        if feed is not None:
+            self.replays.drop(feed.replays.values())
+            _send_control(self._links, feed, TopicControlKind.UNSUBSCRIBED, 0)
 
-        A frame from an older peer also goes to the ``newest=True`` subscribers and the observers. A current peer serves
-        those through protocols of their own.
+    # -- retained messages, for agents that join late ------------------------------------------------------------------
+
+    def replay(self, topic: bytes, agent_id: int, last: int, *, is_observer: bool = False) -> None:
+        """Fetch retained messages for an agent that is joining ``topic``, up to ``last`` per publisher and group.
+
+        This covers only the groups that this node already subscribes to. ``_subscribe`` handles new groups.
         """
-        if self._conflating_subscribers.by_topic and not feed.supports_conflation and feed.origin.group is not None:
-            self._conflating_subscribers.take_frame(feed.origin, feed.incarnation, frame)
-        # ``deliver`` returns the bytes that agents have not handled yet, which count against the flow control window.
-        held_bytes = self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays, self._busy_notices)
-        if held_bytes:
-            feed.hold(held_bytes, self._members.count(feed.topic))
-        if self._observers.by_id and feed.origin.group is not None:
-            # Skip the members' table, which comes first. For a current peer, that leaves nothing.
-            observer_tables = self._member_tables(feed.node_id)[1:]
-            for observers in observer_tables:
-                held_bytes = observers.deliver(feed.topic, feed.origin, frame, feed, feed.replays)
-                if held_bytes:
-                    feed.hold(held_bytes, self._members.count(feed.topic) + observers.count(feed.topic))
+        pattern = group_of(topic) if topic[0] == PATTERN else None
+        if not last:
+            return
+        for peer in self.peers.values():
+            if is_observer and peer.supports_observers:
+                continue
+            for feed in peer.feeds.values():
+                if feed.topic == topic or (pattern is not None and matches(pattern, feed.origin.group or "")):
+                    # The group is new to the agent, unless another of its subscriptions already covers it.
+                    is_new = not self._members.is_received_by(agent_id, feed.topic)
+                    self.replays.start(feed, agent_id, last, is_new=is_new)
 
-    def _replay_missed(self, feed: TopicFeed, missed: range) -> None:
-        """Request the retained messages among those that agents have missed, in an outage or because of the policy."""
-        feed.was_forbidden = False
-        for agent_id, last in self._members.retained_wanted(feed.topic).items():
-            self.replays.start(feed, agent_id, last, is_new=False, missed=missed)
+    def stop_replays(self, agent_id: int) -> None:
+        """Stop fetching retained messages for the groups that an agent has left."""
+        is_received_by = self._members.is_received_by
+        unwanted = [replay for replay in self.replays.of(agent_id) if not is_received_by(agent_id, replay.feed.topic)]
+        self.replays.drop(unwanted)
 
-    def _send_control(self, feed: TopicFeed, kind: TopicControlKind, position: int) -> None:
-        control = TopicControl(kind, feed.topic, feed.incarnation, position)
-        self._links.link_to_node(feed.node_id).add_topic_control(control)
+    # -- observers, such as ``zmesh listen``, which watch a group without slowing its publishers -----------------------
+
+    def announce_observers(self) -> list[asyncio.Event]:
+        """Tell all peers which groups local agents observe. Returns events that are set as the live peers confirm."""
+        confirmations: list[asyncio.Event] = []
+        for peer in self.peers.values():
+            events = self._announce_observers(peer)
+            if not peer.is_away:
+                confirmations += events
+        return confirmations
+
+    def _announce_observers(self, peer: PeerSubscription) -> list[asyncio.Event]:
+        """Tell a peer which groups local agents observe. Returns events that are set when the peer confirms."""
+        if not peer.supports_observers:
+            # An older peer knows no observers, so subscribe to their topics as for ordinary members.
+            topics = [topic for topic in self._observers.members.topics if topic != BROADCAST_TOPIC]
+            return [self._subscribe(peer, topic).answered for topic in topics]
+        if not self._observers.members.is_in_groups:
+            return []
+        # Hold back the subscription to broadcasts, so that the peer publishes nothing before it knows the observers.
+        confirmed = peer.expect_observers()
+
+        async def announce() -> None:
+            if peer.catching_up is not None:
+                # Catching up announces the observers first, with the time at which they began.
+                await asyncio.wait([peer.catching_up])
+            await self._observers.announce(peer.node_id)
+            confirmed.set()
+            # Let the peer start publishing, unless it has restarted or gone meanwhile.
+            if self.peers.get(peer.node_id) is peer:
+                peer.ask_for_broadcasts()
+                if not self._subscribes_to_broadcasts and not peer.feeds:
+                    self.decline_broadcasts(peer.node_id, peer.incarnation)
+
+        self._runtime.tasks.spawn(announce())
+        return [confirmed]
+
+    def _member_tables(self, node_id: str) -> Sequence[LocalMembers]:
+        """Return the tables of local agents to which this class delivers a peer's messages.
+
+        Group members are always included. Observers, such as ``zmesh listen``, normally get messages through a separate
+        protocol. They are included only if the peer is too old to support that protocol.
+        """
+        peer = self.peers.get(node_id)
+        if peer is None or peer.supports_observers:
+            return (self._members,)
+        return (self._members, self._observers.members)
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
     @property
     def unreported(self) -> list[TopicFeed]:
         """The feeds that have yet to send an acknowledgement, or are missing messages."""
-        return [feed for feed in self._prompt_reports.feeds | self._delayed_reports.feeds if feed.is_subscribed]
-
-    def _report_all(self, feeds: Iterable[TopicFeed]) -> None:
-        """Send acknowledgements, which tell the publishers how far this node has got in their topics."""
-        self._busy_notices.due_at = inf
-        now = self._runtime.clock()
-        link = None
-        for feed in feeds:
-            if not feed.is_subscribed:
-                # Send no acknowledgement, because the publisher would treat it as a new subscription.
-                continue
-            # The position is 0 unless a plain acknowledgement is pending. ``_report`` handles all other cases.
-            position = feed.subscriber.take_position()
-            if position:
-                if link is None or link.node_id != feed.node_id:
-                    link = self._links.link_to_node(feed.node_id)
-                    link.schedule_flush()
-                link.controls.append(TopicControl(POSITION, feed.topic, feed.incarnation, position))
-            else:
-                self._report(feed, now)
-
-    def _report(self, feed: TopicFeed, now: float) -> None:
-        """Send a feed's acknowledgement or retransmission request if one is due, and schedule the next report."""
-        subscriber = feed.subscriber
-        if subscriber.expected is not None and subscriber.expected < subscriber.known_end and feed.is_subscribed:
-            self._wait_for_frames_in_transit(feed, subscriber.expected, now)
-        self._apply(feed, subscriber.handle_timeout(now))
-        due = subscriber.next_deadline()
-        if due is None:
-            return
-        if due < now + SHARED_ACK_S:
-            self._prompt_reports.add(feed)
-        else:
-            self._delayed_reports.add(feed)
-
-    def _wait_for_frames_in_transit(self, feed: TopicFeed, missing: int, now: float) -> None:
-        """Delay the request to retransmit message number ``missing`` for as long as it may still be on its way."""
-        arrivals = self.peers[feed.node_id].arrivals
-        if feed.gap is None or feed.gap.position != missing:
-            feed.gap = arrivals.new_gap(now, missing, self._links.link_to_node(feed.node_id).controls_sent_at_ms)
-        feed.subscriber.postpone_repair(arrivals.in_transit_until(feed.gap))
+        return [feed for feed in self._reporter.prompt.feeds | self._reporter.delayed.feeds if feed.is_subscribed]
 
     def tick(self, now: float) -> float:
         """Retry pending connections and unanswered requests. Returns the time at which to call this again."""
@@ -850,3 +762,111 @@ class Subscriptions:
     def _tick_soon(self, peer: PeerSubscription) -> None:
         self.pending_peers[peer] = None
         self._runtime.timers.wake()
+
+
+class FeedReporter:
+    """Sends the feeds' reports to their publishers.
+
+    A feed that owes a report waits in a queue, so that one report covers several frames. The ``prompt`` queue is the
+    usual one. During a steady stream of small frames, the ``delayed`` queue waits longer, to cover more of them.
+    """
+
+    def __init__(
+        self, runtime: NodeRuntime, links: LinkTable, peers: Mapping[str, PeerSubscription], busy_notices: BusyNotices
+    ) -> None:
+        self._runtime = runtime
+        self._links = links
+        self._peers = peers
+        self._busy_notices = busy_notices
+        self.prompt = ReportQueue(runtime.loop, REPORT_DELAY_S, self._report_all)
+        self.delayed = ReportQueue(runtime.loop, SHARED_ACK_S, self._report_all)
+
+    def report(self, feed: TopicFeed, now: float) -> None:
+        """Send a feed's acknowledgement or retransmission request if one is due, and schedule the next report."""
+        subscriber = feed.subscriber
+        if subscriber.expected is not None and subscriber.expected < subscriber.known_end and feed.is_subscribed:
+            self._wait_for_frames_in_transit(feed, subscriber.expected, now)
+        for report in subscriber.handle_timeout(now):
+            kind = TopicControlKind.REPAIR if report.repair else POSITION
+            _send_control(self._links, feed, kind, report.position)
+            if report.repair and feed.node_id in self._peers:
+                # The publisher may have closed the connection, which a SUB socket notices only when it sends.
+                self._peers[feed.node_id].probe(feed.topic)
+
+        due = subscriber.next_deadline()
+        if due is None:
+            return
+        if due < now + SHARED_ACK_S:
+            self.prompt.add(feed)
+        else:
+            self.delayed.add(feed)
+
+    def _report_all(self, feeds: Iterable[TopicFeed]) -> None:
+        """Send acknowledgements, which tell the publishers how far this node has got in their topics."""
+        self._busy_notices.due_at = inf
+        now = self._runtime.clock()
+        link = None
+        for feed in feeds:
+            if not feed.is_subscribed:
+                # Send no acknowledgement, because the publisher would treat it as a new subscription.
+                continue
+            # The position is 0 unless a plain acknowledgement is pending. ``report`` handles all other cases.
+            position = feed.subscriber.take_position()
+            if position:
+                if link is None or link.node_id != feed.node_id:
+                    link = self._links.link_to_node(feed.node_id)
+                    link.schedule_flush()
+                link.controls.append(TopicControl(POSITION, feed.topic, feed.incarnation, position))
+            else:
+                self.report(feed, now)
+
+    def _wait_for_frames_in_transit(self, feed: TopicFeed, missing: int, now: float) -> None:
+        """Delay the request to retransmit message number ``missing`` for as long as it may still be on its way."""
+        arrivals = self._peers[feed.node_id].arrivals
+        if feed.gap is None or feed.gap.position != missing:
+            feed.gap = arrivals.new_gap(now, missing, self._links.link_to_node(feed.node_id).controls_sent_at_ms)
+        feed.subscriber.postpone_repair(arrivals.in_transit_until(feed.gap))
+
+
+class ReportQueue:
+    """Collects the feeds that owe their publishers a report, and passes them to ``report`` after ``delay_s``."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, delay_s: float, report: Callable[[Iterable[TopicFeed]], None]
+    ) -> None:
+        self.feeds: dict[TopicFeed, None] = {}
+        self._loop = loop
+        self._delay_s = delay_s
+        self._report = report
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_hurried = False
+        self._is_closed = False
+
+    def add(self, feed: TopicFeed) -> None:
+        self.feeds[feed] = None
+        if self._timer is None and not self._is_closed:
+            self._timer = self._loop.call_later(self._delay_s, self._expire)
+
+    def hurry(self) -> None:
+        """Report the waiting feeds after only ``REPORT_DELAY_S``."""
+        if self._timer is not None and not self._is_closed and not self._is_hurried:
+            self._is_hurried = True
+            self._timer.cancel()
+            self._timer = self._loop.call_later(REPORT_DELAY_S, self._expire)
+
+    def _expire(self) -> None:
+        self._timer = None
+        self._is_hurried = False
+        feeds = self.feeds
+        self.feeds = {}
+        self._report(feeds)
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+def _send_control(links: LinkTable, feed: TopicFeed, kind: TopicControlKind, position: int) -> None:
+    control = TopicControl(kind, feed.topic, feed.incarnation, position)
+    links.link_to_node(feed.node_id).add_topic_control(control)

@@ -10,11 +10,8 @@ Terms:
 
 - A *group* is the name that agents publish to, and its *topic* is that name as a PUB/SUB prefix. Broadcasts have a
   topic too, but their group is None.
-- A *link* is the reliable connection to one peer. It also carries acknowledgements and *repairs* (retransmissions).
-- A *record group* is a run of messages in a frame that share their sender, encoding and trace headers.
+- A *repair* is a retransmission, which goes over the subscriber's link.
 - An *urgent* message has the priority HIGH or CRITICAL.
-- *Credit* is the number of bytes that flow control still allows. The *budget* is the part of the credit that the
-  current frame may use (see ``SendQueue``).
 - A subscriber's *position* is the next message number that it expects. A *lagging* subscriber has fallen so far behind
   that the publisher no longer waits for it.
 """
@@ -80,7 +77,6 @@ from zmesh.messaging.protocol.frames import (
     TracedTopicRecordGroup,
     TraceHeaders,
     encode,
-    encode_retained,
     trace_of,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -168,6 +164,9 @@ class PublishedTopic(SendQueue):
 
     Stage 2 has two shortcuts. ``send_pending`` skips the queue if no local agent needs the frame, and
     ``try_send_in_batch`` adds the frame to a batch of many topics.
+
+    The *budget* is the part of the credit that one frame may use. A frame starts with ``budget == budget_base``, and
+    each message lowers ``budget``, so their difference is the pending size. Both are inherited from ``SendQueue``.
     """
 
     __slots__ = (
@@ -382,6 +381,7 @@ class PublishedTopic(SendQueue):
 
     def may_coalesce(self) -> bool:
         """Whether the pending frame may wait for more messages. Local agents get each message in the next tick."""
+        # An agent does not receive its own messages, so a frame's only sender does not count as a receiver.
         sender = self._record_groups[0].from_agent if len(self._record_groups) == 1 else NO_SENDER
         return self._priority < HIGH and not self._parts.members.has_receiver(self.topic, sender)
 
@@ -447,7 +447,7 @@ class PublishedTopic(SendQueue):
         data = self._encode(frame, record_groups)
         frame.size = size = len(data)
         if group is not None:
-            self._offer_and_retain(group, frame)
+            self._enlist_retain_and_offer(group, frame)
 
         if frame.priority >= HIGH:
             self._last_urgent = first
@@ -482,6 +482,7 @@ class PublishedTopic(SendQueue):
         # This call never blocks. A subscriber that lags too far behind misses the frame.
         parts.publish_socket.publish(data)
         if frame.priority >= HIGH and size <= INLINE_BYTES:
+            # A small urgent frame takes both paths, and subscribers drop the copy that arrives second.
             link_copies = tuple(SendRepair(node_id, (data,)) for node_id in machine.active())
         if link_copies:
             self.notify_subscribers(link_copies, frame.priority)
@@ -490,6 +491,51 @@ class PublishedTopic(SendQueue):
         if group is None:
             self._on_broadcast_sent(HeldFrame(first, count, data, now), data)
         return frame
+
+    def _encode(self, frame: PublishedMessages, record_groups: list[TopicRecordGroup]) -> bytes | LargeFrame:
+        """Encode a frame behind its topic. A large payload is kept apart, so that it is not copied."""
+        # ``append`` gives a large payload a frame of its own, so only the first payload can be large.
+        body = record_groups[0].payloads[0]
+        is_large = len(body) > LAST_CHUNK_BYTES
+        wire_groups = [replace(record_groups[0], payloads=[b""])] if is_large else record_groups
+        if frame.options is None:
+            encoded = encode(
+                TopicFrame(WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp, wire_groups)
+            )
+        else:
+            fields = WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp
+            encoded = encode(TopicFrameWithOptions(*fields, wire_groups, frame.options))
+        if is_large:
+            return LargeFrame(frame.first, frame.priority, self.topic + encoded, body)
+        return self.topic + encoded
+
+    def _enlist_retain_and_offer(self, group: str, frame: PublishedMessages) -> None:
+        """Enlist wildcard subscribers at the first frame. Retain each frame, and offer it to ``newest=True`` ones."""
+        parts = self._parts
+        if not self.machine.was_published_to:
+            for node_id in parts.patterns.matching(group):
+                self.enlist(node_id)
+        if self.retained is not None:
+            self._retain(self.retained, frame.record_groups, frame.first, frame.timestamp)
+        if parts.conflating_publisher.buffers and not frame.is_durable:
+            parts.conflating_publisher.offer(group, self.receipt_prefix, frame)
+
+    @property
+    def _burst_bytes(self) -> int:
+        return max(FRAME_BYTES, min(MAX_BURST_BYTES, self._runtime.window_bytes // BURST_FRAMES))
+
+    def _send_large(self, frame: LargeFrame) -> None:
+        unicast = self._parts.unicast
+        size = len(frame.body)
+        for node_id, subscriber in self.machine.subscribers.items():
+            if unicast.is_too_large(node_id, size):
+                unicast.report_too_large(node_id, self.receipt_prefix, frame.first, size)
+                self.skip_too_large(node_id, subscriber.position)
+            elif not subscriber.lagging:
+                self._parts.large.send(node_id, self.topic, frame)
+
+    def _on_broadcast_sent(self, frame: HeldFrame, data: bytes) -> None:
+        """Do nothing. ``BroadcastTopic`` overrides this hook to send each frame along the broadcast trees too."""
 
     def try_send_in_batch(self, batch: FlushBatch) -> bool:
         """Try to add this topic's pending frame to ``batch``. This is a fast path for small frames.
@@ -547,73 +593,12 @@ class PublishedTopic(SendQueue):
         is_received_here = self._undelivered or parts.members.members_of(self.topic)
         if is_received_here or self.retained is not None or parts.conflating_publisher.buffers:
             frame = PublishedMessages(record_groups, first, batch.timestamp, size)
-            self._offer_and_retain(group, frame)
+            self._enlist_retain_and_offer(group, frame)
             if is_received_here:
                 self._queue_for_local_agents(frame)
                 return False
         self._reset_budget()
         return True
-
-    @property
-    def _burst_bytes(self) -> int:
-        return max(FRAME_BYTES, min(MAX_BURST_BYTES, self._runtime.window_bytes // BURST_FRAMES))
-
-    def _offer_and_retain(self, group: str, frame: PublishedMessages) -> None:
-        """Make a frame available to wildcard and ``newest=True`` subscribers. Retain its messages if configured."""
-        parts = self._parts
-        if not self.machine.was_published_to:
-            for node_id in parts.patterns.matching(group):
-                self.enlist(node_id)
-        if self.retained is not None:
-            self._retain(self.retained, frame.record_groups, frame.first, frame.timestamp)
-        if parts.conflating_publisher.buffers and not frame.is_durable:
-            parts.conflating_publisher.offer(group, self.receipt_prefix, frame)
-
-    def _encode(self, frame: PublishedMessages, record_groups: list[TopicRecordGroup]) -> bytes | LargeFrame:
-        """Encode a frame behind its topic. A large payload is kept apart, so that it is not copied."""
-        body = record_groups[0].payloads[0]
-        is_large = len(body) > LAST_CHUNK_BYTES
-        if is_large:
-            record_groups = [replace(record_groups[0], payloads=[b""])]
-        if frame.options is None:
-            encoded = encode(
-                TopicFrame(WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp, record_groups)
-            )
-        else:
-            fields = WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp
-            encoded = encode(TopicFrameWithOptions(*fields, record_groups, frame.options))
-        if is_large:
-            return LargeFrame(frame.first, frame.priority, self.topic + encoded, body)
-        return self.topic + encoded
-
-    def _send_large(self, frame: LargeFrame) -> None:
-        unicast = self._parts.unicast
-        size = len(frame.body)
-        for node_id, subscriber in self.machine.subscribers.items():
-            if unicast.is_too_large(node_id, size):
-                unicast.report_too_large(node_id, self.receipt_prefix, frame.first, size)
-                self.skip_too_large(node_id, subscriber.position)
-            elif not subscriber.lagging:
-                self._parts.large.send(node_id, self.topic, frame)
-
-    def skip_too_large(self, node_id: str, position: int) -> None:
-        """Tell a subscriber to skip message number ``position`` if the message exceeds the subscriber's size limit."""
-        unicast = self._parts.unicast
-        has_lower_limit = unicast.is_too_large(node_id, self._runtime.max_message_bytes)
-        if has_lower_limit:
-            frame = self.machine.large_frame_at(position)
-            if frame is not None and unicast.is_too_large(node_id, len(frame.body)):
-                self.notify_subscribers([NotifySubscriber(node_id, PublisherSignal.GONE, position + 1)])
-
-    def _on_broadcast_sent(self, frame: HeldFrame, data: bytes) -> None:
-        """Do nothing. ``BroadcastTopic`` overrides this hook to send each frame along the broadcast trees too."""
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether this topic can be evicted: it has no pending or retained messages, and nobody is waiting on it."""
-        is_busy = self._record_groups or self._undelivered or self._local_backlog_bytes or self._receipts.waiting
-        is_wanted = self.waiting_senders or (self.retained is not None and len(self.retained))
-        return not is_busy and not is_wanted and self.machine.is_settled
 
     # -- subscribers ---------------------------------------------------------------------------------------------------
 
@@ -681,11 +666,6 @@ class PublishedTopic(SendQueue):
                     else:
                         self._parts.large.send_repair(effect.node_id, self.topic, frame, priority)
 
-    def drop_frames(self) -> None:
-        """Drop the frames that are held for retransmission."""
-        self.machine.drop_frames()
-        self.update_room()
-
     def _report_lagging(self, node_id: str) -> None:
         group = self.origin.group
         self._runtime.losses.record(
@@ -708,18 +688,36 @@ class PublishedTopic(SendQueue):
         reason = f"the node cannot keep up with this publisher; {reason}"
         self._runtime.incidents.begin(IncidentKind.LAGGING_SUBSCRIBER, source=node_id, reason=reason)
 
+    # -- repairs -------------------------------------------------------------------------------------------------------
+
+    def skip_too_large(self, node_id: str, position: int) -> None:
+        """Tell a subscriber to skip message number ``position`` if the message exceeds the subscriber's size limit."""
+        unicast = self._parts.unicast
+        has_lower_limit = unicast.is_too_large(node_id, self._runtime.max_message_bytes)
+        if has_lower_limit:
+            frame = self.machine.large_frame_at(position)
+            if frame is not None and unicast.is_too_large(node_id, len(frame.body)):
+                self.notify_subscribers([NotifySubscriber(node_id, PublisherSignal.GONE, position + 1)])
+
+    def drop_frames(self) -> None:
+        """Drop the frames that are held for retransmission."""
+        self.machine.drop_frames()
+        self.update_room()
+
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         """Return the retransmissions for a subscriber that is missing the messages from ``position`` on."""
         history = self._parts.history.frames_since(self.origin.group or "", -inf)
+        # Leave out expired frames only if the gap is large. A small gap is always repaired in full, because older zmesh
+        # versions deliver those messages too.
         if position in self._numbers_with_ttl:
-            expired_before = now - max(self._longest_ttl_s, LAG_LIMIT_S)
-            end = self._numbers_with_ttl.stop
-            unexpired = [frame for frame in history if frame.at >= expired_before or frame.first + frame.count > end]
-            # Leave out the expired frames only if the gap is large. A small gap is always repaired in full, because
-            # older zmesh versions deliver those messages too.
-            if sum(1 for frame in history if frame.first >= position) > MAX_LATE_FRAMES:
-                history = unexpired
+            missing_frames = sum(1 for frame in history if frame.first >= position)
+            if missing_frames > MAX_LATE_FRAMES:
+                history = [frame for frame in history if not self._has_expired(frame, now)]
         return self.machine.receive_repair_request(now, node_id, position, history)
+
+    def _has_expired(self, frame: HeldFrame, now: float) -> bool:
+        has_later_messages = frame.first + frame.count > self._numbers_with_ttl.stop
+        return frame.at < now - max(self._longest_ttl_s, LAG_LIMIT_S) and not has_later_messages
 
     def set_ttl(self, number: int, ttl_s: float) -> None:
         """Record that a message expires, so that a subscriber does not get it too late after an outage."""
@@ -738,6 +736,7 @@ class PublishedTopic(SendQueue):
         """Store a frame's messages for agents that join later."""
         evicted = retained.evicted
         messages = []
+        number = first
         for record_group in record_groups:
             payloads = record_group.payloads
             keys = record_group.keys or [""] * len(payloads)
@@ -752,10 +751,10 @@ class PublishedTopic(SendQueue):
             encoding = record_group.encoding
             classes = (trace_of(record_group) or {}).get(CLASSES_HEADER, "")
             messages += [
-                RetainedMessage(first + index, timestamp, sender, keys[index], payloads[index], encoding, classes)
+                RetainedMessage(number + index, timestamp, sender, keys[index], payloads[index], encoding, classes)
                 for index in indexes
             ]
-            first += len(keys)
+            number += len(keys)
         for message in messages:
             retained.add(message)
         self._runtime.statistics.retained_evicted += retained.evicted - evicted
@@ -778,23 +777,7 @@ class PublishedTopic(SendQueue):
 
         records = [RetainedRecord(*astuple(record)) for record in page.records]
         answer = RetainedPage(WIRE_VERSION, self._runtime.incarnation, last, page.first, page.until, records)
-        self._send_retained_page(node_id, answer)
-
-    def _send_retained_page(self, node_id: str, answer: RetainedPage) -> None:
-        """Send a page over a node's link. If it exceeds the node's size limit, send it without its message."""
-        records = answer.records
-        data = encode_retained(self.topic, answer)
-        parts = self._parts
-        if len(data) <= LAST_CHUNK_BYTES:
-            parts.large.send_repair(node_id, self.topic, data)
-        elif not parts.unicast.is_too_large(node_id, len(data)):
-            # A page this large holds only one message. Large frames are identified by their message number. Negate the
-            # number, so that the subscriber does not mistake the page for a duplicate of the original frame.
-            parts.large.send(node_id, self.topic, LargeFrame(-records[0].number, NORMAL, b"", data))
-        else:
-            parts.unicast.report_too_large(node_id, self.receipt_prefix, records[0].number, len(data))
-            empty_page = encode_retained(self.topic, replace(answer, records=[]))
-            parts.links.link_to_node(node_id).add_repairs([empty_page])
+        self._parts.large.send_retained_page(node_id, self.topic, self.receipt_prefix, answer)
 
     def retained_for(self, agent_id: int, last: int) -> list[ReceivedMessage]:
         """Return up to ``last`` of the most recent retained messages for a local agent.
@@ -811,10 +794,61 @@ class PublishedTopic(SendQueue):
 
     # -- flow control --------------------------------------------------------------------------------------------------
 
+    def _credit(self) -> int:
+        """Return the number of bytes that flow control allows to be sent now.
+
+        Urgent messages may exceed a full window by a limited allowance. A result of -1024 means that 1024 urgent bytes
+        were sent beyond the window. Ordinary messages never make the result negative, so they cannot use up the
+        allowance.
+        """
+        room = self.machine.room_bytes
+        if self._parts.throttles.groups:
+            room = min(room, self._parts.throttles.room_bytes(self.origin.group))
+        room_here = self._runtime.window_bytes - self._local_backlog_bytes
+        if room <= 0 or room_here <= 0 or self._parts.history.is_full:
+            return -self._urgent_excess_bytes
+        self._urgent_excess_bytes = 0
+        return room if room < room_here else room_here
+
+    def _reset_budget(self) -> None:
+        """Reset ``budget``, the bytes that the next frame may take, from the remaining flow control credit."""
+        credit = self._credit()
+        self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
+        if self._receipts.waiting:
+            self.request_positions()
+        # Wake any waiting tasks. ``_ticket`` is 0 if no sender has ever waited, which saves checking ``waiters``.
+        if self._receipts.waiting or (self._ticket and self.waiters):
+            self.update_room()
+
+    def update_room(self) -> None:
+        """Wake the tasks that wait for credit or for an acknowledgement. Call this when a receiver makes progress."""
+        if self.closed is not None:
+            return
+        if self._receipts.waiting:
+            self._receipts.acknowledge(self.acked)
+        self.update_credit(self._credit())
+
     def release(self, size: int) -> None:
         """Release the flow control credit for ``size`` bytes that local agents have finished with."""
         self._local_backlog_bytes -= size
         self.update_room()
+
+    def credit_wanted(self) -> None:
+        if self.machine.room_bytes <= 0:
+            self.request_positions()
+
+    def request_positions(self) -> None:
+        """Keep the subscribers from postponing their acknowledgements of the frames that were sent."""
+        self._parts.positions.request(self.topic, self.machine)
+
+    # -- what ``backpressure/`` and eviction ask about the topic -------------------------------------------------------
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether this topic can be evicted: it has no pending or retained messages, and nobody is waiting on it."""
+        is_busy = self._record_groups or self._undelivered or self._local_backlog_bytes or self._receipts.waiting
+        is_wanted = self.waiting_senders or (self.retained is not None and len(self.retained))
+        return not is_busy and not is_wanted and self.machine.is_settled
 
     @property
     def serves_other_nodes(self) -> bool:
@@ -831,40 +865,6 @@ class PublishedTopic(SendQueue):
         """
         is_full = self._local_backlog_bytes >= self._runtime.window_bytes
         return is_full and credit.size > credit.waived_bytes and now - credit.consumer.progress_at >= wait_s
-
-    def update_room(self) -> None:
-        """Wake the tasks that wait for credit or for an acknowledgement. Call this when a receiver makes progress."""
-        if self.closed is not None:
-            return
-        if self._receipts.waiting:
-            self._receipts.acknowledge(self.acked)
-        self.update_credit(self._credit())
-
-    def _reset_budget(self) -> None:
-        """Reset ``budget``, the bytes that the next frame may take, from the remaining flow control credit."""
-        credit = self._credit()
-        self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
-        if self._receipts.waiting:
-            self.request_positions()
-        # Wake any waiting tasks. ``_ticket`` is 0 if no sender has ever waited, which saves checking ``waiters``.
-        if self._receipts.waiting or (self._ticket and self.waiters):
-            self.update_room()
-
-    def _credit(self) -> int:
-        """Return the number of bytes that flow control allows to be sent now.
-
-        Urgent messages may exceed a full window by a limited allowance. A result of -1024 means that 1024 urgent bytes
-        were sent beyond the window. Ordinary messages never make the result negative, so they cannot use up the
-        allowance.
-        """
-        room = self.machine.room_bytes
-        if self._parts.throttles.groups:
-            room = min(room, self._parts.throttles.room_bytes(self.origin.group))
-        room_here = self._runtime.window_bytes - self._local_backlog_bytes
-        if room <= 0 or room_here <= 0 or self._parts.history.is_full:
-            return -self._urgent_excess_bytes
-        self._urgent_excess_bytes = 0
-        return room if room < room_here else room_here
 
     @property
     def is_waiting_for_peers(self) -> bool:
@@ -884,14 +884,6 @@ class PublishedTopic(SendQueue):
     @property
     def throttled_backlog_bytes(self) -> int:
         return self._parts.throttles.largest_backlog(self.origin.group)
-
-    def credit_wanted(self) -> None:
-        if self.machine.room_bytes <= 0:
-            self.request_positions()
-
-    def request_positions(self) -> None:
-        """Keep the subscribers from postponing their acknowledgements of the frames that were sent."""
-        self._parts.positions.request(self.topic, self.machine)
 
     # -- what a ``Receipt`` asks about its message ---------------------------------------------------------------------
 
@@ -1031,23 +1023,25 @@ class TopicFlusher:
 
     def _batch_unsent(self) -> dict[PublishedTopic, None]:
         """Send the frames of many topics in one batch. Returns the topics that must still be flushed one by one."""
-        due = self._unsent
+        topics = self._unsent
         self._unsent = {}
         # Batching pays off for many topics. For a steady stream (see ``pacing.py``), it also does if it saves packets.
         is_steady_stream = self.pace.points >= START_POINTS
-        if len(due) >= MANY_TOPICS or (is_steady_stream and _needs_fewer_packets_on_links(due)):
-            batch = FlushBatch(self._runtime, self._links)
-            remaining: dict[PublishedTopic, None] = {}
-            for topic in due:
-                is_flushed = topic.try_send_in_batch(batch)
-                if not is_flushed:
-                    remaining[topic] = None
-            due = remaining
-            batch.send()
-            # Any count above 1 says that frames follow closely, so subscribers may delay their acknowledgements.
-            self._positions.frames_published(batch.now, MANY_TOPICS)
-            self._runtime.timers.wake(TimerGroup.TOPICS)
-        return due
+        pays_off = len(topics) >= MANY_TOPICS or (is_steady_stream and _needs_fewer_packets_on_links(topics))
+        if not pays_off:
+            return topics
+
+        batch = FlushBatch(self._runtime, self._links)
+        remaining: dict[PublishedTopic, None] = {}
+        for topic in topics:
+            is_flushed = topic.try_send_in_batch(batch)
+            if not is_flushed:
+                remaining[topic] = None
+        batch.send()
+        # Any count above 1 says that frames follow closely, so subscribers may delay their acknowledgements.
+        self._positions.frames_published(batch.now, MANY_TOPICS)
+        self._runtime.timers.wake(TimerGroup.TOPICS)
+        return remaining
 
 
 def _needs_fewer_packets_on_links(topics: Collection[PublishedTopic]) -> bool:

@@ -16,14 +16,17 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.limits import LAST_CHUNK_BYTES
 from zmesh.base.model import MessagePriority
 from zmesh.errors import PeerLost
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.frames import Kind, RecordGroup, encode
+from zmesh.messaging.protocol.frames import Kind, RecordGroup, RetainedPage, encode, encode_retained
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import BODY, HEADER, LargeRepair, UnicastMessage, decode_unicast
 from zmesh.messaging.protocol.topics import ROOM_WINDOWS, LargeFrame
@@ -108,8 +111,9 @@ class UnicastChannel:
 
     def report_too_large(self, node_id: str, prefix: str, number: int, size: int) -> None:
         """Record the loss of a message that exceeds a peer's size limit, and report an incident."""
-        why = f"has max_message_bytes={self.limits[node_id]}: raise that limit"
-        if not self.limits[node_id]:
+        if self.limits[node_id]:
+            why = f"has max_message_bytes={self.limits[node_id]}: raise that limit"
+        else:
             why = "runs an older version of zmesh, which limits published messages to 1 MiB: upgrade it"
         text = f"cannot publish a message of {size} bytes, because node {node_id} {why}"
         self._runtime.losses.record(LossCause.TOO_LARGE, prefix, number, detail=text, to_node=node_id)
@@ -152,19 +156,20 @@ class LargeMessages:
         # - a negative number, for a page of retained messages
         # - the leading bytes, for a retransmission
         self._in_flight: dict[tuple[str, bytes], dict[int | bytes, int]] = {}
-        # This maps each node to the last record number that it had acknowledged when ``progressing()`` last ran.
+        # This maps each node to the last record number that it had acknowledged when ``poll_progress()`` last ran.
         self._acked: dict[str, int] = {}
 
     def send(self, node_id: str, topic: bytes, frame: LargeFrame) -> None:
         """Send a frame, unless it is already in flight. If it cannot be sent now, the subscriber requests it later."""
         if node_id not in self._away and self._unicast.limits.get(node_id, 0) >= len(frame.body):
-            self._start(node_id, topic, frame.first, frame)
+            self._send_in_background(node_id, topic, frame.first, frame)
 
     def send_repair(self, node_id: str, topic: bytes, data: bytes, priority: int = NORMAL) -> None:
         """Retransmit ``data``, which is a published frame or a page of retained messages.
 
         If the link has room, the data goes into the link's next frame. Otherwise a background task sends the data under
-        flow control, so that a burst of retransmissions cannot flood a slow link.
+        flow control, so that a burst of retransmissions cannot flood a slow link. While such tasks run, the
+        topic's further data queues behind them, unless it is urgent.
         """
         link = self._links.link_to_node(node_id)
         fits = len(data) <= min(link.room_for_repairs(), link.max_unchunked_bytes) or link.transport.is_local
@@ -175,20 +180,39 @@ class LargeMessages:
         if should_wait and can_wait:
             frame_id = data[: len(topic) + FRAME_ID_BYTES]
             # An empty head tells the receiver that the body is the whole frame.
-            self._start(node_id, topic, frame_id, LargeFrame(0, priority, head=b"", body=data))
+            self._send_in_background(
+                node_id, topic, frame_id, LargeFrame(first=0, priority=priority, head=b"", body=data)
+            )
         else:
             link.add_repairs([data])
 
-    def _start(self, node_id: str, topic: bytes, frame_id: int | bytes, frame: LargeFrame) -> None:
+    def send_retained_page(self, node_id: str, topic: bytes, id_prefix: str, page: RetainedPage) -> None:
+        """Send a page of retained messages. If it exceeds the node's size limit, send it without its message."""
+        data = encode_retained(topic, page)
+        if len(data) <= LAST_CHUNK_BYTES:
+            self.send_repair(node_id, topic, data)
+            return
+
+        # A page this large holds only one message.
+        number = page.records[0].number
+        if self._unicast.is_too_large(node_id, len(data)):
+            self._unicast.report_too_large(node_id, id_prefix, number, len(data))
+            empty_page = encode_retained(topic, replace(page, records=[]))
+            self._links.link_to_node(node_id).add_repairs([empty_page])
+        else:
+            # The message's original frame may be in flight too. Negating the number gives the page an id of its own.
+            self.send(node_id, topic, LargeFrame(-number, NORMAL, head=b"", body=data))
+
+    def _send_in_background(self, node_id: str, topic: bytes, frame_id: int | bytes, frame: LargeFrame) -> None:
         """Send a frame in the background, unless it is a duplicate or too many bytes are in flight."""
         sizes = self._in_flight.setdefault((node_id, topic), {})
         # A subscriber buffers only ``ROOM_WINDOWS`` flow control windows, and drops further frames.
         is_full = sum(sizes.values()) >= ROOM_WINDOWS * self._runtime.window_bytes
         if frame_id not in sizes and not is_full:
             sizes[frame_id] = len(frame)
-            self._runtime.tasks.spawn(self._send(node_id, topic, frame_id, frame))
+            self._runtime.tasks.spawn(self._send_and_await_ack(node_id, topic, frame_id, frame))
 
-    async def _send(self, node_id: str, topic: bytes, frame_id: int | bytes, frame: LargeFrame) -> None:
+    async def _send_and_await_ack(self, node_id: str, topic: bytes, frame_id: int | bytes, frame: LargeFrame) -> None:
         try:
             with suppress(PeerLost):
                 link = self._links.link_to_node(node_id)
@@ -203,7 +227,7 @@ class LargeMessages:
     def busy_nodes(self) -> list[str]:
         return [node_id for node_id, _ in self._in_flight]
 
-    def progressing(self) -> list[tuple[str, bytes]]:
+    def poll_progress(self) -> list[tuple[str, bytes]]:
         """Return the (node, topic) of each transfer that is making progress, however slowly.
 
         Progress means that the node has acknowledged any record since the last call of this method.

@@ -43,6 +43,9 @@ class FrameArrivals:
     All topics share these paths, and either path can overtake the other. A gap in a topic therefore proves no loss. But
     each path keeps its order. As long as one still delivers frames from before the gap, the missing frame may follow,
     and requesting it would only lengthen the queue.
+
+    For example, the link delivers message 8, published at 500 ms, while 7 is missing. The socket's latest frame was
+    published at 420 ms, so 7 may be queued behind it. The repair waits until the socket passes 500 ms, or falls silent.
     """
 
     __slots__ = ("link", "socket")

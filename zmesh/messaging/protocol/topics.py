@@ -135,6 +135,10 @@ class TopicPublisher:
 
     A frame is held until all subscribers have reported a position beyond it, and is sent again on request. The held
     bytes are limited by the window, so the slowest subscriber sets the pace, until it lags for too long.
+
+    For example, messages 1 to 9 are published, A reports position 10, and B reports 7. ``acked`` is then 7, and 7 to 9
+    are held. B is sent TAIL(10), and should request a repair from 7. If B stays silent for ``LAG_LIMIT_S``, it is
+    lagging: ``acked`` becomes 10, and the frames are dropped. Once B reports progress, it is waited for again.
     """
 
     __slots__ = (
@@ -174,75 +178,14 @@ class TopicPublisher:
         self.was_published_to = False
         self._past = past
 
+    # -- holding frames until they are acknowledged --------------------------------------------------------------------
+
     @property
     def room_bytes(self) -> int:
         """How many bytes may be published before the slowest subscriber must catch up."""
         if len(self._held_frames) >= MAX_HELD_FRAMES:
             return 0
         return self._window - self.held_bytes
-
-    @property
-    def has_subscribers(self) -> bool:
-        return bool(self.subscribers)
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether the topic can be forgotten without harm to its subscribers.
-
-        Each subscriber must have every message. It must also have subscribed by a wildcard pattern, through which the
-        publisher finds it again when the topic is recreated.
-        """
-        subscribers = self.subscribers.values()
-        end = self.next_record
-        return all(s.is_by_pattern and s.is_listening and s.position == end for s in subscribers)
-
-    def past(self) -> PastTopic:
-        """The state to keep of a settled topic."""
-        return PastTopic(self.next_record, tuple(self.subscribers))
-
-    @property
-    def acked(self) -> int:
-        """Every subscriber that publishing waits for has all messages below this number."""
-        acked = self.next_record
-        for node_id, subscriber in self.subscribers.items():
-            if subscriber.position < acked and not subscriber.lagging and node_id not in self._away:
-                acked = subscriber.position
-        return acked
-
-    def active(self) -> list[str]:
-        """The subscribers that publishing waits for."""
-        return [node_id for node_id, s in self.subscribers.items() if not s.lagging and node_id not in self._away]
-
-    def awaited(self) -> list[str]:
-        """The active subscribers that have not reported all messages."""
-        return [node_id for node_id in self.active() if self.subscribers[node_id].position < self.next_record]
-
-    def slow_subscribers(self) -> list[str]:
-        """The subscribers that are no longer waited for, or that hold more than half of the window."""
-        is_filling = 2 * self.held_bytes > self._window or 2 * len(self._held_frames) > MAX_HELD_FRAMES
-        acked = self.acked
-        return [
-            node_id
-            for node_id, subscriber in self.subscribers.items()
-            if subscriber.lagging or (is_filling and subscriber.position == acked < self.next_record)
-        ]
-
-    def large_frame_at(self, position: int) -> LargeFrame | None:
-        """The held frame with this number, if it is a large one."""
-        for held in self._held_frames:
-            if held.first == position and isinstance(held.data, LargeFrame):
-                return held.data
-            if held.first >= position:
-                break
-        return None
-
-    def keep_waiting(self, now: float, node_id: str) -> None:
-        """Record progress that no position shows: a part of a large frame has arrived, or a busy node is working."""
-        if (subscriber := self.subscribers.get(node_id)) is not None:
-            subscriber.progress_at = now
-
-    def is_subscribed(self, node_id: str) -> bool:
-        return node_id in self.subscribers
 
     def published(self, now: float, count: int, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
         """Hold a published frame of ``count`` messages. Returns copies for subscribers that do not listen yet."""
@@ -264,6 +207,170 @@ class TopicPublisher:
         if not self._are_all_listening:
             return self.send_directly(data)
         return ()
+
+    def send_directly(self, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
+        """Send a frame over the links to the subscribers whose subscription has not reached the publish socket."""
+        unreached = [node_id for node_id, s in self.subscribers.items() if not s.is_listening]
+        self._are_all_listening = not unreached
+        return tuple(SendRepair(node_id, (data,)) for node_id in unreached if not self.subscribers[node_id].lagging)
+
+    def receive_position(self, now: float, node_id: str, position: int) -> bool:
+        """Record that a subscriber has every message below ``position``. Returns whether all have all messages now."""
+        subscriber = self.subscribers.get(node_id) or self._get_or_add_subscriber(now, node_id, position)
+        end = self.next_record
+        if subscriber.position < position <= end:
+            # A TAIL signal would make a slow subscriber request frames that it has merely not read yet. So the longer
+            # this report took, the longer the next signal waits.
+            wait_s = TAIL_WAIT.first_s
+            if 2 * (now - subscriber.progress_at) > wait_s:
+                wait_s = TAIL_WAIT.longer(now - subscriber.progress_at)
+            subscriber.position = position
+            subscriber.progress_at = now
+            subscriber.lagging = subscriber.has_skipped = subscriber.is_invited = False
+            subscriber.tail_wait_s = wait_s
+            subscriber.tail_at = now + wait_s
+        for other in self.subscribers.values():
+            if other.position < end:
+                self.release()
+                return False
+        self._held_frames.clear()
+        self.held_bytes = 0
+        return True
+
+    def _get_or_add_subscriber(self, now: float, node_id: str, position: int) -> _Subscriber:
+        """Return the subscriber that has reported ``position``.
+
+        An unknown node is added, because it must have been removed by an old unsubscribe that arrived late.
+        """
+        subscriber = self.subscribers.get(node_id)
+        if subscriber is None:
+            position = min(position, self.next_record)
+            subscriber = self.subscribers[node_id] = _Subscriber(position, now, now + TAIL_WAIT.first_s)
+        return subscriber
+
+    @property
+    def acked(self) -> int:
+        """Every subscriber that publishing waits for has all messages below this number."""
+        acked = self.next_record
+        for node_id, subscriber in self.subscribers.items():
+            if subscriber.position < acked and not subscriber.lagging and node_id not in self._away:
+                acked = subscriber.position
+        return acked
+
+    def release(self) -> None:
+        """Drop the frames that no subscriber needs, and those of dead ones if they take too much room."""
+        acked = self.acked
+        held = self._held_frames
+        acked_with_away = acked  # Unlike ``acked``, this also covers the subscribers that are away.
+        if self._away:
+            acked_with_away = min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
+        while held:
+            end = held[0].first + held[0].count
+            if end > acked:
+                break
+            may_be_needed = end > acked_with_away
+            if may_be_needed and self.held_bytes <= self._window // 2 and len(held) <= MAX_HELD_FRAMES // 2:
+                break
+            self.held_bytes -= len(held.popleft().data)
+
+    def drop_frames(self) -> None:
+        """Drop the held frames. A subscriber that asks for them is told that they are gone."""
+        self._held_frames.clear()
+        self.held_bytes = 0
+
+    # -- repairs -------------------------------------------------------------------------------------------------------
+
+    def receive_repair_request(
+        self, now: float, node_id: str, position: int, history: Sequence[HeldFrame] = ()
+    ) -> tuple[PublisherEffect, ...]:
+        """Send a subscriber the frames from ``position`` on, as far as they are held or in the ``history``."""
+        # A known subscriber *continues* if it asks for nothing that it has acknowledged before.
+        is_continuing = node_id in self.subscribers and self.subscribers[node_id].position <= position
+        subscriber = self._get_or_add_subscriber(now, node_id, position)
+        if position >= self.next_record:
+            return ()
+        recent = self._usable_history(now, subscriber, position, history, is_continuing=is_continuing)
+        # Both lists end with the newest frame, so the longer one reaches further back.
+        available = self._held_frames if len(recent) <= len(self._held_frames) else recent
+        frames = tuple(held.data for held in available if held.first >= position)
+        oldest = available[0].first if available else self.next_record
+        if oldest > position:
+            subscriber.has_skipped = True
+            return (NotifySubscriber(node_id, PublisherSignal.GONE, oldest), SendRepair(node_id, frames))
+        return (SendRepair(node_id, frames),)
+
+    def _usable_history(
+        self, now: float, subscriber: _Subscriber, position: int, history: Sequence[HeldFrame], *, is_continuing: bool
+    ) -> Sequence[HeldFrame]:
+        """Return the part of the history from which this subscriber may be repaired."""
+        if subscriber.lagging and subscriber.has_skipped:
+            # This node has lost messages and still lags, so it would drop most of a large repair. It gets frames from
+            # the history only if a few of them close its gap completely.
+            recent = history[-MAX_LATE_FRAMES:]
+            missing_bytes = sum(len(frame.data) for frame in recent if frame.first >= position)
+            if not recent or recent[0].first > position or missing_bytes > self._window // LATE_WINDOW_DIVISOR:
+                return ()
+            return recent
+        if is_continuing:
+            return history
+        # This node may have rejoined, and mistaken the start of its old subscription for that of the new one. Its
+        # position would then be too early, so it gets only the last few seconds of the history.
+        return history[bisect_left(history, now - LAG_LIMIT_S, key=attrgetter("at")) :]
+
+    def large_frame_at(self, position: int) -> LargeFrame | None:
+        """The held frame with this number, if it is a large one."""
+        for held in self._held_frames:
+            if held.first == position and isinstance(held.data, LargeFrame):
+                return held.data
+            if held.first >= position:
+                break
+        return None
+
+    # -- silent subscribers --------------------------------------------------------------------------------------------
+
+    def handle_timeout(self, now: float) -> tuple[PublisherEffect, ...]:
+        """Remind subscribers that are behind. Stop waiting for those that stay behind."""
+        effects: list[PublisherEffect] = []
+        for node_id, subscriber in self.subscribers.items():
+            if subscriber.position >= self.next_record:
+                continue
+            if not subscriber.lagging and now >= self._lag_deadline(subscriber):
+                subscriber.lagging = True
+                effects.append(SubscriberLagging(node_id))
+            if now >= self._tail_due(subscriber):
+                subscriber.tail_wait_s = TAIL_WAIT.longer(subscriber.tail_wait_s)
+                subscriber.tail_at = now + subscriber.tail_wait_s
+                if subscriber.is_by_pattern:
+                    effects.append(NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, subscriber.position))
+                effects.append(NotifySubscriber(node_id, PublisherSignal.TAIL, self.next_record))
+        if effects:
+            self.release()
+        return tuple(effects)
+
+    def next_deadline(self) -> float | None:
+        waiting = [s for s in self.subscribers.values() if s.position < self.next_record]
+        lag_ends = (self._lag_deadline(s) for s in waiting if not s.lagging)
+        return min((*map(self._tail_due, waiting), *lag_ends), default=None)
+
+    def _lag_deadline(self, subscriber: _Subscriber) -> float:
+        lag_at = subscriber.progress_at + self._lag_s
+        if subscriber.is_invited:
+            lag_at += CONNECT_LIMIT_S
+        return lag_at
+
+    def _tail_due(self, subscriber: _Subscriber) -> float:
+        """When to remind a subscriber: not while its frames may still be crossing a slow path."""
+        if not subscriber.is_listening:
+            return subscriber.tail_at
+        transit_s = min(self.held_bytes / SLOW_PATH_BYTES_PER_S, MAX_TRANSIT_S)
+        return max(subscriber.tail_at, subscriber.progress_at + transit_s)
+
+    def keep_waiting(self, now: float, node_id: str) -> None:
+        """Record progress that no position shows: a part of a large frame has arrived, or a busy node is working."""
+        if (subscriber := self.subscribers.get(node_id)) is not None:
+            subscriber.progress_at = now
+
+    # -- subscribing ---------------------------------------------------------------------------------------------------
 
     def subscribe(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
         """Add a node whose subscription is active, or active again after a reconnect."""
@@ -322,144 +429,51 @@ class TopicPublisher:
         subscriber.lagging = False
         return min(first, oldest), oldest
 
-    def drop_frames(self) -> None:
-        """Drop the held frames. A subscriber that asks for them is told that they are gone."""
-        self._held_frames.clear()
-        self.held_bytes = 0
-
     def remove(self, node_id: str) -> None:
         if self.subscribers.pop(node_id, None) is not None:
             self.release()
 
-    def receive_position(self, now: float, node_id: str, position: int) -> bool:
-        """Record that a subscriber has every message below ``position``. Returns whether all have all messages now."""
-        subscriber = self.subscribers.get(node_id) or self._get_or_add_subscriber(now, node_id, position)
-        end = self.next_record
-        if subscriber.position < position <= end:
-            # A TAIL signal would make a slow subscriber request frames that it has merely not read yet. So the longer
-            # this report took, the longer the next signal waits.
-            wait_s = TAIL_WAIT.first_s
-            if 2 * (now - subscriber.progress_at) > wait_s:
-                wait_s = TAIL_WAIT.longer(now - subscriber.progress_at)
-            subscriber.position = position
-            subscriber.progress_at = now
-            subscriber.lagging = subscriber.has_skipped = subscriber.is_invited = False
-            subscriber.tail_wait_s = wait_s
-            subscriber.tail_at = now + wait_s
-        for subscriber in self.subscribers.values():
-            if subscriber.position < end:
-                self.release()
-                return False
-        self._held_frames.clear()
-        self.held_bytes = 0
-        return True
+    # -- queries -------------------------------------------------------------------------------------------------------
 
-    def receive_repair_request(
-        self, now: float, node_id: str, position: int, history: Sequence[HeldFrame] = ()
-    ) -> tuple[PublisherEffect, ...]:
-        """Send a subscriber the frames from ``position`` on, as far as they are held or in the ``history``."""
-        # A known subscriber *continues* if it asks for nothing that it has acknowledged before.
-        is_continuing = node_id in self.subscribers and self.subscribers[node_id].position <= position
-        subscriber = self._get_or_add_subscriber(now, node_id, position)
-        if position >= self.next_record:
-            return ()
-        recent = self._usable_history(now, subscriber, position, history, is_continuing=is_continuing)
-        # Both lists end with the newest frame, so the longer one reaches further back.
-        available = self._held_frames if len(recent) <= len(self._held_frames) else recent
-        frames = tuple(held.data for held in available if held.first >= position)
-        oldest = available[0].first if available else self.next_record
-        if oldest > position:
-            subscriber.has_skipped = True
-            return (NotifySubscriber(node_id, PublisherSignal.GONE, oldest), SendRepair(node_id, frames))
-        return (SendRepair(node_id, frames),)
+    def is_subscribed(self, node_id: str) -> bool:
+        return node_id in self.subscribers
 
-    def _usable_history(
-        self, now: float, subscriber: _Subscriber, position: int, history: Sequence[HeldFrame], *, is_continuing: bool
-    ) -> Sequence[HeldFrame]:
-        """Return the part of the history from which this subscriber may be repaired."""
-        if subscriber.lagging and subscriber.has_skipped:
-            # This node has lost messages and still lags, so it would drop most of a large repair. It gets frames from
-            # the history only if a few of them close its gap completely.
-            recent = history[-MAX_LATE_FRAMES:]
-            missing_bytes = sum(len(frame.data) for frame in recent if frame.first >= position)
-            if not recent or recent[0].first > position or missing_bytes > self._window // LATE_WINDOW_DIVISOR:
-                return ()
-            return recent
-        if is_continuing:
-            return history
-        # This node may have rejoined, and mistaken the start of its old subscription for that of the new one. Its
-        # position would then be too early, so it gets only the last few seconds of the history.
-        return history[bisect_left(history, now - LAG_LIMIT_S, key=attrgetter("at")) :]
+    @property
+    def has_subscribers(self) -> bool:
+        return bool(self.subscribers)
 
-    def handle_timeout(self, now: float) -> tuple[PublisherEffect, ...]:
-        """Remind subscribers that are behind. Stop waiting for those that stay behind."""
-        effects: list[PublisherEffect] = []
-        for node_id, subscriber in self.subscribers.items():
-            if subscriber.position >= self.next_record:
-                continue
-            if not subscriber.lagging and now >= self._lag_deadline(subscriber):
-                subscriber.lagging = True
-                effects.append(SubscriberLagging(node_id))
-            if now >= self._tail_due(subscriber):
-                subscriber.tail_wait_s = TAIL_WAIT.longer(subscriber.tail_wait_s)
-                subscriber.tail_at = now + subscriber.tail_wait_s
-                if subscriber.is_by_pattern:
-                    effects.append(NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, subscriber.position))
-                effects.append(NotifySubscriber(node_id, PublisherSignal.TAIL, self.next_record))
-        if effects:
-            self.release()
-        return tuple(effects)
+    @property
+    def is_settled(self) -> bool:
+        """Whether the topic can be forgotten without harm to its subscribers.
 
-    def next_deadline(self) -> float | None:
-        waiting = [s for s in self.subscribers.values() if s.position < self.next_record]
-        lag_ends = (self._lag_deadline(s) for s in waiting if not s.lagging)
-        return min((*map(self._tail_due, waiting), *lag_ends), default=None)
-
-    def _lag_deadline(self, subscriber: _Subscriber) -> float:
-        lag_at = subscriber.progress_at + self._lag_s
-        if subscriber.is_invited:
-            lag_at += CONNECT_LIMIT_S
-        return lag_at
-
-    def _tail_due(self, subscriber: _Subscriber) -> float:
-        """When to remind a subscriber: not while its frames may still be crossing a slow path."""
-        if not subscriber.is_listening:
-            return subscriber.tail_at
-        transit_s = min(self.held_bytes / SLOW_PATH_BYTES_PER_S, MAX_TRANSIT_S)
-        return max(subscriber.tail_at, subscriber.progress_at + transit_s)
-
-    def send_directly(self, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
-        """Send a frame over the links to the subscribers whose subscription has not reached the publish socket."""
-        unreached = [node_id for node_id, s in self.subscribers.items() if not s.is_listening]
-        self._are_all_listening = not unreached
-        return tuple(SendRepair(node_id, (data,)) for node_id in unreached if not self.subscribers[node_id].lagging)
-
-    def _get_or_add_subscriber(self, now: float, node_id: str, position: int) -> _Subscriber:
-        """Return the subscriber that has reported ``position``.
-
-        An unknown node is added, because it must have been removed by an old unsubscribe that arrived late.
+        Each subscriber must have every message. It must also have subscribed by a wildcard pattern, through which the
+        publisher finds it again when the topic is recreated.
         """
-        subscriber = self.subscribers.get(node_id)
-        if subscriber is None:
-            position = min(position, self.next_record)
-            subscriber = self.subscribers[node_id] = _Subscriber(position, now, now + TAIL_WAIT.first_s)
-        return subscriber
+        subscribers = self.subscribers.values()
+        end = self.next_record
+        return all(s.is_by_pattern and s.is_listening and s.position == end for s in subscribers)
 
-    def release(self) -> None:
-        """Drop the frames that no subscriber needs, and those of dead ones if they take too much room."""
+    def past(self) -> PastTopic:
+        """The state to keep of a settled topic."""
+        return PastTopic(self.next_record, tuple(self.subscribers))
+
+    def active(self) -> list[str]:
+        """The subscribers that publishing waits for."""
+        return [node_id for node_id, s in self.subscribers.items() if not s.lagging and node_id not in self._away]
+
+    def awaited(self) -> list[str]:
+        """The active subscribers that have not reported all messages."""
+        return [node_id for node_id in self.active() if self.subscribers[node_id].position < self.next_record]
+
+    def slow_subscribers(self) -> list[str]:
+        """The subscribers that are no longer waited for, or that hold more than half of the window."""
+        is_filling = 2 * self.held_bytes > self._window or 2 * len(self._held_frames) > MAX_HELD_FRAMES
         acked = self.acked
-        held = self._held_frames
-        acked_with_away = acked  # Unlike ``acked``, this also covers the subscribers that are away.
-        if self._away:
-            acked_with_away = min((s.position for s in self.subscribers.values() if not s.lagging), default=acked)
-        while held:
-            end = held[0].first + held[0].count
-            if end > acked:
-                break
-            may_be_needed = end > acked_with_away
-            if may_be_needed and self.held_bytes <= self._window // 2 and len(held) <= MAX_HELD_FRAMES // 2:
-                break
-            self.held_bytes -= len(held.popleft().data)
+        return [
+            node_id
+            for node_id, subscriber in self.subscribers.items()
+            if subscriber.lagging or (is_filling and subscriber.position == acked < self.next_record)
+        ]
 
 
 # -- the subscriber: one topic of one incarnation of one publisher -----------------------------------------------------
@@ -526,9 +540,11 @@ class TopicSubscriber(Generic[T]):
     """The subscriber's side of one topic: puts frames in order, detects gaps, and requests repairs.
 
     Frames that arrive after a gap are buffered until it is repaired, or until the publisher declares it gone and it is
-    counted as lost. Position reports act as acknowledgements and as credit: they are withheld while handlers hold half
-    of the window (``is_full``). If the publisher stops waiting, handlers may come to hold ``ROOM_WINDOWS`` windows.
-    They are then overloaded, and new frames are dropped, to be requested later.
+    counted as lost. Position reports act as acknowledgements and as credit. Backpressure has two levels:
+
+    - *Full*: handlers hold half of the window. Reports are withheld, so that the publisher waits.
+    - *Overloaded*: the publisher has stopped waiting, and handlers hold ``ROOM_WINDOWS`` windows. New frames are
+      dropped, and no repair is requested until there is room again.
     """
 
     __slots__ = (
@@ -551,23 +567,32 @@ class TopicSubscriber(Generic[T]):
 
     def __init__(self, window_bytes: int) -> None:
         self._window = window_bytes
-        # This is the number of the next message, or None until the publisher has answered the subscription.
+
+        # Ordering: each message in ``range(expected, known_end)`` has been published, and is buffered or missing.
+        # ``expected`` is the position. It is None until the publisher has answered the subscription.
         self.expected: int | None = None
-        self.handlers = 1  # This many agents get each message.
-        # On this side, "held" refers to the agents' handlers, and not to frames that are kept for repairs.
-        self.held_bytes = 0  # Handlers have received this many bytes, and not finished with them.
-        self.known_end = 0  # The publisher has published everything below this number.
+        self.known_end = 0
         self._buffered: dict[int, _BufferedFrame[T]] = {}  # The key is the number of a frame's first message.
-        self._urgent_bytes = 0  # This much was delivered since the handlers ran out of room.
         self._buffered_bytes = 0
-        self._overflowed_below = 0  # The last frame that was dropped for lack of room ended at this number.
-        self._repair_at: float | None = None  # The missing messages are requested at this time.
-        self._requested_below = 0  # ``known_end`` had this value when a repair was last requested.
+
+        # Backpressure: the caller adds to ``held_bytes`` when it delivers a frame, and later calls ``released``.
+        self.held_bytes = 0  # Handlers have received this many bytes, and not finished with them.
+        self.handlers = 1  # This many agents get each message.
+        self._urgent_bytes = 0  # This much was delivered since the handlers became overloaded.
+        self._overflowed_below = 0  # ``known_end`` had this value when an overload last dropped a frame.
+
+        # Repairs: the timer runs while messages are missing. It backs off if the same ones must be requested again.
+        self._repair_at: float | None = None
         self._repair_wait_s = REPAIR_WAIT.first_s
+        self._requested_below = 0  # ``known_end`` had this value when a repair was last requested.
+
+        # Reports: the timer runs while the publisher is owed the position.
         self._report_at: float | None = None  # The position is reported at this time.
         self._unreported_bytes = 0
         # The last frame has brought so many unreported bytes that the position is due without ``POSITION_DELAY_S``.
         self.is_report_due = False
+
+    # -- frames --------------------------------------------------------------------------------------------------------
 
     def receive(self, now: float, first: int, count: int, size: int, frame: T) -> list[SubscriberEffect[T]]:
         """Process a frame of ``count`` messages, from the publish socket or from a repair."""
@@ -586,10 +611,8 @@ class TopicSubscriber(Generic[T]):
         if first < self.expected:
             # A repair has delivered the frame already.
             return []
-        effects: list[SubscriberEffect[T]] = [Deliver(frame)]
         self._advance(now, first + count, size)
-        self._deliver_buffered(now, effects)
-        return effects
+        return [Deliver(frame), *self._deliver_buffered(now)]
 
     def take_next(self, now: float, first: int, count: int, size: int) -> bool:
         """Try the fast path of ``receive``: the frame is the next and newest one, and the handlers keep up.
@@ -611,6 +634,9 @@ class TopicSubscriber(Generic[T]):
 
         ``after`` is the number of the previous frame of the same or a higher priority, which must be delivered first.
         The frame is delivered even if the handlers have no room, up to ``URGENT_BYTES``.
+
+        For example, 5 is missing when the urgent 6 arrives with ``after=2``. It is delivered at once, but the position
+        stays at 5. When 5 arrives, the effects are ``Deliver`` for 5 and ``Overtaken`` for 6, and the position is 7.
         """
         expected = self.expected
         buffered = self._buffered
@@ -618,10 +644,10 @@ class TopicSubscriber(Generic[T]):
         if expected is None or first < expected or was_delivered_early:
             return self.receive(now, first, count, size, frame)
         # The frame may overtake others only if the frame ``after`` has been delivered, in order or ahead of its turn.
-        is_next = after < expected or (after in buffered and buffered[after].frame is None)
+        may_overtake = after < expected or (after in buffered and buffered[after].frame is None)
         exceeds_reserve = self._is_overloaded and self._urgent_bytes >= URGENT_BYTES
         # An urgent frame leaves only a small placeholder in the buffer, so a higher limit applies to it.
-        if not is_next or exceeds_reserve or len(buffered) >= MAX_BUFFERED_FRAMES + MAX_HELD_FRAMES:
+        if not may_overtake or exceeds_reserve or len(buffered) >= MAX_BUFFERED_FRAMES + MAX_HELD_FRAMES:
             return self.receive(now, first, count, size, frame)
         if self._is_overloaded:
             self._urgent_bytes += size
@@ -632,9 +658,47 @@ class TopicSubscriber(Generic[T]):
             self._buffered_bytes -= buffered[first].size
         # Leave a placeholder, so that the position later passes these messages without delivering them again.
         buffered[first] = _BufferedFrame(count, size=0, frame=None)
-        effects: list[SubscriberEffect[T]] = [Deliver(frame)]
-        self._deliver_buffered(now, effects)
+        return [Deliver(frame), *self._deliver_buffered(now)]
+
+    def _buffer(self, first: int, count: int, size: int, frame: T) -> None:
+        has_room = len(self._buffered) < MAX_BUFFERED_FRAMES and self._buffered_bytes < self._window
+        if has_room and first not in self._buffered:
+            self._buffered[first] = _BufferedFrame(count, size, frame)
+            self._buffered_bytes += size
+
+    def _deliver_buffered(self, now: float) -> list[SubscriberEffect[T]]:
+        """Advance the position through the buffered frames, up to the next gap, and schedule that gap's repair."""
+        effects: list[SubscriberEffect[T]] = []
+        while self._buffered:
+            first = min(self._buffered)
+            if first > (self.expected or 0):
+                break
+            buffered = self._buffered.pop(first)
+            self._buffered_bytes -= buffered.size
+            # A frame that begins earlier overlaps another one, which no correct publisher sends.
+            if first == self.expected:
+                if buffered.frame is None:
+                    effects.append(Overtaken(buffered.count))
+                else:
+                    effects.append(Deliver(buffered.frame))
+                self._advance(now, first + buffered.count, buffered.size)
+        self._update_repair_timer(now)
         return effects
+
+    def _advance(self, now: float, expected: int, size: int) -> None:
+        """Move the position to ``expected``, past ``size`` bytes, and schedule its report to the publisher."""
+        self.expected = expected
+        if self._repair_at is not None:  # While the missing frames keep arriving, they are only slow.
+            wait_s = self._repair_wait_s if expected < self._requested_below else GAP_WAIT_S
+            self._repair_at = now + wait_s
+        self._unreported_bytes += size
+        self.is_report_due = self._unreported_bytes >= self._window // POSITION_WINDOW_DIVISOR
+        if self.is_report_due:
+            self._report_at = now
+        elif self._report_at is None:
+            self._report_at = now + POSITION_DELAY_S
+
+    # -- the publisher's signals ---------------------------------------------------------------------------------------
 
     def receive_subscribed(self, now: float, position: int) -> list[SubscriberEffect[T]]:
         """Process the answer to the subscription: every message from ``position`` on must be delivered.
@@ -644,7 +708,7 @@ class TopicSubscriber(Generic[T]):
         effects: list[SubscriberEffect[T]] = []
         if self.expected is None:
             self.expected = self._start_of_contiguous(position)
-            self._deliver_buffered(now, effects)
+            effects += self._deliver_buffered(now)
         self.receive_position(now, position)
         return effects
 
@@ -665,25 +729,30 @@ class TopicSubscriber(Generic[T]):
             hole_end = min([position, *self._buffered])
             effects.append(Lost(hole_end - self.expected))
             self._advance(now, hole_end, size=0)
-            self._deliver_buffered(now, effects)
+            effects += self._deliver_buffered(now)
         return effects
+
+    def _start_of_contiguous(self, end: int) -> int:
+        """The first number of the buffered frames that reach up to ``end`` without a gap: they can be delivered."""
+        for first in sorted(self._buffered, reverse=True):
+            if first + self._buffered[first].count == end:
+                end = first
+        return end
+
+    # -- reports and repair requests -----------------------------------------------------------------------------------
+
+    def _update_repair_timer(self, now: float) -> None:
+        if self.expected is None or self.expected >= self.known_end:
+            self._repair_at = None
+        elif self._repair_at is None:
+            self._repair_at = now + GAP_WAIT_S
 
     def postpone_repair(self, until: float) -> None:
         """Request no missing messages before this time."""
         if self._repair_at is not None:
             self._repair_at = max(self._repair_at, until)
 
-    def has_overflowed(self, number: int) -> bool:
-        """Whether a message is missing because the handlers had no room, and not because it never arrived."""
-        return number < self._overflowed_below
-
-    def released(self, now: float, size: int) -> None:
-        """Record that handlers have finished with ``size`` bytes."""
-        self.held_bytes -= size
-        if self._report_at is None:
-            self._report_at = now
-
-    def handle_timeout(self, now: float) -> list[SubscriberEffect[T]]:
+    def handle_timeout(self, now: float) -> list[ReportPosition]:
         """Request missing messages, or report the position."""
         if self.expected is None:
             return []
@@ -726,6 +795,18 @@ class TopicSubscriber(Generic[T]):
         is_waiting = self._repair_at is not None or self._report_at is not None or self.held_bytes > 0
         return self.expected is not None and not is_waiting
 
+    # -- backpressure --------------------------------------------------------------------------------------------------
+
+    def released(self, now: float, size: int) -> None:
+        """Record that handlers have finished with ``size`` bytes."""
+        self.held_bytes -= size
+        if self._report_at is None:
+            self._report_at = now
+
+    def has_overflowed(self, number: int) -> bool:
+        """Whether a message is missing because the handlers had no room, and not because it never arrived."""
+        return number < self._overflowed_below
+
     @property
     def is_full(self) -> bool:
         """Whether handlers hold so much that the publisher is made to wait."""
@@ -738,51 +819,3 @@ class TopicSubscriber(Generic[T]):
         ``held_bytes`` counts a message once for each handler that has it, although it is in memory only once.
         """
         return self.held_bytes >= ROOM_WINDOWS * self._window * self.handlers
-
-    def _advance(self, now: float, expected: int, size: int) -> None:
-        """Move the position to ``expected``, past ``size`` bytes, and schedule its report to the publisher."""
-        self.expected = expected
-        if self._repair_at is not None:  # While the missing frames keep arriving, they are only slow.
-            wait_s = self._repair_wait_s if expected < self._requested_below else GAP_WAIT_S
-            self._repair_at = now + wait_s
-        self._unreported_bytes += size
-        self.is_report_due = self._unreported_bytes >= self._window // POSITION_WINDOW_DIVISOR
-        if self.is_report_due:
-            self._report_at = now
-        elif self._report_at is None:
-            self._report_at = now + POSITION_DELAY_S
-
-    def _start_of_contiguous(self, end: int) -> int:
-        """The first number of the buffered frames that reach up to ``end`` without a gap: they can be delivered."""
-        for first in sorted(self._buffered, reverse=True):
-            if first + self._buffered[first].count == end:
-                end = first
-        return end
-
-    def _buffer(self, first: int, count: int, size: int, frame: T) -> None:
-        has_room = len(self._buffered) < MAX_BUFFERED_FRAMES and self._buffered_bytes < self._window
-        if has_room and first not in self._buffered:
-            self._buffered[first] = _BufferedFrame(count, size, frame)
-            self._buffered_bytes += size
-
-    def _deliver_buffered(self, now: float, effects: list[SubscriberEffect[T]]) -> None:
-        while self._buffered:
-            first = min(self._buffered)
-            if first > (self.expected or 0):
-                break
-            buffered = self._buffered.pop(first)
-            self._buffered_bytes -= buffered.size
-            # A frame that begins earlier overlaps another one, which no correct publisher sends.
-            if first == self.expected:
-                if buffered.frame is None:
-                    effects.append(Overtaken(buffered.count))
-                else:
-                    effects.append(Deliver(buffered.frame))
-                self._advance(now, first + buffered.count, buffered.size)
-        self._update_repair_timer(now)
-
-    def _update_repair_timer(self, now: float) -> None:
-        if self.expected is None or self.expected >= self.known_end:
-            self._repair_at = None
-        elif self._repair_at is None:
-            self._repair_at = now + GAP_WAIT_S
