@@ -35,15 +35,200 @@ from zmesh.serialization.wire import fields_of
 WILDCARD: Final = 0
 # Only the start of a longer string counts, because searching for the patterns blocks the event loop.
 MAX_TEXT_CHARS: Final = 32_768
-# ``abridged`` keeps a value that has at most this many parts, and this many bytes or characters in them.
-MAX_WHOLE_PARTS: Final = 2000
-MAX_WHOLE_BYTES: Final = 256 * 1024
-# Of a larger value, it keeps this many parts, and this many items from each end of a string or an array.
-EXCERPT_LENGTH: Final = 100
-# A string with fewer words is a name, a path or an id, such as "Meeting room 14:30".
-MIN_PROSE_WORDS: Final = 3
+
+# ``tempfile`` gives such a name to a file or a directory, unless the caller chooses a prefix.
+TEMPORARY_NAME: Final = re.compile(rb"[/\\]tmp[a-z0-9_]{8}(?![a-z0-9_])")
+
+
+class _Place(Enum):
+    """The context in which a value appears, which decides what its checksum ignores.
+
+    In ``{"order_id": a, "file": b, "prompt": c, "chat": [{"role": "user", "content": d}]}``, the values a to d are in
+    the four places below, in that order.
+    """
+
+    ID = auto()  # Strings and numbers are kept as they are.
+    DATA = auto()  # Clock readings are ignored.
+    PROMPT = auto()  # Dates and random ids are ignored too.
+    MESSAGE = auto()  # Fields with a name such as "id" are ignored too.
+
+
+# Everything that is nested in these places counts as prose, whatever its name.
+_PROSE_PLACES: Final = (_Place.PROMPT, _Place.MESSAGE)
+
+
+def stable_checksum(
+    key: int | str, value: object, name: str = "", *, as_prose: bool = False, ignores_temporary: bool = False
+) -> int:
+    """Return the checksum of an argument. ``key`` is its position, or its ``name`` if it has no position.
+
+    ``key`` is hashed with the value, whereas the parameter's ``name`` only decides what is volatile. ``as_prose``
+    treats the whole value as a prompt. With ``ignores_temporary``, all names of temporary files count as equal.
+    """
+    if _is_volatile_field(name, value, _Place.DATA):
+        return WILDCARD
+    place = _Place.PROMPT if as_prose else _place_under(name, _Place.DATA)
+    try:
+        # ``canonical`` encodes equal values as equal bytes.
+        form = canonical((key, _without_volatile(value, place)))
+    except (Mismatch, RecursionError):
+        return WILDCARD
+    if ignores_temporary:
+        form = TEMPORARY_NAME.sub(b"/tmp", form)
+    return int.from_bytes(hashlib.blake2b(form, digest_size=8).digest())
+
+
+def agree(checksums: Sequence[int], others: Sequence[int]) -> bool:
+    """Whether two calls have the same arguments, as far as their checksums can tell."""
+    return len(checksums) == len(others) and all(
+        one == other or WILDCARD in (one, other) for one, other in zip(checksums, others, strict=True)
+    )
+
+
+def _without_volatile(value: Any, place: _Place) -> Any:
+    """Return a value without its volatile parts, ready for ``canonical``. A volatile scalar becomes ""."""
+    is_prose = place in _PROSE_PLACES
+    if isinstance(value, str):
+        return _stable_text(value, place)
+    if isinstance(value, uuid.UUID):
+        return "" if is_prose else value
+    if isinstance(value, datetime.datetime | datetime.time):
+        # A time on a whole minute is probably chosen, like an appointment, and not read from a clock. So it is data.
+        return "" if is_prose or value.second or value.microsecond else value
+    if type(value) is float and place is _Place.PROMPT and round(value, 6) != value:
+        # So many decimals can come from a monotonic clock or a random generator.
+        return ""
+    # A number may be a Unix time, which fits into 64 bits even in nanoseconds.
+    if type(value) is float or (type(value) is int and value.bit_length() < 64):
+        pattern = _compiled(_VOLATILE_IN_PROSE if is_prose else _CLOCK)
+        is_unix_time = place is not _Place.ID and pattern.fullmatch(str(value))
+        return "" if is_unix_time else value
+
+    if isinstance(value, AbstractSet):
+        return sorted(canonical(_without_volatile(member, place)) for member in value)
+    if isinstance(value, Mapping):
+        return _stable_fields(value, _Place.MESSAGE if _is_message(value) else place)
+    fields = _fields_without_defaults(value)
+    if fields is not None:
+        is_of_framework = any(cls.__module__.startswith(_MESSAGE_MODULES) for cls in type(value).__mro__)
+        is_message = is_of_framework or _is_message(fields_of(value) or fields)
+        class_name, _, _ = type(value).__name__.partition("[")  # A generic "Page[Order]" counts as "Page".
+        return class_name, _stable_fields(fields, _Place.MESSAGE if is_message else place)
+    if isinstance(value, list | tuple | deque):
+        return [_without_volatile(item, place) for item in value]
+    return value
+
+
+def _stable_fields(fields: Mapping[Any, Any], place: _Place) -> list[bytes]:
+    return sorted(
+        canonical((_without_volatile(name, place), _without_volatile(value, _place_under(name, place))))
+        for name, value in fields.items()
+        if not _is_volatile_field(name, value, place)
+    )
+
+
+def _fields_without_defaults(value: Any) -> dict[str, Any] | None:
+    """Return the fields that differ from their defaults, or None if the value's class has no fields.
+
+    Leaving the defaults out lets a deploy add a field that has one.
+    """
+    is_named_tuple = hasattr(type(value), "_field_defaults")
+    fields = value._asdict() if is_named_tuple else fields_of(value)
+    if fields is None:
+        return None
+    for name, default in defaults_of(type(value)):
+        with suppress(Mismatch, KeyError):
+            if canonical(default()) == canonical(fields[name]):
+                del fields[name]
+    return fields
+
+
+# -- what the name of a field says -------------------------------------------------------------------------------------
+
 # A longer number under a name such as ``request_id`` comes from a clock or a random generator.
 MAX_SERIAL_DIGITS: Final = 6
+# The value under such a name belongs to a process or to a single request.
+_VOLATILE_NAME: Final = re.compile(
+    r"(?:.*[-_])?(?:(?:access|api|auth|idempotency|refresh|security|session)[-_]?(?:key|token)"
+    r"|assertion|authorization|client_secret|credential|nonce|password|sig|signature|timestamp)"
+    r"|(?:created|generated|requested|sent|started|updated)[-_]?at|current[-_]?time|now|ts|traceparent",
+    re.IGNORECASE,
+)
+# Only a few prefixes are allowed, because a ``pull_request_id`` is data.
+_REQUEST_ID_NAME: Final = re.compile(
+    r"_*(?:(?:x|client|parent|tool)[-_]?)*(?:call|correlation|req|request|run|span|trace)[-_]?id", re.IGNORECASE
+)
+# This matches "id", "order_ids" and "orderId".
+_ID_NAME: Final = re.compile(r"(?:.*[-_])?(?:id|ID)s?|.*[a-z]I[dD]s?")
+_PROMPT_NAME: Final = re.compile(r"(?:.*_)?(?:prompt|instructions)")
+
+
+def _is_volatile_field(name: object, value: object, place: _Place) -> bool:
+    """Whether the name of a field says that its value is new in each attempt."""
+    if not isinstance(name, str):
+        return False
+    if _REQUEST_ID_NAME.fullmatch(name) or (place is _Place.MESSAGE and _ID_NAME.fullmatch(name)):
+        # A short serial number is data, as in ``approve(request_id=17)``. Unwrap a list of one item first, because a
+        # parsed URL query has its values in lists.
+        only = value[0] if isinstance(value, list) and len(value) == 1 else value
+        if isinstance(only, str):
+            return not (only.isdecimal() and len(only) <= MAX_SERIAL_DIGITS)
+        return not (isinstance(only, int) and only < 10**MAX_SERIAL_DIGITS)
+    return _VOLATILE_NAME.fullmatch(name) is not None
+
+
+def _place_under(name: object, place: _Place) -> _Place:
+    if place in _PROSE_PLACES or not isinstance(name, str):
+        return place
+    if _PROMPT_NAME.fullmatch(name):
+        return _Place.PROMPT
+    return _Place.ID if _ID_NAME.fullmatch(name) else _Place.DATA
+
+
+# -- recognizing chat messages -----------------------------------------------------------------------------------------
+
+_MESSAGE_MODULES: Final = (
+    "langchain_core.messages",
+    "pydantic_ai.messages",
+    "openai.types.chat",
+    "openai.types.responses",
+)
+# A message of LangChain or an item of OpenAI's Responses API has such a type instead of a role.
+_MESSAGE_TYPES: Final = ("human", "ai", "system", "tool", "function_call", "function_call_output", "reasoning")
+_MESSAGE_BODIES: Final = ("content", "parts", "text", "tool_calls", "call_id", "summary")
+
+
+def _is_message(fields: Mapping[Any, Any]) -> bool:
+    """Whether these are the fields of a chat message. A "role" field is not enough: an employee has one too."""
+    kind = fields.get("type")
+    # A message of pydantic-ai has its roles in its parts.
+    is_from_pydantic_ai = "kind" in fields and "parts" in fields and "timestamp" in fields
+    has_message_type = isinstance(kind, str) and kind in _MESSAGE_TYPES
+    has_role = "role" in fields or is_from_pydantic_ai or has_message_type
+    return has_role and any(name in fields for name in _MESSAGE_BODIES)
+
+
+# -- times, dates and ids within strings -------------------------------------------------------------------------------
+
+# A string with fewer words is a name, a path or an id, such as "Meeting room 14:30".
+MIN_PROSE_WORDS: Final = 3
+
+
+def _stable_text(text: str, place: _Place) -> str:
+    if place is _Place.ID:
+        return text[:MAX_TEXT_CHARS]
+    # Search more than is kept. Volatile parts vary in length, so the final cut must come after their removal.
+    start = text[: 2 * MAX_TEXT_CHARS]
+    as_prose = _compiled(_VOLATILE_IN_PROSE).sub("", start)
+    if place in _PROSE_PLACES or as_prose == start:
+        return as_prose[:MAX_TEXT_CHARS]
+
+    # In ``DATA``, the words decide: "the report of 2025-03-14" is prose, but "report-2025-03-14.pdf" keeps its date.
+    first_words = list(islice(_WORD.finditer(as_prose), MIN_PROSE_WORDS))
+    if len(first_words) == MIN_PROSE_WORDS:
+        return as_prose[:MAX_TEXT_CHARS]
+    return _compiled(_CLOCK).sub("", start)[:MAX_TEXT_CHARS]
+
 
 _MONTH: Final = r"(?:Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)[a-z]*\.?"
 _WEEKDAY: Final = r"(?:Mon|Tues|Wednes|Thurs|Fri|Satur|Sun)day"
@@ -91,66 +276,14 @@ _compiled: Final[Callable[[str], re.Pattern[str]]] = cache(partial(re.compile, f
 # Chinese and Japanese have no spaces, so three of their characters count as a word.
 _WORD: Final = re.compile(r"(?<!\S)[^\W\d_]+(?:['\u2019][a-z]+)?[.,:;!?]?(?!\S)|[\u3040-\u9fff]{3}")
 
-# ``tempfile`` gives such a name to a file or a directory, unless the caller chooses a prefix.
-TEMPORARY_NAME: Final = re.compile(rb"[/\\]tmp[a-z0-9_]{8}(?![a-z0-9_])")
 
-# The value under such a name belongs to a process or to a single request.
-_VOLATILE_NAME: Final = re.compile(
-    r"(?:.*[-_])?(?:(?:access|api|auth|idempotency|refresh|security|session)[-_]?(?:key|token)"
-    r"|assertion|authorization|client_secret|credential|nonce|password|sig|signature|timestamp)"
-    r"|(?:created|generated|requested|sent|started|updated)[-_]?at|current[-_]?time|now|ts|traceparent",
-    re.IGNORECASE,
-)
-# Only a few prefixes are allowed, because a ``pull_request_id`` is data.
-_REQUEST_ID_NAME: Final = re.compile(
-    r"_*(?:(?:x|client|parent|tool)[-_]?)*(?:call|correlation|req|request|run|span|trace)[-_]?id", re.IGNORECASE
-)
-# This matches "id", "order_ids" and "orderId".
-_ID_NAME: Final = re.compile(r"(?:.*[-_])?(?:id|ID)s?|.*[a-z]I[dD]s?")
-_PROMPT_NAME: Final = re.compile(r"(?:.*_)?(?:prompt|instructions)")
-_MESSAGE_MODULES: Final = (
-    "langchain_core.messages",
-    "pydantic_ai.messages",
-    "openai.types.chat",
-    "openai.types.responses",
-)
-# A message of LangChain or an item of OpenAI's Responses API has such a type instead of a role.
-_MESSAGE_TYPES: Final = ("human", "ai", "system", "tool", "function_call", "function_call_output", "reasoning")
-_MESSAGE_BODIES: Final = ("content", "parts", "text", "tool_calls", "call_id", "summary")
+# -- excerpts of large values ------------------------------------------------------------------------------------------
 
-
-class _Place(Enum):
-    """The context in which a value appears, which decides what its checksum ignores.
-
-    Under a name such as ``order_id`` (``ID``), strings and numbers are kept as they are. In ``DATA``, clock readings
-    are ignored. In a ``PROMPT``, dates and random ids are ignored too. A chat ``MESSAGE`` also loses its id fields.
-    """
-
-    ID = auto()
-    DATA = auto()
-    PROMPT = auto()
-    MESSAGE = auto()
-
-
-def stable_checksum(
-    key: int | str, value: object, name: str = "", *, as_prose: bool = False, ignores_temporary: bool = False
-) -> int:
-    """Return the checksum of an argument. ``key`` is its position, or its ``name`` if it has no position.
-
-    ``key`` is hashed with the value, whereas the parameter's ``name`` only decides what is volatile. ``as_prose``
-    treats the whole value as a prompt. With ``ignores_temporary``, all names of temporary files count as equal.
-    """
-    if _is_volatile(name, value, _Place.DATA):
-        return WILDCARD
-    place = _Place.PROMPT if as_prose else _place_under(name, _Place.DATA)
-    try:
-        # ``canonical`` encodes equal values as equal bytes.
-        form = canonical((key, _without_volatile(value, place)))
-    except (Mismatch, RecursionError):
-        return WILDCARD
-    if ignores_temporary:
-        form = TEMPORARY_NAME.sub(b"/tmp", form)
-    return int.from_bytes(hashlib.blake2b(form, digest_size=8).digest())
+# ``abridged`` keeps a value that has at most this many parts, and this many bytes or characters in them.
+MAX_WHOLE_PARTS: Final = 2000
+MAX_WHOLE_BYTES: Final = 256 * 1024
+# Of a larger value, it keeps this many parts, and this many items from each end of a string or an array.
+EXCERPT_LENGTH: Final = 100
 
 
 def abridged(value: object) -> object:
@@ -192,111 +325,3 @@ def _excerpt(part: Any) -> object:
     if kind_of(part) is ObjectKind.BUFFER and not isinstance(part, memoryview):
         return part.shape, part.flat[:EXCERPT_LENGTH], part.flat[-EXCERPT_LENGTH:]
     return part if type(part) in SCALARS else type(part).__name__
-
-
-def agree(checksums: Sequence[int], others: Sequence[int]) -> bool:
-    """Whether two calls have the same arguments, as far as their checksums can tell."""
-    return len(checksums) == len(others) and all(
-        one == other or WILDCARD in (one, other) for one, other in zip(checksums, others, strict=True)
-    )
-
-
-def _is_volatile(name: object, value: object, place: _Place) -> bool:
-    """Whether the name of a field says that its value is new in each attempt."""
-    if not isinstance(name, str):
-        return False
-    if _REQUEST_ID_NAME.fullmatch(name) or (place is _Place.MESSAGE and _ID_NAME.fullmatch(name)):
-        # A short serial number is data, as in ``approve(request_id=17)``. Unwrap a list of one item first, because a
-        # parsed URL query has its values in lists.
-        only = value[0] if isinstance(value, list) and len(value) == 1 else value
-        if isinstance(only, str):
-            return not (only.isdecimal() and len(only) <= MAX_SERIAL_DIGITS)
-        return not (isinstance(only, int) and only < 10**MAX_SERIAL_DIGITS)
-    return _VOLATILE_NAME.fullmatch(name) is not None
-
-
-def _place_under(name: object, place: _Place) -> _Place:
-    if place in (_Place.PROMPT, _Place.MESSAGE) or not isinstance(name, str):
-        return place
-    if _PROMPT_NAME.fullmatch(name):
-        return _Place.PROMPT
-    return _Place.ID if _ID_NAME.fullmatch(name) else _Place.DATA
-
-
-def _without_volatile(value: Any, place: _Place) -> Any:
-    """Return a value without its volatile parts, ready for ``canonical``. A volatile scalar becomes ""."""
-    is_prose = place in (_Place.PROMPT, _Place.MESSAGE)
-    if isinstance(value, str):
-        return _stable_text(value, place)
-    if isinstance(value, uuid.UUID):
-        return "" if is_prose else value
-    if isinstance(value, datetime.datetime | datetime.time):
-        # A time on a whole minute is probably chosen, like an appointment, and not read from a clock. So it is data.
-        return "" if is_prose or value.second or value.microsecond else value
-    if type(value) is float and place is _Place.PROMPT and round(value, 6) != value:
-        # So many decimals can come from a monotonic clock or a random generator.
-        return ""
-    # A number may be a Unix time, which fits into 64 bits even in nanoseconds.
-    if type(value) is float or (type(value) is int and value.bit_length() < 64):
-        pattern = _compiled(_VOLATILE_IN_PROSE if is_prose else _CLOCK)
-        return "" if place is not _Place.ID and pattern.fullmatch(str(value)) else value
-
-    if isinstance(value, AbstractSet):
-        return sorted(canonical(_without_volatile(member, place)) for member in value)
-    if isinstance(value, Mapping):
-        return _stable_fields(value, _Place.MESSAGE if _is_message(value) else place)
-    fields = _fields_without_defaults(value)
-    if fields is not None:
-        is_of_framework = any(cls.__module__.startswith(_MESSAGE_MODULES) for cls in type(value).__mro__)
-        is_message = is_of_framework or _is_message(fields_of(value) or fields)
-        class_name, _, _ = type(value).__name__.partition("[")  # A generic "Page[Order]" counts as "Page".
-        return class_name, _stable_fields(fields, _Place.MESSAGE if is_message else place)
-    return [_without_volatile(item, place) for item in value] if isinstance(value, list | tuple | deque) else value
-
-
-def _stable_fields(fields: Mapping[Any, Any], place: _Place) -> list[bytes]:
-    return sorted(
-        canonical((_without_volatile(name, place), _without_volatile(value, _place_under(name, place))))
-        for name, value in fields.items()
-        if not _is_volatile(name, value, place)
-    )
-
-
-def _stable_text(text: str, place: _Place) -> str:
-    if place is _Place.ID:
-        return text[:MAX_TEXT_CHARS]
-    # Search more than is kept. Volatile parts vary in length, so the final cut must come after their removal.
-    start = text[: 2 * MAX_TEXT_CHARS]
-    stripped = _compiled(_VOLATILE_IN_PROSE).sub("", start)
-    if place is _Place.DATA and stripped != start:
-        first_words = list(islice(_WORD.finditer(stripped), MIN_PROSE_WORDS))
-        if len(first_words) < MIN_PROSE_WORDS:
-            # The string is not prose, so its dates and ids count. Only the readings of a clock are removed.
-            return _compiled(_CLOCK).sub("", start)[:MAX_TEXT_CHARS]
-    return stripped[:MAX_TEXT_CHARS]
-
-
-def _is_message(fields: Mapping[Any, Any]) -> bool:
-    """Whether these are the fields of a chat message. A "role" field is not enough: an employee has one too."""
-    kind = fields.get("type")
-    # A message of pydantic-ai has its roles in its parts.
-    is_from_pydantic_ai = "kind" in fields and "parts" in fields and "timestamp" in fields
-    has_message_type = isinstance(kind, str) and kind in _MESSAGE_TYPES
-    has_role = "role" in fields or is_from_pydantic_ai or has_message_type
-    return has_role and any(name in fields for name in _MESSAGE_BODIES)
-
-
-def _fields_without_defaults(value: Any) -> dict[str, Any] | None:
-    """Return the fields that differ from their defaults, or None if the value's class has no fields.
-
-    Leaving the defaults out lets a deploy add a field that has one.
-    """
-    is_named_tuple = hasattr(type(value), "_field_defaults")
-    fields = value._asdict() if is_named_tuple else fields_of(value)
-    if fields is None:
-        return None
-    for name, default in defaults_of(type(value)):
-        with suppress(Mismatch, KeyError):
-            if canonical(default()) == canonical(fields[name]):
-                del fields[name]
-    return fields

@@ -20,6 +20,7 @@ import math
 import re
 import sys
 from collections import Counter
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import PurePath
 from typing import Any, Final
@@ -79,7 +80,7 @@ _LEFT_OUT: Final = ("discriminator", "uniqueItems")
 def schema_of(kind: Type, *, is_result: bool = False) -> Schema:
     """The JSON schema of a type as it is decoded, or with ``is_result`` as it is encoded."""
     builder = _Builder(is_result=is_result)
-    return builder.finished(builder.schema(kind))
+    return builder.finish(builder.schema(kind))
 
 
 def arguments_schema(reader: Reader, defaults: dict[str, Any], docstring: str) -> Schema:
@@ -101,7 +102,7 @@ def arguments_schema(reader: Reader, defaults: dict[str, Any], docstring: str) -
                 properties[field.name]["default"] = decoded.value
     required = [field.name for field in fields if field.is_required]
     root = {"type": "object", "properties": properties, "required": required, "additionalProperties": False}
-    schema = builder.finished(root, always_inlined=list(properties.values()))
+    schema = builder.finish(root, always_inlined=list(properties.values()))
     return _with_class_note(schema, reader.type.as_typed_dict())  # type: ignore[attr-defined]  # as above
 
 
@@ -129,26 +130,24 @@ class _Builder:
     """Builds one schema with its definitions.
 
     ``schema`` returns only a reference for a class or a named type, and queues its definition, so recursive types need
-    no special care. A type that pydantic describes gets a placeholder. ``finished`` builds the queued definitions,
+    no special care. A type that pydantic describes gets a placeholder. ``finish`` builds the queued definitions,
     fills the placeholders, and inlines definitions where it can.
     """
 
     def __init__(self, *, is_result: bool) -> None:
-        self._is_result = is_result
         self._definitions: dict[str, Schema] = {}
         # This maps each class or named type to the name of its definition.
         self._names: dict[object, str] = {}
         # These definitions have been referred to, but not built yet.
         self._pending: list[tuple[str, Record | Named | Scalar]] = []
-        # This maps each type that pydantic describes to the number in its placeholder.
-        self._delegated: dict[Delegated, int] = {}
+        self._pydantic = _PydanticSchemas(self._definitions, is_result=is_result)
 
     def schema(self, kind: Type) -> Schema:  # noqa: C901  # one case for each kind of type
         match kind:
             case Scalar() if not issubclass(kind.cls, enum.Enum):
                 return _scalar_schema(kind)
-            case Delegated() if self._is_described_by_pydantic(kind):
-                return self._by_pydantic(kind)
+            case Delegated() if self._pydantic.describes(kind):
+                return self._pydantic.placeholder(kind)
             case Record() | Named() | Scalar():
                 return self._reference(kind)
             case Constrained() | Delegated():
@@ -166,47 +165,44 @@ class _Builder:
                 items = {"prefixItems": [self.schema(item) for item in kind.items], "items": False} if size else {}
                 return {"type": "array", "minItems": size, "maxItems": size, **items}
             case Dictionary():
-                parts = {"propertyNames": self._keys(kind.key), "additionalProperties": self.schema(kind.value)}
+                parts = {"propertyNames": self._key_schema(kind.key), "additionalProperties": self.schema(kind.value)}
                 return {"type": "object", **{keyword: part for keyword, part in parts.items() if part}}
             case Array():
                 return _array_schema(kind)
         return {"description": "any value"} if kind.annotation is object else {}
 
-    def _is_described_by_pydantic(self, kind: Delegated) -> bool:
-        """Whether pydantic provides the schema. It decodes all delegated types, but encodes only some of them."""
-        is_encoded_by_pydantic = kind.is_model or has_own_serializer(kind) or isinstance(kind.core, graph.Opaque)
-        return kind.adapter is not None and (is_encoded_by_pydantic or not self._is_result)
+    def finish(self, root: Schema, always_inlined: list[Schema] | None = None) -> Schema:
+        """Complete ``root``. The parts in ``always_inlined``, by default the root, do not remain a bare ``$ref``."""
+        while self._pending:
+            name, kind = self._pending.pop(0)
+            self._definitions[name] = self._definition(kind)
+        self._pydantic.fill_placeholders(root)
+
+        _inline_small_definitions(root, self._definitions)
+        for part in always_inlined or [root]:
+            _inline_top_level(part, self._definitions)
+        kept = _reachable_definitions(root, self._definitions)
+        return root | {"$defs": kept} if kept else root
 
     def _reference(self, kind: Record | Named | Scalar) -> Schema:
         key = kind.cls if isinstance(kind, Scalar) else kind
         if key not in self._names:
-            name = self._free_name(kind.name if isinstance(kind, Named) else kind.cls.__name__)
+            name = _unused_name(kind.name if isinstance(kind, Named) else kind.cls.__name__, self._definitions)
             self._names[key] = name
-            self._definitions[name] = {}
+            self._definitions[name] = {}  # Reserve the name.
             self._pending.append((name, kind))
         return {"$ref": PREFIX + self._names[key]}
-
-    def _free_name(self, wanted: str) -> str:
-        name = base = re.sub(r"[^A-Za-z0-9_.-]", "_", wanted)
-        number = 1
-        while name in self._definitions:
-            number += 1
-            name = f"{base}{number}"
-        return name
 
     def _definition(self, kind: Record | Named | Scalar) -> Schema:
         if isinstance(kind, Named):
             return self.schema(kind.inner)
         # The only scalars with a definition are enums.
         if isinstance(kind, Scalar):
-            if issubclass(kind.cls, enum.Flag):
-                # Any combination of the members is valid, so they cannot be listed.
-                return _heading(kind.cls) | {"type": "integer"}
-            # If msgspec can decode the enum by itself, sort the choices, as msgspec's own schemas do.
-            choices = sorted(kind.encoded_choices) if kind.is_for_msgspec else kind.encoded_choices
-            return _heading(kind.cls) | _as_json({"enum": choices})
+            return _enum_schema(kind)
+        return self._record_schema(kind)
 
-        # A record is an object or an array of its fields. A tagged Struct has its tag as an additional first field.
+    def _record_schema(self, kind: Record) -> Schema:
+        """An object or an array of the fields. A tagged Struct has its tag as an additional first field."""
         schema = _heading(kind.cls)
         fields = {kind.tag_field: {"enum": [kind.tag]}} if kind.tag_field else {}
         required = list(fields) + [field.key for field in kind.fields if field.is_required]
@@ -221,7 +217,7 @@ class _Builder:
                 schema["additionalProperties"] = False
         return schema
 
-    def _keys(self, kind: Type) -> Schema:
+    def _key_schema(self, kind: Type) -> Schema:
         """The schema of a dict's keys, which in JSON are always strings."""
         core = kind.core
         if isinstance(core, Scalar) and core.encoded_choices:
@@ -232,39 +228,67 @@ class _Builder:
             return {keyword: value for keyword, value in self.schema(kind).items() if keyword != "type"}
         return {}
 
-    def _by_pydantic(self, kind: Delegated) -> Schema:
-        """A placeholder. pydantic describes all its types at once, so that they share their definitions."""
-        if kind not in self._delegated:
-            self._delegated[kind] = len(self._delegated)
-        return {_PLACEHOLDER: self._delegated[kind]}
 
-    def _fill_placeholders(self, root: Schema) -> None:
+def _unused_name(wanted: str, definitions: dict[str, Schema]) -> str:
+    name = base = re.sub(r"[^A-Za-z0-9_.-]", "_", wanted)
+    number = 1
+    while name in definitions:
+        number += 1
+        name = f"{base}{number}"
+    return name
+
+
+# -- types that pydantic describes -------------------------------------------------------------------------------------
+
+
+class _PydanticSchemas:
+    """Collects the types that pydantic describes, and asks for all at once, so that they share their definitions.
+
+    Until then, the n-th type is represented by the placeholder ``{"$pydantic": n}``. pydantic's definitions are added
+    to ``definitions``, under names that are still unused there.
+    """
+
+    def __init__(self, definitions: dict[str, Schema], *, is_result: bool) -> None:
+        self._definitions = definitions
+        self._is_result = is_result
+        self._numbers: dict[Delegated, int] = {}
+
+    def describes(self, kind: Delegated) -> bool:
+        """Whether pydantic provides the schema. It decodes all delegated types, but encodes only some of them."""
+        is_encoded_by_pydantic = kind.is_model or has_own_serializer(kind) or isinstance(kind.core, graph.Opaque)
+        return kind.adapter is not None and (is_encoded_by_pydantic or not self._is_result)
+
+    def placeholder(self, kind: Delegated) -> Schema:
+        return {_PLACEHOLDER: self._numbers.setdefault(kind, len(self._numbers))}
+
+    def fill_placeholders(self, root: Schema) -> None:
+        if not self._numbers:
+            return
         parts = [part for schema in (root, *self._definitions.values()) for part in subschemas(schema)]
         try:
-            schemas = self._pydantic_schemas(list(self._delegated))
+            schemas = self._describe_together(list(self._numbers))
         except _pydantic_errors():
             # Describe the types one by one, so that only those that fail lose their details.
-            schemas = [self._pydantic_schema(kind) for kind in self._delegated]
+            schemas = [self._describe_alone(kind) for kind in self._numbers]
         for part in parts:
             if _PLACEHOLDER in part:
-                _replace(part, schemas[part.pop(_PLACEHOLDER)] or {"description": "any value"})
+                _merge_into(part, schemas[part.pop(_PLACEHOLDER)] or {"description": "any value"})
 
-    def _pydantic_schema(self, kind: Delegated) -> Schema:
+    def _describe_alone(self, kind: Delegated) -> Schema:
         try:
-            return self._pydantic_schemas([kind])[0]
+            return self._describe_together([kind])[0]
         except _pydantic_errors():
             # pydantic cannot describe some models, such as one with a numpy array.
             return {"title": getattr(kind.core, "cls", object).__name__}
 
-    def _pydantic_schemas(self, kinds: list[Delegated]) -> list[Schema]:
+    def _describe_together(self, kinds: list[Delegated]) -> list[Schema]:
         mode = "serialization" if self._is_result else "validation"
         inputs = [(index, mode, kind.adapter) for index, kind in enumerate(kinds)]
         by_input, shared = sys.modules["pydantic"].TypeAdapter.json_schemas(inputs)
 
-        # Adopt pydantic's definitions, under names that do not clash with this builder's own.
         names = {}
         for name, definition in shared.get("$defs", {}).items():
-            names[name] = self._free_name(name)
+            names[name] = _unused_name(name, self._definitions)
             self._definitions[names[name]] = definition
 
         schemas = [copied(by_input[index, mode]) for index in range(len(kinds))]
@@ -287,32 +311,56 @@ class _Builder:
             if not all(isinstance(choice, str) for choice in keys.get("enum", [keys.get("const", "")])):
                 del schema["propertyNames"]
 
-    def finished(self, root: Schema, always_inlined: list[Schema] | None = None) -> Schema:
-        """Complete ``root`` with its definitions, and inline those that are small enough.
 
-        Each schema in ``always_inlined``, by default the root, is inlined in any case if it is only a ``$ref``.
-        """
-        while self._pending:
-            name, kind = self._pending.pop(0)
-            self._definitions[name] = self._definition(kind)
-        if self._delegated:
-            self._fill_placeholders(root)
+def _pydantic_errors() -> tuple[type[Exception], ...]:
+    return sys.modules["pydantic"].PydanticUserError, RecursionError
 
-        # Begin with the definitions that are inlined themselves, so that their copies are already complete.
-        definitions = self._definitions
-        inlined = _inlined_names(root, definitions)
-        for schema in (*(definitions[name] for name in inlined), *definitions.values(), root):
-            for part in list(subschemas(schema)):
-                if referenced_name(part) in inlined:
-                    _inline(part, definitions)
-        for part in always_inlined or [root]:
-            # A definition may itself be only a reference to another one.
-            for _ in range(MAX_INLINED_LEVELS):
-                if referenced_name(part) in definitions:
-                    _inline(part, definitions)
 
-        kept = _reachable_definitions(root, definitions)
-        return root | {"$defs": kept} if kept else root
+# -- inlining ----------------------------------------------------------------------------------------------------------
+
+
+def _inline_small_definitions(root: Schema, definitions: dict[str, Schema]) -> None:
+    inlined = _names_to_inline(root, definitions)
+    # Begin with the definitions that are inlined themselves, so that their copies are already complete.
+    for schema in (*(definitions[name] for name in inlined), *definitions.values(), root):
+        for part in list(subschemas(schema)):
+            if referenced_name(part) in inlined:
+                _inline(part, definitions)
+
+
+def _names_to_inline(root: Schema, definitions: dict[str, Schema]) -> Collection[str]:
+    """The definitions to inline, each after those that it uses.
+
+    Each round accepts definitions that use only accepted ones. If ``Order`` uses ``Item``, the first round accepts
+    ``Item``, and the second ``Order``. A ``Tree`` that uses ``Tree`` is never accepted.
+    """
+    uses = {name: [other for other in _references(definitions[name]) if other in definitions] for name in definitions}
+    reference_counts = Counter(_references(root))
+    for names in uses.values():
+        reference_counts.update(names)
+
+    # The size of each accepted definition includes what is inlined into it.
+    accepted_sizes: dict[str, int] = {}
+    budget_bytes = MAX_REPEATED_BYTES
+    for _ in range(MAX_INLINED_LEVELS):
+        remaining = [name for name in uses if name not in accepted_sizes]
+        ready = [name for name in remaining if all(other in accepted_sizes for other in uses[name])]
+        for name in ready:
+            size = len(write(definitions[name], as_json=True)) + sum(accepted_sizes[other] for other in uses[name])
+            # The first copy is free, because it replaces the definition.
+            added_bytes = (reference_counts[name] - 1) * size
+            if added_bytes <= budget_bytes:
+                budget_bytes -= added_bytes
+                accepted_sizes[name] = size
+    return accepted_sizes.keys()
+
+
+def _inline_top_level(schema: Schema, definitions: dict[str, Schema]) -> None:
+    """If the schema itself is a reference, inline its definition, even a large or recursive one."""
+    # The definition of an alias may be another reference.
+    for _ in range(MAX_INLINED_LEVELS):
+        if referenced_name(schema) in definitions:
+            _inline(schema, definitions)
 
 
 def _reachable_definitions(root: Schema, definitions: dict[str, Schema]) -> dict[str, Schema]:
@@ -330,38 +378,17 @@ def _references(schema: Schema) -> list[str]:
 
 
 def _inline(reference: Schema, definitions: dict[str, Schema]) -> None:
-    _replace(reference, definitions[reference.pop("$ref").removeprefix(PREFIX)])
+    _merge_into(reference, definitions[reference.pop("$ref").removeprefix(PREFIX)])
 
 
-def _replace(part: Schema, schema: Schema) -> None:
+def _merge_into(part: Schema, schema: Schema) -> None:
     """Copy the keywords of ``schema`` into ``part``, in place. The part's own keywords take precedence."""
     merged = copied(schema) | part
     part.clear()
     part.update(merged)
 
 
-def _pydantic_errors() -> tuple[type[Exception], ...]:
-    return sys.modules["pydantic"].PydanticUserError, RecursionError
-
-
-def _inlined_names(root: Schema, definitions: dict[str, Schema]) -> dict[str, None]:
-    """The definitions to inline, each after those that it uses. Recursive definitions are left out."""
-    uses = {name: [other for other in _references(definitions[name]) if other in definitions] for name in definitions}
-    counts = Counter(_references(root))
-    for names in uses.values():
-        counts.update(names)
-    sizes: dict[str, int] = {}
-    repeated = 0
-    # Each round accepts the definitions that use only accepted ones, so a recursive definition is never accepted. Every
-    # use after the first adds a copy, which counts toward ``MAX_REPEATED_BYTES``.
-    for _ in range(MAX_INLINED_LEVELS):
-        ready = [name for name in uses if name not in sizes and all(other in sizes for other in uses[name])]
-        for name in ready:
-            size = len(write(definitions[name], as_json=True)) + sum(sizes[other] for other in uses[name])
-            if repeated + (counts[name] - 1) * size <= MAX_REPEATED_BYTES:
-                repeated += (counts[name] - 1) * size
-                sizes[name] = size
-    return dict.fromkeys(sizes)
+# -- types and keywords that refer to no definitions -------------------------------------------------------------------
 
 
 def _scalar_schema(kind: Scalar) -> Schema:
@@ -378,6 +405,15 @@ def _scalar_schema(kind: Scalar) -> Schema:
     except TypeError:
         # The type exists only in MessagePack, as ``Ext`` does.
         return {}
+
+
+def _enum_schema(kind: Scalar) -> Schema:
+    if issubclass(kind.cls, enum.Flag):
+        # Any combination of the members is valid, so they cannot be listed.
+        return _heading(kind.cls) | {"type": "integer"}
+    # If msgspec can decode the enum by itself, sort the choices, as msgspec's own schemas do.
+    choices = sorted(kind.encoded_choices) if kind.is_for_msgspec else kind.encoded_choices
+    return _heading(kind.cls) | _as_json({"enum": choices})
 
 
 def _array_schema(kind: Array) -> Schema:
@@ -414,6 +450,9 @@ def _as_json(value: Schema) -> Schema:
     except Mismatch:
         return {}
     return converted
+
+
+# -- constraints -------------------------------------------------------------------------------------------------------
 
 
 def _add_constraint(schema: Schema, constraint: Constraint, kind: Type) -> None:

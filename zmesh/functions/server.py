@@ -1,7 +1,6 @@
 """``FunctionServer`` receives the calls of a served function, runs the function, and returns the replies.
 
-A *plain* function is one that is not async. An *invocation* is the state behind the ``zmesh.Context`` of one call. The
-``Context`` that this module imports is unrelated: it holds a call's context variables.
+A *plain* function is one that is not async. An *invocation* is the state behind the ``zmesh.Context`` of one call.
 
 ``raise_as_failure`` raises a ``RuntimeError`` in place of an exception such as ``SystemExit``, which would stop the
 node. For an ordinary exception it returns, so a bare ``raise`` follows it.
@@ -10,11 +9,11 @@ node. For an ordinary exception it returns, so a bare ``raise`` follows it.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import inspect
 import logging
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import aclosing
-from contextvars import Context
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -69,22 +68,6 @@ class JobWorker(Protocol):
         """Whether jobs wait for a slot of this worker, or for the end of an earlier attempt on it."""
 
 
-def _encode_description(signature: Signature, options: FunctionOptions) -> bytes:
-    """Return the function's ``FunctionInfo`` as JSON. The fields for jobs are left out unless they are set."""
-    raises = tuple(kind.__name__ for kind in options.raises)
-    info = msgspec.structs.replace(signature.describe(), raises=raises, durable=options.durable)
-    fields = msgspec.structs.asdict(info)
-    if not options.durable:
-        del fields["durable"]
-
-    given = {name: getattr(options, name) for name in JOB_OPTIONS if name not in ("retries", "backoff_s")}
-    fields["job_options"] = {name: value for name, value in given.items() if value is not None}
-    if not fields["job_options"]:
-        del fields["job_options"]
-    # ``enc_hook=str`` keeps an option of the wrong type from raising here. ``serve`` validates the options later.
-    return msgspec.json.encode(fields, enc_hook=str)
-
-
 class FunctionServer:
     """Handles the incoming calls of one function.
 
@@ -123,15 +106,11 @@ class FunctionServer:
 
         self.is_durable = options.durable
         self.retry_policy = checked_retry_policy(options.retries, options.backoff_s)
-        if options.durable and signature.is_stream:
-            raise UsageError(
-                f"{self.name} is a generator, but a job has a single result: return a list, or report progress"
-            )
         if options.durable:
-            check_durable_name(self.name)
+            _check_can_be_job(signature)
 
-        self._description = _encode_description(signature, options)
-        self.metadata = {DESCRIPTION_HASH_KEY: hash_of(self._description)}
+        self._introspector = _Introspector(signature, options)
+        self.metadata = {DESCRIPTION_HASH_KEY: hash_of(self._introspector.description)}
 
         self.job_worker: JobWorker | None = None
         self.slots: Slots | None = None
@@ -171,7 +150,7 @@ class FunctionServer:
             return None  # A broadcast to all agents is not a call.
         if payload[:1] == DESCRIBE:
             self._release_reservation(message)
-            return self._answer_about_function(payload)
+            return self._introspector.answer(payload)
         began = self._clock()
         try:
             arguments = signature.read_arguments(payload)
@@ -212,7 +191,7 @@ class FunctionServer:
             SERVING.reset(serving_token)
         return reply
 
-    def defer(self, work: RunningHandler, context: Context, on_done: OnDone) -> bytes | DeferredReply:
+    def defer(self, work: RunningHandler, context: contextvars.Context, on_done: OnDone) -> bytes | DeferredReply:
         """Start a call in a thread, without creating an asyncio task. Use this only if ``can_defer`` is true.
 
         ``on_done`` is called when the returned ``DeferredReply`` is ready. ``perf/functions.py`` measures the speedup.
@@ -220,7 +199,7 @@ class FunctionServer:
         message = work.message
         payload = message.payload
         if payload[:1] == DESCRIBE:
-            return context.run(self._answer_about_function, payload)
+            return context.run(self._introspector.answer, payload)
         began = self._clock()
         try:
             arguments = context.run(self.signature.read_arguments, payload)
@@ -233,6 +212,13 @@ class FunctionServer:
         call = _DeferredCall(self, self._function, arguments, context, message, began, on_done, work)
         self.threads.submit(call)
         return call
+
+    def _release_reservation(self, message: ReceivedMessage) -> None:
+        """Release any concurrency slot reserved for ``message``. Call this when the function will not be run."""
+        if self.slots is not None:
+            self.slots.forgo(message)
+
+    # -- the outcome of a call -----------------------------------------------------------------------------------------
 
     def reply_with(self, result: object, message: ReceivedMessage, began: float) -> bytes:
         """Serialize a result, and record the call in the function's statistics."""
@@ -264,38 +250,6 @@ class FunctionServer:
         else:
             raise_as_failure(error)
 
-    def _answer_about_function(self, payload: bytes) -> bytes:
-        """Answer an introspection request, without running the function. ``payload`` has one of three forms:
-
-        - ``DESCRIBE``: return the function's description.
-        - ``DESCRIBE + arguments``: validate the arguments.
-        - ``AS_JSON + arguments``: return the arguments as JSON.
-        """
-        if payload == DESCRIBE:
-            return self._description
-        if not payload.startswith(AS_JSON):
-            self._validated(payload.removeprefix(DESCRIBE))
-            return b""
-        packed = payload.removeprefix(AS_JSON)
-        arguments = self._validated(packed)
-        try:
-            given = msgspec.msgpack.decode(packed, type=dict[str, msgspec.Raw])
-            return self.signature.arguments_as_json({name: arguments[name] for name in given})
-        except (Mismatch, msgspec.DecodeError) as error:
-            raise InvalidArguments(f"{self.name}: the arguments cannot be serialized as JSON: {error}") from None
-
-    def _validated(self, payload: bytes) -> dict[str, Any]:
-        try:
-            return self.signature.read_arguments(payload)
-        except BaseException as error:
-            raise_as_failure(error)
-            raise
-
-    def _release_reservation(self, message: ReceivedMessage) -> None:
-        """Release any concurrency slot reserved for ``message``. Call this when the function will not be run."""
-        if self.slots is not None:
-            self.slots.forgo(message)
-
     def _raise_if_expected(self, error: Exception, message: ReceivedMessage) -> None:
         """Raise ``error`` as an ``ExpectedError`` if its type is listed in ``raises`` and the caller awaits a reply."""
         # ``is_of_call`` means that the error comes from a call that this function has made to another one.
@@ -303,6 +257,25 @@ class FunctionServer:
         is_expected = isinstance(error, self.raises) and not rejects_own_arguments
         if is_expected and message.message_type is MessageType.QUERY:
             raise expected_error(error, self.raises) from error
+
+    # -- calls with a slot, a context or middleware --------------------------------------------------------------------
+
+    async def _run(self, message: ReceivedMessage, arguments: dict[str, Any]) -> Any:
+        """Run a call that needs a concurrency slot, a context or middleware."""
+        call, invocation = self._bound(message, arguments)
+        slot = None if self.slots is None else await _CallSlot.acquire(self.slots, message)
+        try:
+            if self._middleware is not None:
+                in_thread = partial(self._call_in_thread, slot) if self._is_sync else None
+                return await self._middleware.run(self._describe(message), call, in_thread)
+            return await (self._call_in_thread(slot, call) if self._is_sync else call())
+        except asyncio.CancelledError:
+            if invocation is not None:
+                invocation.stop()
+            raise
+        finally:
+            if slot is not None:
+                slot.leave()
 
     def _bound(self, message: ReceivedMessage, arguments: dict[str, Any]) -> tuple[partial[Any], PlainCall | None]:
         """Bind the function to its arguments. Also returns the state behind its ``Context``, if it takes one."""
@@ -314,6 +287,100 @@ class FunctionServer:
 
     def _describe(self, message: ReceivedMessage) -> CallInfo:
         return CallInfo(kind="call", function=self.name, caller=message.sender_node or "")
+
+    def _call_in_thread(self, slot: _CallSlot | None, call: Callable[[], Any]) -> Awaitable[Any]:
+        return self.threads.call(call, None if slot is None else slot.share_with_thread())
+
+    # -- streams -------------------------------------------------------------------------------------------------------
+
+    async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
+        """Run a streaming function, and yield its encoded items. In JSON, each item is one line."""
+        call, invocation = self._bound(message, arguments)
+        write = self.signature.write_reply
+        as_json = is_json(message.payload)
+        # A stream that resumes on this worker skips the items that its caller already has.
+        to_skip = message.offset
+        began = self._clock()
+        slot = None if self.slots is None else await _CallSlot.acquire(self.slots, message)
+        try:
+            async with aclosing(self._open_stream(message, call, slot)) as items:
+                try:
+                    async for item in items:
+                        if to_skip:
+                            to_skip -= 1
+                        elif as_json:
+                            yield write(item, message.payload) + b"\n"
+                        else:
+                            yield write(item, message.payload)
+                except (asyncio.CancelledError, GeneratorExit):
+                    if invocation is not None:
+                        invocation.stop()
+                    raise
+        except BaseException as error:
+            self.record_and_wrap_error(error, message, began)
+            raise
+        else:
+            self.history.record(began)
+        finally:
+            if slot is not None:
+                slot.leave()
+
+    def _open_stream(
+        self, message: ReceivedMessage, call: Callable[[], Any], slot: _CallSlot | None
+    ) -> AsyncGenerator[Any]:
+        def items_of(call: Callable[[], Any]) -> AsyncGenerator[Any]:
+            return call() if self._yields_async else self._iterate_items(call, slot)
+
+        if self._middleware is None:
+            return items_of(call)
+        return self._middleware.stream(self._describe(message), call, items_of, is_sync=self._is_sync)
+
+    async def _iterate_items(self, call: Callable[[], Any], slot: _CallSlot | None) -> AsyncGenerator[Any]:
+        """Yield the items of a streaming function that is not an async generator.
+
+        The function gives an iterable or an async iterable, possibly through an awaitable. ``items`` is unwrapped step
+        by step, so that the ``finally`` block closes whichever generator has been reached.
+
+        All synchronous code of one stream runs in the same thread, including its ``finally`` blocks.
+        """
+        thread = PinnedThread(self.threads, None if slot is None else slot.share_with_thread())
+        items: Any = None
+        try:
+            items = outcome_of(*await thread.run(call)) if self._is_sync else call()
+            if inspect.isawaitable(items):
+                items = await items
+            if isinstance(items, AsyncIterable):
+                async for item in items:
+                    yield item
+                return
+            items = outcome_of(*await thread.run(partial(iter, items)))
+            next_item = partial(next, items, _END)
+            while True:
+                item = outcome_of(*await thread.run(next_item))
+                if item is _END:
+                    break
+                yield item
+        finally:
+            if inspect.isgenerator(items):
+                thread.run(partial(_close_generator, items, self.name))
+            thread.close()
+            if inspect.isasyncgen(items):
+                await items.aclose()
+
+    async def _collect_items(self, items: AsyncGenerator[bytes]) -> bytes:
+        """Collect a stream's items into one MessagePack array, for a caller that expects a single reply."""
+        parts = []
+        size = 0
+        async with aclosing(items):
+            async for item in items:
+                parts.append(msgspec.Raw(item))
+                size += len(item)
+                if size > self._max_bytes:
+                    raise MessageTooLarge(
+                        f"the items of {self.name} exceed {self._max_bytes} bytes (max_message_bytes): read them with "
+                        "'async for'"
+                    )
+        return msgspec.msgpack.encode(parts)
 
     # -- for the job worker and the node -------------------------------------------------------------------------------
 
@@ -350,116 +417,6 @@ class FunctionServer:
         self.step_threads.close()
         self.history.remove_sampled_queue(self)
 
-    # -- calls with a slot, a context or middleware --------------------------------------------------------------------
-
-    async def _run(self, message: ReceivedMessage, arguments: dict[str, Any]) -> Any:
-        """Run a call that needs a concurrency slot, a context or middleware."""
-        call, invocation = self._bound(message, arguments)
-        slot = None if self.slots is None else await _CallSlot.acquire(self.slots, message)
-        try:
-            if self._middleware is not None:
-                in_thread = partial(self._call_in_thread, slot) if self._is_sync else None
-                return await self._middleware.run(self._describe(message), call, in_thread)
-            return await (self._call_in_thread(slot, call) if self._is_sync else call())
-        except asyncio.CancelledError:
-            if invocation is not None:
-                invocation.stop()
-            raise
-        finally:
-            if slot is not None:
-                slot.leave()
-
-    def _call_in_thread(self, slot: _CallSlot | None, call: Callable[[], Any]) -> Awaitable[Any]:
-        return self.threads.call(call, None if slot is None else slot.share_with_thread())
-
-    # -- streams -------------------------------------------------------------------------------------------------------
-
-    async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
-        """Run a streaming function, and yield its encoded items. In JSON, each item is one line."""
-        call, invocation = self._bound(message, arguments)
-        write = self.signature.write_reply
-        as_json = is_json(message.payload)
-        # A stream that resumes on this worker skips the items that its caller already has.
-        skipped = message.offset
-        began = self._clock()
-        slot = None if self.slots is None else await _CallSlot.acquire(self.slots, message)
-        try:
-            async with aclosing(self._open_stream(message, call, slot)) as items:
-                try:
-                    async for item in items:
-                        if skipped:
-                            skipped -= 1
-                        elif as_json:
-                            yield write(item, message.payload) + b"\n"
-                        else:
-                            yield write(item, message.payload)
-                except (asyncio.CancelledError, GeneratorExit):
-                    if invocation is not None:
-                        invocation.stop()
-                    raise
-        except BaseException as error:
-            self.record_and_wrap_error(error, message, began)
-            raise
-        else:
-            self.history.record(began)
-        finally:
-            if slot is not None:
-                slot.leave()
-
-    def _open_stream(
-        self, message: ReceivedMessage, call: Callable[[], Any], slot: _CallSlot | None
-    ) -> AsyncGenerator[Any]:
-        def items_of(call: Callable[[], Any]) -> AsyncGenerator[Any]:
-            return call() if self._yields_async else self._iterate_items(call, slot)
-
-        if self._middleware is None:
-            return items_of(call)
-        return self._middleware.stream(self._describe(message), call, items_of, is_sync=self._is_sync)
-
-    async def _iterate_items(self, call: Callable[[], Any], slot: _CallSlot | None) -> AsyncGenerator[Any]:
-        """Yield the items of a streaming function that is not an async generator.
-
-        All synchronous code of one stream runs in the same thread, including its ``finally`` blocks.
-        """
-        thread = PinnedThread(self.threads, None if slot is None else slot.share_with_thread())
-        items: Any = None
-        try:
-            items = outcome_of(*await thread.run(call)) if self._is_sync else call()
-            if inspect.isawaitable(items):
-                items = await items
-            if isinstance(items, AsyncIterable):
-                async for item in items:
-                    yield item
-                return
-            items = outcome_of(*await thread.run(partial(iter, items)))
-            next_item = partial(next, items, _END)
-            while True:
-                item = outcome_of(*await thread.run(next_item))
-                if item is _END:
-                    break
-                yield item
-        finally:
-            if inspect.isgenerator(items):
-                thread.run(partial(_close, items, self.name))
-            thread.close()
-            if inspect.isasyncgen(items):
-                await items.aclose()
-
-    async def _collect_items(self, items: AsyncGenerator[bytes]) -> bytes:
-        """Collect a stream's items into one MessagePack array, for a caller that expects a single reply."""
-        parts = []
-        size = 0
-        async with aclosing(items):
-            async for item in items:
-                parts.append(msgspec.Raw(item))
-                size += len(item)
-                if size > self._max_bytes:
-                    raise MessageTooLarge(
-                        f"the items of {self.name} exceed {self._max_bytes} bytes (max_message_bytes): read them with "
-                        "'async for'"
-                    )
-        return msgspec.msgpack.encode(parts)
-
 
 class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
     """A call of a synchronous function that runs without an asyncio task.
@@ -467,12 +424,16 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
     The thread pool uses this object as a ``WorkItem``, and the mailbox uses it as a ``DeferredReply``. A thread calls
     ``run``. The event loop then calls the object itself, which notifies the mailbox. The mailbox finally gets the reply
     from ``result``, as it would from a future.
+
+    The mailbox is notified exactly once: by ``__call__`` or by ``cancel``, whichever comes first and takes ``work``.
+    For example, a caller times out while the function runs. ``cancel`` notifies the mailbox, and ``result`` raises
+    ``CancelledError``. The thread cannot be interrupted, so ``__call__`` still follows, and discards the outcome.
     """
 
     server: FunctionServer
     function: Callable[..., Any]
     arguments: dict[str, Any]
-    context: Context
+    context: contextvars.Context
     message: ReceivedMessage
     began: float
     on_done: OnDone
@@ -504,7 +465,8 @@ class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
             # Break the reference cycle between this object and an error's traceback.
             self.outcome = None, None
         else:
-            release_locals(self.outcome[1])
+            _, unwanted_error = self.outcome
+            release_locals(unwanted_error)
         if self.ended is not None:
             self.ended()
 
@@ -573,7 +535,68 @@ class _CallSlot:
             self._slots.leave()
 
 
-def _close(items: Any, name: str) -> None:
+class _Introspector:
+    """Answers the requests about a function that do not run it. All of them begin with the byte ``DESCRIBE``."""
+
+    def __init__(self, signature: Signature, options: FunctionOptions) -> None:
+        self._signature = signature
+        self.description = _encode_description(signature, options)
+
+    def answer(self, payload: bytes) -> bytes:
+        """Answer a request, which has one of three forms:
+
+        - ``DESCRIBE``: return the function's description.
+        - ``DESCRIBE + arguments``: validate the arguments.
+        - ``AS_JSON + arguments``: return the arguments as JSON.
+        """
+        if payload == DESCRIBE:
+            return self.description
+        if not payload.startswith(AS_JSON):
+            self._validated(payload.removeprefix(DESCRIBE))
+            return b""
+        packed = payload.removeprefix(AS_JSON)
+        arguments = self._validated(packed)
+        try:
+            given = msgspec.msgpack.decode(packed, type=dict[str, msgspec.Raw])
+            return self._signature.arguments_as_json({name: arguments[name] for name in given})
+        except (Mismatch, msgspec.DecodeError) as error:
+            raise InvalidArguments(
+                f"{self._signature.name}: the arguments cannot be serialized as JSON: {error}"
+            ) from None
+
+    def _validated(self, payload: bytes) -> dict[str, Any]:
+        try:
+            return self._signature.read_arguments(payload)
+        except BaseException as error:
+            raise_as_failure(error)
+            raise
+
+
+def _encode_description(signature: Signature, options: FunctionOptions) -> bytes:
+    """Return the function's ``FunctionInfo`` as JSON. The fields for jobs are left out unless they are set."""
+    raises = tuple(kind.__name__ for kind in options.raises)
+    info = msgspec.structs.replace(signature.describe(), raises=raises, durable=options.durable)
+    fields = msgspec.structs.asdict(info)
+    if not options.durable:
+        del fields["durable"]
+
+    given = {name: getattr(options, name) for name in JOB_OPTIONS if name not in ("retries", "backoff_s")}
+    fields["job_options"] = {name: value for name, value in given.items() if value is not None}
+    if not fields["job_options"]:
+        del fields["job_options"]
+    # ``enc_hook=str`` keeps an option of the wrong type from raising here. ``serve`` validates the options later.
+    return msgspec.json.encode(fields, enc_hook=str)
+
+
+def _check_can_be_job(signature: Signature) -> None:
+    if signature.is_stream:
+        raise UsageError(
+            f"{signature.name} is a generator, but a job has a single result: return a list, or report progress"
+        )
+    check_durable_name(signature.name)
+
+
+def _close_generator(items: Any, name: str) -> None:
     try:
         items.close()
     except Exception:

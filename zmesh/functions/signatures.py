@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from types import UnionType
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -20,6 +19,13 @@ from zmesh.base.lazy import cached_property
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of
+from zmesh.functions.introspection.hints import (
+    evaluate_annotation,
+    namespace_of,
+    resolve_hint,
+    serializable_members,
+    without_metadata,
+)
 from zmesh.functions.jobs.options import JobOptions
 from zmesh.messaging.definitions import layers_of
 from zmesh.serialization import graph, wire
@@ -36,12 +42,11 @@ from zmesh.serialization.encoding import (
     Reader,
     Writer,
     is_json,
-    name_of,
     reader_of,
     reduce_to_declared,
     write,
 )
-from zmesh.serialization.resolver import evaluated, resolve, with_field_info, without_aliases
+from zmesh.serialization.resolver import resolve, with_field_info
 
 # Other nodes discard a description of more than 1 MiB.
 MAX_DESCRIBED_BYTES: Final = 1_000_000
@@ -87,9 +92,11 @@ class Signature:
     The parameters become the fields of a generated ``Struct``, so msgspec decodes and validates all arguments in one
     pass. Each method tries that fast path first, and takes a slower one only for JSON or to explain an error.
 
-    A *hint* is an evaluated annotation. ``resolve`` turns it into a ``graph.Type``, from which a ``Reader`` and a
-    ``Writer`` are made. Their ``quickly`` is the fast path. Their ``read`` and ``write`` are the slow one, and raise a
-    ``Mismatch`` that names the faulty field.
+    The arguments and the result each have a ``Reader`` and a ``Writer``. Their ``quickly`` is the fast path. Their
+    ``read`` and ``write`` are the slow one, and raise a ``Mismatch`` that names the faulty field.
+
+    A call passes through ``pack_arguments`` on the caller, ``read_arguments`` and ``write_reply`` on the server, and
+    ``read_result`` on the caller again.
 
     A caller can mark a call as *declared only*, with the first byte ``wire.DECLARED_ONLY``. Class names in its
     arguments then select no subclasses, and its result has only the fields of the annotated type.
@@ -108,7 +115,7 @@ class Signature:
             raise UsageError(f"cannot read the signature of {function!r:.100}: {error}") from None
 
         self._init_parameters(function, declared, innermost=layers[-1])
-        self._namespace = _namespace_of(layers[-1])
+        self._namespace = namespace_of(layers[-1])
         self._init_arguments_codec()
         self._init_result(declared, layers)
 
@@ -116,7 +123,7 @@ class Signature:
         """Work out the parameters that callers see: without the context, and with ``key`` for an actor's method."""
         parameters = list(declared.parameters.values())
         hints = {
-            parameter.name: _evaluate_annotation(
+            parameter.name: evaluate_annotation(
                 parameter.annotation, innermost, self.name, f"parameter {parameter.name}"
             )
             for parameter in parameters
@@ -147,14 +154,7 @@ class Signature:
 
     def _init_arguments_codec(self) -> None:
         """Generate a ``Struct`` with one field for each parameter, and create its reader and writer."""
-        fields = [
-            (
-                parameter.name,
-                self._checked_field_type(parameter, self.hints[parameter.name]),
-                _struct_default(parameter),
-            )
-            for parameter in self.parameters
-        ]
+        fields = [_struct_field(self.name, parameter, self.hints[parameter.name]) for parameter in self.parameters]
         self._arguments_struct = msgspec.defstruct(
             "Arguments", fields, module=ARGUMENTS_MODULE, kw_only=True, forbid_unknown_fields=True
         )
@@ -167,34 +167,21 @@ class Signature:
 
     def _init_result(self, declared: inspect.Signature, layers: Sequence[Any]) -> None:
         """Decide whether the function is a stream, and create the reader and writer of its result or of its items."""
-        result = _evaluate_annotation(declared.return_annotation, layers[-1], self.name, "the result")
-        self._return_hint = result
-        bare_hint = _without_metadata(result)
+        self._return_hint = evaluate_annotation(declared.return_annotation, layers[-1], self.name, "the result")
+        bare_hint = without_metadata(self._return_hint)
         origin = typing.get_origin(bare_hint) or bare_hint
         yields = any(inspect.isgeneratorfunction(layer) or inspect.isasyncgenfunction(layer) for layer in layers)
         self.is_stream = yields or origin in _STREAMS
         if origin in _STREAMS:
             item_types = typing.get_args(bare_hint)
-            result = item_types[0] if item_types else Any
+            sent_hint = item_types[0] if item_types else Any
+        else:
+            sent_hint = self._return_hint
 
-        result_type = _resolve_hint(result, self._namespace, self.name, "the result")
+        result_type = resolve_hint(sent_hint, self._namespace, self.name, "the result")
         self.result = Reader(result_type)
         self._result_writer = Writer(result_type)
         self._checks_result = bool(result_type.traits & {graph.CONSTRAINTS, graph.PYDANTIC_CONSTRAINTS})
-
-    def _checked_field_type(self, parameter: inspect.Parameter, hint: Any) -> Any:
-        if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
-            stars = str(parameter).partition(parameter.name)[0]
-            remedy = "take a list or a dict instead" if stars else "remove the / that makes it positional-only"
-            raise UsageError(f"{self.name}: callers cannot pass {stars}{parameter.name} by keyword: {remedy}")
-        if _is_context(hint):
-            raise UsageError(f"{self.name}: parameter {parameter.name} is a Context, so it must be the first parameter")
-        # Treat ``limit: int = None`` as optional, and keep its description.
-        if parameter.default is None and hint is not Any:
-            texts = [note for note in getattr(hint, "__metadata__", ()) if isinstance(note, str)]
-            hint = typing.Optional[hint]  # noqa: UP045 (not every annotation supports |)
-            return Annotated[hint, *texts] if texts else hint
-        return hint
 
     def _resolved_arguments(self, hints: dict[str, Any]) -> graph.Record:
         try:
@@ -202,15 +189,8 @@ class Signature:
         except Mismatch as error:
             # Resolve the parameters one by one, so that the error names the one at fault.
             for name, hint in hints.items():
-                _resolve_hint(hint, self._namespace, self.name, f"parameter {name}")
+                resolve_hint(hint, self._namespace, self.name, f"parameter {name}")
             raise UsageError(f"{self.name}: its parameters cannot be serialized: {error}") from None
-
-    def fields_at(self, path: Sequence[str]) -> list[str]:
-        """The fields of the value at a path within the arguments. For the empty path, they are the parameters."""
-        fields = _fields_of(self._arguments_type)
-        for name in path:
-            fields = [inner for field in fields if field.name == name for inner in _fields_of(field.type)]
-        return list(dict.fromkeys(field.name for field in fields))
 
     # -- the caller's side ---------------------------------------------------------------------------------------------
 
@@ -235,20 +215,22 @@ class Signature:
         else:
             named = dict(zip(names, args), **kwargs) if count else kwargs  # noqa: B905  # strict= doubles the time
 
-        # If an argument has got lost, it was given twice, or there were too many.
         if len(named) != count + len(kwargs):
-            for name in self._positional_names[: len(args)]:
-                if name in kwargs:
-                    raise InvalidArguments.at(self.name, name, "given twice, by position and by keyword")
-            taken = ", ".join(self._positional_names) or "nothing"
-            raise InvalidArguments.at(
-                self.name, "", f"got too many positional arguments ({len(args)}): it takes {taken} by position"
-            )
+            raise self._surplus_argument_error(count, kwargs)
         try:
             return self._write_arguments_quickly(named)
         except (Mismatch, *UNWRITABLE):
             pass
         return pack_named(self.name, named, self._arguments_writer.write)
+
+    def _surplus_argument_error(self, positional_count: int, kwargs: Mapping[str, Any]) -> InvalidArguments:
+        for name in self._positional_names[:positional_count]:
+            if name in kwargs:
+                return InvalidArguments.at(self.name, name, "given twice, by position and by keyword")
+        taken = ", ".join(self._positional_names) or "nothing"
+        return InvalidArguments.at(
+            self.name, "", f"got too many positional arguments ({positional_count}): it takes {taken} by position"
+        )
 
     def read_result(self, payload: Payload) -> Any:
         """Decode a result or an item. Raises ``HandlerFailed`` if it does not match the annotation."""
@@ -288,16 +270,49 @@ class Signature:
 
     def _with_advice(self, path: str, problem: str) -> str:
         """Return the description of invalid arguments, with advice for the common mistakes."""
-        is_unknown = problem == UNKNOWN
+        takes = f"it takes {', '.join(self.names) or 'no arguments'}"
         if not path:
-            problem = f"the arguments must be one JSON object or MessagePack map: {problem}"
-        if not path or (problem in (MISSING, UNKNOWN) and path.isidentifier()):
-            problem += f"; it takes {', '.join(self.names) or 'no arguments'}"
-        if path == "timeout_s" and is_unknown:
-            problem += f". To set a timeout in Python, use remote({self.name}, timeout_s=...)"
-        elif path in JobOptions._fields and is_unknown:
-            problem += f". To set this option of a job in Python, use remote({self.name}, {path}=...).spawn(...)"
+            return f"the arguments must be one JSON object or MessagePack map: {problem}; {takes}"
+        if problem == UNKNOWN and path == "timeout_s":
+            return f"{problem}; {takes}. To set a timeout in Python, use remote({self.name}, timeout_s=...)"
+        if problem == UNKNOWN and path in JobOptions._fields:
+            example = f"remote({self.name}, {path}=...).spawn(...)"
+            return f"{problem}; {takes}. To set this option of a job in Python, use {example}"
+        if problem in (MISSING, UNKNOWN) and path.isidentifier():
+            return f"{problem}; {takes}"
         return problem
+
+    def write_reply(self, value: object, call: Payload) -> bytes:
+        """A result or an item, in the form that the payload of its call asks for. Raises ``TypeError``."""
+        # The first byte of the call tells the three forms apart:
+        #   below 0x80, or none   JSON, whose reply has only the declared fields
+        #   DECLARED_ONLY         a MessagePack map, whose reply has only the declared fields
+        #   in between            an ordinary MessagePack map
+        is_ordinary = call and 0x80 <= call[0] < wire.DECLARED_ONLY
+        if is_ordinary and not self._checks_result:
+            try:
+                return self._result_writer.quickly(value)
+            except (Mismatch, *UNWRITABLE):
+                pass
+        return self.write_result(value, is_json(call), declared_only=not is_ordinary)
+
+    def write_result(self, value: object, as_json: bool, *, declared_only: bool = False) -> bytes:
+        """Encode a result or an item. Raises ``TypeError``."""
+        try:
+            data = self._result_writer.write(value, as_json, declared_only=declared_only)
+            # The server checks the constraints, because a caller without the signature cannot.
+            if self._checks_result:
+                with suppress(RecursionError):
+                    check_constraints(self.result.type, value, all_of_them=True)
+        except Mismatch as error:
+            raise TypeError(f"the result of {self.name}: {error}") from None
+        return data
+
+    def has_untyped_json(self, result: object) -> bool:
+        """Whether it is certain that the return annotation has no influence on the JSON of this result."""
+        return self._result_writer.has_untyped_json(result)
+
+    # -- a job's arguments ---------------------------------------------------------------------------------------------
 
     def arguments_as_json(self, arguments: Mapping[str, Any]) -> bytes:
         """Checked arguments, with only their declared fields. Raises ``Mismatch``."""
@@ -328,35 +343,16 @@ class Signature:
     @cached_property
     def _job_arguments_reader(self) -> Reader:
         """Records and restores a job's arguments, as a dict instead of the ``Struct``."""
-        return Reader(typing.cast("graph.Record", self._arguments_reader.type).as_typed_dict())
+        return Reader(self._arguments_type.as_typed_dict())
 
-    def write_reply(self, value: object, call: Payload) -> bytes:
-        """A result or an item, in the form that the payload of its call asks for. Raises ``TypeError``."""
-        # The first byte tells the forms apart. JSON begins below 0x80, and an ordinary call's MessagePack map at or
-        # above it. ``DECLARED_ONLY`` is the highest header that a map can have.
-        is_ordinary = call and 0x80 <= call[0] < wire.DECLARED_ONLY
-        if is_ordinary and not self._checks_result:
-            try:
-                return self._result_writer.quickly(value)
-            except (Mismatch, *UNWRITABLE):
-                pass
-        return self.write_result(value, is_json(call), declared_only=not is_ordinary)
+    # -- describing the function ---------------------------------------------------------------------------------------
 
-    def write_result(self, value: object, as_json: bool, *, declared_only: bool = False) -> bytes:
-        """Encode a result or an item. Raises ``TypeError``."""
-        try:
-            data = self._result_writer.write(value, as_json, declared_only=declared_only)
-            # The server checks the constraints, because a caller without the signature cannot.
-            if self._checks_result:
-                with suppress(RecursionError):
-                    check_constraints(self.result.type, value, all_of_them=True)
-        except Mismatch as error:
-            raise TypeError(f"the result of {self.name}: {error}") from None
-        return data
-
-    def has_untyped_json(self, result: object) -> bool:
-        """Whether it is certain that the return annotation has no influence on the JSON of this result."""
-        return self._result_writer.has_untyped_json(result)
+    def fields_at(self, path: Sequence[str]) -> list[str]:
+        """The fields of the value at a path within the arguments. For the empty path, they are the parameters."""
+        fields = _fields_of(self._arguments_type)
+        for name in path:
+            fields = [inner for field in fields if field.name == name for inner in _fields_of(field.type)]
+        return list(dict.fromkeys(field.name for field in fields))
 
     def describe(self) -> FunctionInfo:
         # The import is deferred, because programs that only call functions do not need it.
@@ -373,95 +369,6 @@ class Signature:
         return msgspec.structs.replace(
             info, description=text, arguments=schemas.outline(arguments), result=schemas.outline(result)
         )
-
-
-def result_reader(function: Callable[..., Any], name: str) -> Reader:
-    """Reads the results of any callable, whatever its parameters. Raises ``UsageError``."""
-    inner = list(layers_of(function))[-1]
-    try:
-        annotation = function if isinstance(function, type) else declared_signature(function).return_annotation
-    except (TypeError, ValueError):
-        # Some built-in functions have no signature.
-        annotation = _EMPTY
-    hint = _evaluate_annotation(annotation, inner, name, "the result")
-    awaited = _without_metadata(hint)
-    if typing.get_origin(awaited) in (collections.abc.Awaitable, collections.abc.Coroutine):
-        hint = typing.get_args(awaited)[-1]
-    with suppress(Mismatch):
-        # This reader is cached, but lacks the names that a recursive alias may need.
-        reader = reader_of(hint)
-        return reader.keeping_classes if isinstance(hint, typing.TypeVar) else reader
-    names = _namespace_of(inner)
-    return Reader(_resolve_hint(_serializable_members(hint, names), names, name, "the result"))
-
-
-def _serializable_members(hint: Any, names: Mapping[str, Any]) -> Any:
-    """Reduce a union such as ``Reply | Stream`` to what a step can record, unless that leaves only ``None``."""
-    if typing.get_origin(hint) not in (typing.Union, UnionType):
-        return hint
-    members = []
-    for member in typing.get_args(hint):
-        with suppress(Mismatch):
-            resolve(member, names)
-            members.append(member)
-    return hint if members in ([], [type(None)]) else typing.Union[*members]
-
-
-def context_parameter(function: Callable[..., Any]) -> tuple[str, type] | tuple[None, None]:
-    """The name of the function's first parameter and the class ``Context``, if the parameter is one."""
-    with suppress(UsageError, TypeError, ValueError):
-        first, *_ = declared_signature(function).parameters.values()
-        *_, inner = layers_of(function)
-        hint = _evaluate_annotation(first.annotation, inner, "", first.name)
-        if _is_context(hint):
-            return first.name, _context_class(hint)
-    return None, None
-
-
-def declared_signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Read a signature without failing on annotations that cannot be evaluated.
-
-    By default, Python 3.14 evaluates them all at once, and fails for a name that is imported under ``TYPE_CHECKING``.
-    """
-    if sys.version_info >= (3, 14):
-        # The module is imported by name, because import checks on Python 3.11 do not know it.
-        annotationlib = import_module("annotationlib")
-        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
-    return inspect.signature(function)
-
-
-def _resolve_hint(hint: Any, names: Mapping[str, Any], function: str, what: str) -> graph.Type:
-    try:
-        return resolve(Any if hint in (typing.NoReturn, typing.Never) else hint, names)
-    except Mismatch as error:
-        raise UsageError(
-            f"{function}: {what} has the type {name_of(hint)}, which cannot be serialized: {error}"
-        ) from None
-
-
-def _without_metadata(hint: Any) -> Any:
-    hint = without_aliases(hint)
-    return without_aliases(hint.__origin__) if typing.get_origin(hint) is Annotated else hint
-
-
-def _evaluate_annotation(annotation: Any, function: Any, name: str, what: str) -> Any:
-    """Evaluate an annotation in the function's namespace. ``name`` and ``what`` are for the ``UsageError``."""
-    if annotation is _EMPTY:
-        return Any
-    try:
-        hint = evaluated(annotation, getattr(function, "__globals__", {}), _closure_names(function))
-        # Aliases are evaluated lazily. Force that here, so that an error gets the message below.
-        without_aliases(hint)
-    except (NameError, TypeError, AttributeError, SyntaxError) as error:
-        raise UsageError(
-            f"{name}: cannot resolve the annotation of {what}: {error}. Define or import its types at module level, "
-            "and not under TYPE_CHECKING"
-        ) from None
-    return hint
-
-
-def _namespace_of(function: Any) -> Mapping[str, Any]:
-    return collections.ChainMap(_closure_names(function), getattr(function, "__globals__", {}))
 
 
 def pack_named(function: str, arguments: Mapping[str, Any], encode: Callable[[Any], bytes] = write) -> bytes:
@@ -486,15 +393,53 @@ def _fields_of(resolved: graph.Type) -> list[graph.RecordField]:
     return core.fields if isinstance(core, graph.Record) else []
 
 
-def _closure_names(function: Any) -> dict[str, Any]:
-    """The names that a nested function takes from the one around it, and its type parameters."""
-    names = {parameter.__name__: parameter for parameter in getattr(function, "__type_params__", ())}
-    if inspect.isfunction(function):
-        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            # Reading a cell fails if its variable has no value yet.
-            with suppress(ValueError):
-                names[name] = cell.cell_contents
-    return names
+# -- steps, whose functions need no Signature --------------------------------------------------------------------------
+
+
+def result_reader(function: Callable[..., Any], name: str) -> Reader:
+    """Reads the results of any callable, whatever its parameters. Raises ``UsageError``."""
+    inner = list(layers_of(function))[-1]
+    try:
+        annotation = function if isinstance(function, type) else declared_signature(function).return_annotation
+    except (TypeError, ValueError):
+        # Some built-in functions have no signature.
+        annotation = _EMPTY
+    hint = evaluate_annotation(annotation, inner, name, "the result")
+    awaited = without_metadata(hint)
+    if typing.get_origin(awaited) in (collections.abc.Awaitable, collections.abc.Coroutine):
+        hint = typing.get_args(awaited)[-1]
+    with suppress(Mismatch):
+        # This reader is cached, but lacks the names that a recursive alias may need.
+        reader = reader_of(hint)
+        return reader.keeping_classes if isinstance(hint, typing.TypeVar) else reader
+    names = namespace_of(inner)
+    return Reader(resolve_hint(serializable_members(hint, names), names, name, "the result"))
+
+
+def context_parameter(function: Callable[..., Any]) -> tuple[str, type] | tuple[None, None]:
+    """The name of the function's first parameter and the class ``Context``, if the parameter is one."""
+    with suppress(UsageError, TypeError, ValueError):
+        first, *_ = declared_signature(function).parameters.values()
+        *_, inner = layers_of(function)
+        hint = evaluate_annotation(first.annotation, inner, "", first.name)
+        if _is_context(hint):
+            return first.name, _context_class(hint)
+    return None, None
+
+
+# -- reading parameters ------------------------------------------------------------------------------------------------
+
+
+def declared_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Read a signature without failing on annotations that cannot be evaluated.
+
+    By default, Python 3.14 evaluates them all at once, and fails for a name that is imported under ``TYPE_CHECKING``.
+    """
+    if sys.version_info >= (3, 14):
+        # The module is imported by name, because import checks on Python 3.11 do not know it.
+        annotationlib = import_module("annotationlib")
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+    return inspect.signature(function)
 
 
 def _is_context(hint: Any) -> bool:
@@ -515,6 +460,26 @@ def _unwrap_pydantic_field(parameter: inspect.Parameter, hint: Any) -> tuple[ins
     if field.default_factory is not None:
         return parameter, hint
     return parameter.replace(default=_EMPTY if field.is_required() else field.default), hint
+
+
+def _struct_field(function: str, parameter: inspect.Parameter, hint: Any) -> tuple[str, Any, Any]:
+    """Return (name, type, default) for ``defstruct``. Raises ``UsageError`` if callers cannot pass the parameter."""
+    if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+        stars = str(parameter).partition(parameter.name)[0]
+        remedy = "take a list or a dict instead" if stars else "remove the / that makes it positional-only"
+        raise UsageError(f"{function}: callers cannot pass {stars}{parameter.name} by keyword: {remedy}")
+    if _is_context(hint):
+        raise UsageError(f"{function}: parameter {parameter.name} is a Context, so it must be the first parameter")
+    is_implicitly_optional = parameter.default is None and hint is not Any  # An example is ``limit: int = None``.
+    field_type = _optional(hint) if is_implicitly_optional else hint
+    return parameter.name, field_type, _struct_default(parameter)
+
+
+def _optional(hint: Any) -> Any:
+    """Allow None, and keep the hint's description at the top level."""
+    texts = [note for note in getattr(hint, "__metadata__", ()) if isinstance(note, str)]
+    optional = typing.Optional[hint]  # noqa: UP045 (not every annotation supports |)
+    return Annotated[optional, *texts] if texts else optional
 
 
 def _struct_default(parameter: inspect.Parameter) -> Any:

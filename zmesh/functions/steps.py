@@ -7,7 +7,12 @@ A job resumes by *replay*: its function runs again from the top, and each step t
 result. Calls are compared by the *canonical form* of their arguments, an encoding that is the same in every process.
 
 A replay looks a step up by its ``identity``, and that is usually enough. If several calls share an id, or the code has
-changed, ``jobs/replay/matching.py`` also uses what the two sections after "identity" provide.
+changed, ``jobs/replay/matching.py`` also asks:
+
+    checksums           Are the arguments the recorded ones? If not, which one differs?
+    encoded_arguments   Which of several concurrent calls with the same id is this?
+    fallback_identity   Is this a recorded call, although a default or the name of a temporary file has changed?
+    legacy_identity     Is this a call in a history of an older format?
 """
 
 from __future__ import annotations
@@ -51,59 +56,6 @@ class RemoteFunction:
     _key: str | None = None  # The key of the actor, if the function is a method of one.
 
 
-class Parameters(NamedTuple):
-    """A function's parameter names and defaults, by which ``f(1)`` and ``f(x=1)`` are recognized as the same call."""
-
-    # The names of the parameters that can be passed by position.
-    positional: tuple[str, ...] = ()
-    # The canonical form of each default value.
-    defaults: dict[str, bytes] = {}  # noqa: RUF012  # The dict is never changed.
-
-    @classmethod
-    def of(cls, parameters: Collection[inspect.Parameter]) -> Parameters:
-        defaults = {}
-        for parameter in parameters:
-            with suppress(Mismatch):
-                if parameter.default is not parameter.empty:
-                    defaults[parameter.name] = canonical(parameter.default)
-        positional_kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-        names = [parameter.name for parameter in parameters if parameter.kind in positional_kinds]
-        return cls(tuple(names), defaults)
-
-
-class _FunctionInfo(NamedTuple):
-    """What a step needs of a local function. Reading a signature is slow, so this is cached."""
-
-    label: str  # The function's qualified name.
-    reader: Reader  # It encodes and decodes the function's result.
-    is_sync: bool
-    parameters: Parameters
-
-
-# Bound methods have a cache of their own, because they have one parameter less than their function.
-_KNOWN_FUNCTIONS: Final = WeakKeyDictionary[object, _FunctionInfo]()
-_KNOWN_METHODS: Final = WeakKeyDictionary[object, _FunctionInfo]()
-
-
-def _inspect(work: Any, name: str) -> _FunctionInfo:
-    function = getattr(work, "__func__", work)
-    cache = None
-    if isinstance(function, FunctionType):
-        cache = _KNOWN_FUNCTIONS if function is work else _KNOWN_METHODS
-    known = None if cache is None else cache.get(function)
-    if known is None:
-        try:
-            reader = result_reader(work, f"the step {name}")
-        except UsageError as error:
-            raise UsageError(f"{error}. {RESULT_ADVICE}") from None
-        known = _FunctionInfo(
-            qualified_name(work), reader, not is_coroutine_function(work), Parameters.of(_parameters_of(work))
-        )
-        if cache is not None:
-            cache[function] = known
-    return known
-
-
 class Step:
     """One call of ``Context.step``: what to run, its identity, and how its result is encoded.
 
@@ -117,6 +69,12 @@ class Step:
     The last kind is called *wrapped*. ``work`` is the function to call, which is ``f`` above. The constructor raises
     ``UsageError`` if that function cannot be a step.
     """
+
+    name: str  # The job's list of steps shows this.
+    label: str  # The qualified name that identifies the function, or the quoted id.
+    is_sync: bool
+    _reader: Reader  # It encodes and decodes the result.
+    _parameters: Parameters
 
     def __init__(
         self,
@@ -148,22 +106,18 @@ class Step:
         self.strict_checksum_count = MAX_PATHS if is_wrapped else 0
         self.retry_policy = retry_policy
         self._is_remote = isinstance(work, RemoteFunction)
-        # The section "arguments" below explains these two fields.
+        # ``remember_arguments`` sets the first two fields, and ``copy_changed_arguments`` derives the third from them.
+        self._is_in_use: Callable[[object], bool]
         self._contents_at_call: ContentsCheckpoint | None = None
         self._copies: ArgumentCopies | None = None
 
-        # ``name`` is shown in the job's list of steps. ``label`` is the qualified name that identifies the function.
         if isinstance(work, RemoteFunction):
-            self.name = work.name
-            self.label = f"remote({work.name})" if work._key is None else f"remote({work.name}, key={work._key!a})"
-            self.is_sync = False
-            self._reader = reader_of(Any) if work._signature is None else work._signature.result
-            self._parameters = _parameters_of_remote(work._signature)
+            self._init_remote(work)
         elif issubclass(type(work), FunctionProxy):
             # Stored histories identify a blocking remote by its class, and its arguments as they were passed.
             self.name = type(work).__name__
             self.label = qualified_name(type(work))
-            _, self._reader, self.is_sync, self._parameters = _inspect(work.__call__, self.name)
+            _, self._reader, self.is_sync, self._parameters = _function_info(work.__call__, self.name)
         else:
             self.name = getattr(work, "__name__", type(work).__name__)
             if self.name == "<lambda>" and step_id is None:
@@ -171,7 +125,7 @@ class Step:
                     "a step cannot be a lambda, because on replay it is identified by its function's name and its "
                     "arguments: write step(search, topic) instead of step(lambda: search(topic))"
                 )
-            label, self._reader, self.is_sync, self._parameters = _inspect(work, self.name)
+            label, self._reader, self.is_sync, self._parameters = _function_info(work, self.name)
             # A method's label depends on the class of its instance, so the cached one does not apply.
             self.label = qualified_name(work) if isinstance(work, MethodType) else label
 
@@ -182,6 +136,20 @@ class Step:
         if step_id is not None:
             self.name = step_id
             self.label = repr(step_id)
+
+    def _init_remote(self, remote: RemoteFunction) -> None:
+        self.name = remote.name
+        self.label = f"remote({remote.name})" if remote._key is None else f"remote({remote.name}, key={remote._key!a})"
+        self.is_sync = False
+        signature = remote._signature
+        if signature is None:
+            self._reader = reader_of(Any)
+            self._parameters = Parameters()
+            return
+        self._reader = signature.result
+        if signature not in _REMOTE_PARAMETERS:
+            _REMOTE_PARAMETERS[signature] = Parameters.of(signature.parameters)
+        self._parameters = _REMOTE_PARAMETERS[signature]
 
     def _name_arguments(self) -> None:
         """Keep the arguments in two forms: by parameter name, and as they were passed.
@@ -236,22 +204,20 @@ class Step:
         if self.id is None:
             return checksums_of(self._named_arguments)
 
-        # An argument is identified by its position if it has one, so that a parameter can be renamed.
-        positions = {name: position for position, name in enumerate(self._parameters.positional)}
         work: object = self.call.func
         actor_key = work._key if isinstance(work, RemoteFunction) else None
         checksums = {"the actor": stable_checksum("actor", actor_key)}
 
-        # A checksum ignores the dates and random ids within prose, such as a prompt, because they differ between
-        # attempts. Users choose an id when the arguments vary like that, so ``as_prose`` then treats every value as
-        # prose.
-        checksum = partial(stable_checksum, as_prose=self.has_chosen_id, ignores_temporary=ignores_temporary)
-
-        # For a call without arguments, the loop below would use the function's closure instead. A wrapped step must not
-        # depend on that, because the closure may hold something that changes, such as a counter.
+        # For a call without arguments, ``_serializable_arguments`` has the function's closure. A wrapped step must
+        # not depend on that, because the closure may hold something that changes, such as a counter.
         has_arguments = bool(self.call.args or self.call.keywords)
         if self._is_wrapped and not has_arguments:
             return checksums
+
+        # Users choose an id if the arguments vary between attempts. ``as_prose`` then ignores dates and random ids.
+        checksum = partial(stable_checksum, as_prose=self.has_chosen_id, ignores_temporary=ignores_temporary)
+        # An argument is identified by its position if it has one, so that a parameter can be renamed.
+        positions = {name: position for position, name in enumerate(self._parameters.positional)}
 
         def sort_key(argument: tuple[str, Any, bytes]) -> str:
             name, _, _ = argument
@@ -336,15 +302,51 @@ class Step:
     # at the call, and ``copy_changed_arguments`` gives the step a copy of each object that has changed since. After the
     # step, ``merge_copies`` applies its own changes to the originals.
 
+    def remember_arguments(self, is_in_use: Callable[[object], bool] = lambda _: False) -> None:
+        """Save the arguments' contents, so that the step sees them even if the job changes them before it starts.
+
+        ``is_in_use`` says whether a change to an object may come from another step instead.
+        """
+        call = self.call
+        if self._has_only_scalars:
+            return
+        if self._is_remote:
+            # A remote function cannot change the caller's objects, so a copy is enough.
+            with suppress(TypeError, RecursionError):
+                self.call = partial(call.func, *deepcopy(call.args), **deepcopy(call.keywords))
+        elif self.mutable_arguments():
+            self._contents_at_call = self.checkpoint()
+            self._is_in_use = is_in_use
+            # Compare as soon as the job's code yields to the event loop, even if it does not await this step yet.
+            asyncio.get_running_loop().call_soon(self.copy_changed_arguments)
+
+    def copy_changed_arguments(self) -> None:
+        """Replace the objects that the job has changed since ``remember_arguments`` by copies."""
+        checkpoint = self._contents_at_call
+        self._contents_at_call = None
+        if checkpoint is None:
+            return
+        copies = checkpoint.copies_if_changed(ignore=self._is_in_use)
+        if copies is not None:
+            keywords = {name: copies.as_it_was(value) for name, value in self.call.keywords.items()}
+            self.call = partial(self.call.func, *map(copies.as_it_was, self.call.args), **keywords)
+            self._copies = copies
+
+    def merge_copies(self) -> None:
+        """After the step has ended, apply its changes of the copies to the originals. Raises ``UsageError``."""
+        if self._copies is not None:
+            self._copies.merge_copies(self.name)
+
     def mutable_arguments(self) -> dict[int | str, Any]:
         """Return the arguments that the step may change.
 
-        Each key is a position or a name, chosen so that it survives the same changes of code as the step's identity.
+        For ``def send(batch)``, both ``send(items)`` and ``send(batch=items)`` give ``{0: items}``. If the step has an
+        id, they give ``{"batch": items}``.
         """
         if self._is_remote or self._has_only_scalars:
             return {}
 
-        # ``f(items)`` and ``f(items=items)`` must give the same key, so first key each argument by its position.
+        # First key each argument by its position, if its parameter has one.
         names = self._parameters.positional
         arguments: dict[int | str, Any] = dict(enumerate(self.call.args))
         for name, value in self.call.keywords.items():
@@ -382,42 +384,6 @@ class Step:
                 )
         return ContentsCheckpoint(arguments.values(), saved)
 
-    def remember_arguments(self, is_in_use: Callable[[object], bool] = lambda _: False) -> None:
-        """Save the arguments' contents, so that the step sees them even if the job changes them before it starts.
-
-        ``is_in_use`` says whether a change to an object may come from another step instead.
-        """
-        call = self.call
-        if self._has_only_scalars:
-            return
-        if self._is_remote:
-            # A remote function cannot change the caller's objects, so a copy is enough.
-            with suppress(TypeError, RecursionError):
-                self.call = partial(call.func, *deepcopy(call.args), **deepcopy(call.keywords))
-        elif self.mutable_arguments():
-            self._contents_at_call = self.checkpoint()
-            # Only ``copy_changed_arguments`` reads this, and only if the contents were saved here.
-            self._is_in_use = is_in_use
-            # Compare as soon as the job's code yields to the event loop, even if it does not await this step yet.
-            asyncio.get_running_loop().call_soon(self.copy_changed_arguments)
-
-    def copy_changed_arguments(self) -> None:
-        """Replace the objects that the job has changed since ``remember_arguments`` by copies."""
-        checkpoint = self._contents_at_call
-        self._contents_at_call = None
-        if checkpoint is None:
-            return
-        copies = checkpoint.copies_if_changed(ignore=self._is_in_use)
-        if copies is not None:
-            keywords = {name: copies.as_it_was(value) for name, value in self.call.keywords.items()}
-            self.call = partial(self.call.func, *map(copies.as_it_was, self.call.args), **keywords)
-            self._copies = copies
-
-    def merge_copies(self) -> None:
-        """After the step has ended, apply its changes of the copies to the originals. Raises ``UsageError``."""
-        if self._copies is not None:
-            self._copies.merge_copies(self.name)
-
     # -- results -------------------------------------------------------------------------------------------------------
 
     def write(self, result: object) -> bytes:
@@ -436,20 +402,66 @@ class Step:
             ) from None
 
 
+# -- what steps need to know of their functions ------------------------------------------------------------------------
+
+
+class Parameters(NamedTuple):
+    """A function's parameter names and defaults, by which ``f(1)`` and ``f(x=1)`` are recognized as the same call."""
+
+    # The names of the parameters that can be passed by position.
+    positional: tuple[str, ...] = ()
+    # The canonical form of each default value.
+    defaults: dict[str, bytes] = {}  # noqa: RUF012  # The dict is never changed.
+
+    @classmethod
+    def of(cls, parameters: Collection[inspect.Parameter]) -> Parameters:
+        defaults = {}
+        for parameter in parameters:
+            with suppress(Mismatch):
+                if parameter.default is not parameter.empty:
+                    defaults[parameter.name] = canonical(parameter.default)
+        positional_kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+        names = [parameter.name for parameter in parameters if parameter.kind in positional_kinds]
+        return cls(tuple(names), defaults)
+
+
+class _FunctionInfo(NamedTuple):
+    """What a step needs of a local function. Reading a signature is slow, so this is cached."""
+
+    label: str  # The function's qualified name.
+    reader: Reader  # It encodes and decodes the function's result.
+    is_sync: bool
+    parameters: Parameters
+
+
+# Bound methods have a cache of their own, because they have one parameter less than their function.
+_KNOWN_FUNCTIONS: Final = WeakKeyDictionary[object, _FunctionInfo]()
+_KNOWN_METHODS: Final = WeakKeyDictionary[object, _FunctionInfo]()
 _REMOTE_PARAMETERS: Final = WeakKeyDictionary[Signature, Parameters]()
 
 
-def _parameters_of_remote(signature: Signature | None) -> Parameters:
-    if signature is None:
-        return Parameters()
-    if signature not in _REMOTE_PARAMETERS:
-        _REMOTE_PARAMETERS[signature] = Parameters.of(signature.parameters)
-    return _REMOTE_PARAMETERS[signature]
+def _function_info(work: Any, name: str) -> _FunctionInfo:
+    function = getattr(work, "__func__", work)
+    if not isinstance(function, FunctionType):
+        return _inspect(work, name)
+    cache = _KNOWN_FUNCTIONS if function is work else _KNOWN_METHODS
+    info = cache.get(function)
+    if info is None:
+        info = cache[function] = _inspect(work, name)
+    return info
 
 
-def _parameters_of(function: Callable[..., Any]) -> Collection[inspect.Parameter]:
+def _inspect(work: Any, name: str) -> _FunctionInfo:
     try:
-        return declared_signature(function).parameters.values()
+        reader = result_reader(work, f"the step {name}")
+    except UsageError as error:
+        raise UsageError(f"{error}. {RESULT_ADVICE}") from None
+    label = qualified_name(work)
+    is_sync = not is_coroutine_function(work)
+    parameters: Collection[inspect.Parameter]
+    try:
+        parameters = declared_signature(work).parameters.values()
     except (TypeError, ValueError, NameError):
         # Some built-in functions have no signature.
-        return ()
+        parameters = ()
+    return _FunctionInfo(label, reader, is_sync, Parameters.of(parameters))

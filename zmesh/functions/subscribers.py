@@ -83,26 +83,42 @@ class SubscriberServer:
         self._function = function
         self._is_sync = not is_coroutine_function(function)
         self._network = network
-        # This factory creates the ``zmesh.Context`` of a call, if the function takes one.
-        self._context = partial(signature.context_class, network) if signature.takes_context else None
+        self._new_context = partial(signature.context_class, network) if signature.takes_context else None
         self._middleware = MiddlewareChain.of(middleware)
         # On the fast path, ``_handle`` awaits the function directly, without ``_call``.
         self._is_direct = not self._is_sync and self._middleware is None and _takes_by_position(function, signature)
         self._node = node
         self._handover = handover
-        self._gaps: deque[int] = deque()  # For each gap, this is how many messages had arrived before it.
-        # This is true if the next ``Event`` follows a gap.
-        self._has_gap = False
+        # A gap is reported while older events may still be queued. If 10 messages have arrived by then, 10 is kept
+        # here. When the mailbox has got past those, ``_handle`` sets the flag, which the next ``Event`` takes along.
+        self._gap_positions: deque[int] = deque()
+        self._next_event_follows_gap = False
         self._has_started = False
 
     async def start(self, concurrency: int | None, agent_id: int | None, health: HealthCheck | None) -> Agent:
         """Register the agent, and subscribe it."""
-        subscription, declared_concurrency = typing.cast("SubscriberOptions", subscriber_options_of(self._function))
-        concurrency = declared_concurrency if concurrency is None else concurrency
-        check_function_options(FunctionOptions(self.name, concurrency))
-        if subscription.newest and concurrency != 1:
+        options = typing.cast("SubscriberOptions", subscriber_options_of(self._function))
+        subscription, declared_concurrency = options
+        limit = declared_concurrency if concurrency is None else concurrency
+        check_function_options(FunctionOptions(self.name, limit))
+        if subscription.newest and limit != 1:
             raise UsageError(f"{self.name}: newest=True delivers one event at a time, so concurrency has no effect")
 
+        self._register_agent(options, limit, agent_id, health)
+        try:
+            if self._handover is None:
+                await join_when_allowed(self._node, self._agent, subscription, self._qualified_name())
+            else:
+                await self._handover.start(self._node, self._agent, self._qualified_name())
+        except BaseException:
+            await self._agent.close()
+            raise
+        return self._agent
+
+    def _register_agent(
+        self, options: SubscriberOptions, concurrency: int, agent_id: int | None, health: HealthCheck | None
+    ) -> None:
+        subscription = options.subscription
         runtime = self._node.plane.runtime
         self._threads = ThreadPool(
             runtime.loop, self.name, concurrency + DEFAULT_THREADS, self._network, runtime.incidents
@@ -121,20 +137,11 @@ class SubscriberServer:
         self._mailbox = self._node.plane.mailboxes[self._agent.agent_id]
 
         # A plain function that handles one event at a time can get several in one trip to its thread.
-        needs_setup_per_event = self._context is not None or self._middleware is not None
+        needs_setup_per_event = self._new_context is not None or self._middleware is not None
         if self._is_sync and concurrency == 1 and not needs_setup_per_event:
             self._mailbox.batch_handler = self._handle
         report_stalls(self._node, self._mailbox, f"the subscriber {self.name}() of {subscription.topic!r}")
         self._agent.on_missed(self._report_gap)
-        try:
-            if self._handover is None:
-                await join_when_allowed(self._node, self._agent, subscription, self._qualified_name())
-            else:
-                await self._handover.start(self._node, self._agent, self._qualified_name())
-        except BaseException:
-            await self._agent.close()
-            raise
-        return self._agent
 
     def _qualified_name(self) -> str:
         """The name by which the next version of this subscriber is recognized, if its pattern has changed."""
@@ -146,39 +153,40 @@ class SubscriberServer:
 
     def _report_gap(self, missed: MissedMessages) -> None:
         if missed.group is not None:
-            self._gaps.append(self._mailbox.delivered)
+            self._gap_positions.append(self._mailbox.delivered)
             why = f", {FORBIDDEN_GAP}" if missed.was_forbidden else ""
             logger.warning("the subscriber %s has missed %d events of %r%s", self.name, missed.count, missed.group, why)
 
+    # -- handling an event ---------------------------------------------------------------------------------------------
+
     async def _handle(self, message: ReceivedMessage, following: deque[ReceivedMessage] | None = None) -> None:
-        """Handle one event. ``following`` has further events, which a plain function may handle in the same thread."""
-        # A gap is reported while older events may still be queued. It applies once the mailbox has got past those.
-        while self._gaps and self._gaps[0] <= self._mailbox.position:
-            self._gaps.popleft()
-            self._has_gap = True
+        """Handle one event.
 
-        # Skip messages that are not events. During a handover, also skip an event that the old process has already
-        # dealt with (``take_repeat``), or that ``set_aside`` now saves for the new process.
-        handover = self._handover
+        As the ``batch_handler``, this method is also offered the ``following`` messages. Those that ``_call_each`` pops
+        count as handled. The rest stay in the mailbox, which may withdraw its offer while the thread runs.
+        """
+        while self._gap_positions and self._gap_positions[0] <= self._mailbox.position:
+            self._gap_positions.popleft()
+            self._next_event_follows_gap = True
+
         topic = message.group
-        if topic is None or (handover is not None and (handover.take_repeat(message) or handover.set_aside(message))):
-            return
+        if topic is None:
+            return  # The message is not an event.
+        handover = self._handover
+        if handover is not None and (handover.take_repeat(message) or handover.set_aside(message)):
+            return  # The old process has dealt with the event, or it is now saved for the new one.
+        if not self._has_started:
+            await self._wait_for_startup()
 
-        # The first event may arrive before the startup code of the subscriber's object has finished.
-        while not self._has_started and self._node.agent_manager.health.is_starting(self._agent.agent_id):
-            self._mailbox.record_progress()
-            await asyncio.sleep(STARTUP_POLL_S)
-        self._has_started = True
-
-        argument = self._argument(message, topic)
+        argument = self._next_argument(message, topic)
         function = self._function
         invocation = None
-        if self._context is not None:
+        if self._new_context is not None:
             # The context needs an object for the running call. ``PlainCall`` is the kind that, unlike a job, records
             # nothing. It gets the same pool for the function and for its steps.
             invocation = PlainCall(message, self._threads, self._threads, ())
             invocation.use_middleware(self._middleware, self.name)
-            function = partial(function, self._context(invocation))
+            function = partial(function, self._new_context(invocation))
         try:
             if self._is_direct:
                 await function(argument)
@@ -194,6 +202,13 @@ class SubscriberServer:
         if handover is not None and handover.handled_since_pause is not None:
             handover.record_handled(message)
 
+    async def _wait_for_startup(self) -> None:
+        """Hold back an event that has arrived before the startup code of the subscriber's object has finished."""
+        while not self._has_started and self._node.agent_manager.health.is_starting(self._agent.agent_id):
+            self._mailbox.record_progress()
+            await asyncio.sleep(STARTUP_POLL_S)
+        self._has_started = True
+
     def _call(
         self, call: Callable[[], Any], message: ReceivedMessage, following: deque[ReceivedMessage] | None
     ) -> Awaitable[object]:
@@ -202,8 +217,8 @@ class SubscriberServer:
             return self._middleware.run(info, call, self._threads.call if self._is_sync else None)
         # A batch would bypass ``_handle``, which reports gaps, and sets events aside during a handover.
         is_setting_aside = self._handover is not None and self._handover.set_aside_events is not None
-        if following and not self._gaps and not is_setting_aside:
-            call = partial(self._call_each, call, following)
+        if following and not self._gap_positions and not is_setting_aside:
+            return self._threads.call(partial(self._call_each, call, following))
         return self._threads.call(call) if self._is_sync else call()
 
     def _call_each(self, first: Callable[[], object], following: deque[ReceivedMessage]) -> object:
@@ -218,10 +233,10 @@ class SubscriberServer:
                 break
             topic = message.group
             if topic is not None and not (handover and handover.take_repeat(message)):
-                result = copy_context().run(self._function, **{self._parameter: self._argument(message, topic)})
+                result = copy_context().run(self._function, **{self._parameter: self._next_argument(message, topic)})
         return result
 
-    def _argument(self, message: ReceivedMessage, topic: str) -> object:
+    def _next_argument(self, message: ReceivedMessage, topic: str) -> object:
         try:
             value = decode_event(message.payload, message.encoding, message.classes, self._reader)
         except Exception as error:  # noqa: BLE001 - the validators of the user's type may raise anything
@@ -232,8 +247,17 @@ class SubscriberServer:
             return value
         durable_id = message.message_id if message.is_durable else ""
         sender = message.sender_node or ""
-        event = Event(topic, value, message.key, message.retained, durable_id, self._has_gap, sender, message.timestamp)
-        self._has_gap = False
+        event = Event(
+            topic,
+            value,
+            message.key,
+            message.retained,
+            durable_id,
+            self._next_event_follows_gap,
+            sender,
+            message.timestamp,
+        )
+        self._next_event_follows_gap = False
         return event
 
 

@@ -51,7 +51,8 @@ class RequestStep(Step):
         }
         # All checksums must match the recorded ones, except the last, which is the prompt's.
         self.strict_checksum_count = len(self._parts) - 1
-        # The name of a temporary file differs in each attempt, so ``Step`` needs to know whether the request has one.
+        # The name of a temporary file differs in each attempt, which ``Step.fallback_identity`` allows for.
+        # Override the cached property, which would search only the digest.
         query_and_fields = repr((self._parts["query"], fields)).encode()
         self._has_temporary_path = bool(TEMPORARY_NAME.search(query_and_fields))
 
@@ -64,19 +65,24 @@ class RequestStep(Step):
 def _split_body(request: Any) -> tuple[Any, dict[str, Any]]:
     """Split a request's body into ``(data that must match on replay, part that may differ)``.
 
-    In a request to a language model, the whole body may differ.
+    body                                must match      may differ
+    {"order": 17}                       {"order": 17}   nothing
+    {"order": 17, "input": "Hi"}        {"order": 17}   {"input": "Hi"}
+    {"model": "m", "input": "Hi"}       nothing         the whole body, because it calls a language model
+    neither JSON nor a form, or large   nothing         the whole body
     """
-    body_as_prompt = {"prompt": request.content[:MAX_COMPARED_BYTES].decode("latin-1")}
+    whole_body = {"prompt": request.content[:MAX_COMPARED_BYTES].decode("latin-1")}
     if len(request.content) > MAX_COMPARED_BYTES:
-        return None, body_as_prompt
+        return None, whole_body
 
     fields: Any = None
     if request.headers.get("content-type", "").startswith("application/x-www-form-urlencoded"):
         fields = parse_qs(request.content.decode("latin-1"), keep_blank_values=True)
+    # Valid JSON counts as JSON, whatever the content type says.
     with suppress(ValueError, RecursionError):
         fields = msgspec.json.decode(request.content, type=dict | list)
     if fields is None:
-        return None, body_as_prompt
+        return None, whole_body
     if not isinstance(fields, dict):
         return fields, {}
 
@@ -87,5 +93,5 @@ def _split_body(request: Any) -> tuple[Any, dict[str, Any]]:
     # A body with nothing beside its prompt, or only a system prompt and tools, also counts as a call of a model.
     is_for_model = any(map(MODEL_FIELD.fullmatch, fields)) or fields.keys() <= {"system", "tools"}
     if prompt and is_for_model:
-        return None, body_as_prompt
+        return None, whole_body
     return fields, prompt
