@@ -78,6 +78,22 @@ class _SentFrame(Struct, gc=False):
     oldest_bytes: int
 
 
+class _PathBaseline(Struct, gc=False):
+    """The smallest values measured on a path. They are assumed to describe the path without a queue.
+
+    A minimum never rises. So if the route becomes longer, all frames seem to be queued. To tell the two apart, a path
+    with a lasting delay is *drained*: the window stays minimal until little is in flight, and a new baseline begins.
+    """
+
+    round_trip_s: float = inf
+    # This includes the offset between the two nodes' clocks, which cancels out when it is subtracted from a delay.
+    one_way_s: float = inf
+    # The delays above already include the time to transmit these bytes, so the bandwidth estimate subtracts them.
+    in_flight_bytes: int = MAX_NUMBER
+    # A frame last showed little or no queueing delay at this time.
+    confirmed_at: float = -inf
+
+
 class CongestionWindow:
     """Estimates a path's bandwidth and round-trip time from acknowledgements, and limits the bytes in flight.
 
@@ -96,16 +112,13 @@ class CongestionWindow:
     """
 
     __slots__ = (
+        "_baseline",
         "_current_period_max_bytes",
         "_draining_since",
-        "_min_in_flight_bytes",
-        "_min_one_way_s",
-        "_min_round_trip_s",
         "_mode",
         "_period_ends_at",
         "_previous_period_max_bytes",
         "_progress_at",
-        "_queue_empty_at",
         "_slow_since",
         "_valid_from",
         "chunk_bytes",
@@ -132,18 +145,8 @@ class CongestionWindow:
         # A frame is timed only if at least this many bytes are in flight. The threshold starts at 0, so that a new
         # connection's round-trip time is measured immediately.
         self.measured_from_bytes = 0
-        # The minimum round-trip time is assumed to include no queueing delay.
-        self._min_round_trip_s = inf
-        # The time of the last measurement that showed little or no queueing delay.
-        self._queue_empty_at = -inf
-        # To *drain* the path is to keep the window minimal until its queue is empty. This holds the time when that
-        # began, or ``inf`` while the path is not being drained.
-        self._draining_since = inf
-        # The minimum one-way delay to the peer includes the offset between the two nodes' clocks.
-        self._min_one_way_s = inf
-        # No measurement had fewer bytes in flight. The minimum delays above already include the time to transmit these
-        # bytes, so the bandwidth estimate subtracts them.
-        self._min_in_flight_bytes = MAX_NUMBER
+        self._baseline = _PathBaseline()
+        self._draining_since: float | None = None
 
     def _reset_window(self) -> None:
         """Return to the initial window, and discard the earlier estimates."""
@@ -152,8 +155,7 @@ class CongestionWindow:
         self._current_period_max_bytes = 0
         self._previous_period_max_bytes = 0
         self._period_ends_at: float | None = None
-        # A reset also ends any draining.
-        self._draining_since = inf
+        self._draining_since = None
         # The time when a queueing delay first showed that the path is slow. A large estimate resets it to None.
         self._slow_since: float | None = None
         self._resize(INITIAL_WINDOW_BYTES)
@@ -168,29 +170,6 @@ class CongestionWindow:
         self.max_unchunked_bytes = LAST_CHUNK_BYTES if is_fast else max(self.chunk_bytes, MIN_WHOLE_BYTES)
 
     # -- measuring -----------------------------------------------------------------------------------------------------
-
-    def connected(self, now: float, *, is_local: bool) -> None:
-        """Restart the delay measurements for a new connection, which may use a different network path."""
-        has_measurements = self._min_round_trip_s < inf
-        if has_measurements:
-            # The link now resends its unacknowledged frames. Do not time them, because an acknowledgement could be for
-            # either the original or the copy.
-            self._valid_from = now
-        else:
-            # These frames were waiting for the connection, which must not count as a delay of the path.
-            for frame in self.measured:
-                frame.sent_at = frame.oldest_at = now
-        self._forget_path()
-        self._progress_at = now
-        if is_local:
-            self._mode = _Mode.LOCAL
-            self.measured.clear()
-            self.measured_from_bytes = MAX_NUMBER
-            self._period_ends_at = None
-            self._resize(MAX_NUMBER)
-        elif self._mode is _Mode.LOCAL:
-            self._mode = _Mode.MEASURING
-            self._reset_window()
 
     def sent(self, now: float, end: int, in_flight_bytes: int, oldest_at: float, oldest_bytes: int) -> None:
         """Start timing a frame that was just sent. ``_SentFrame`` documents the arguments."""
@@ -217,57 +196,57 @@ class CongestionWindow:
 
         ``arrived_at`` is the peer's timestamp on the acknowledgement. The steps share one function, to save calls.
         """
-        # Step 1: measure the frame's delays, and update their minimums.
+        # Step 1: measure the frame's delays, and update the baseline.
         round_trip_s = max(now - frame.sent_at, 1e-6)
         one_way_s = arrived_at - frame.sent_at
         in_flight = frame.in_flight_bytes
         was_path_nearly_empty = in_flight <= MIN_WINDOW_BYTES + MIN_WHOLE_BYTES
-        if frame.sent_at > self._draining_since and was_path_nearly_empty:
+        if self._draining_since is not None and frame.sent_at > self._draining_since and was_path_nearly_empty:
             # The draining that step 5 started has succeeded, so this frame shows the true minimum delays.
             self._forget_path()
-        self._min_round_trip_s = min(self._min_round_trip_s, round_trip_s)
-        self._min_one_way_s = min(self._min_one_way_s, one_way_s)
-        self._min_in_flight_bytes = min(self._min_in_flight_bytes, in_flight)
+        baseline = self._baseline
+        baseline.round_trip_s = min(baseline.round_trip_s, round_trip_s)
+        baseline.one_way_s = min(baseline.one_way_s, one_way_s)
+        baseline.in_flight_bytes = min(baseline.in_flight_bytes, in_flight)
         self.measured_from_bytes = MEASURED_BYTES
-        queue_delay_s = one_way_s - self._min_one_way_s
+        queue_delay_s = one_way_s - baseline.one_way_s
 
-        # Step 2: estimate the bandwidth as the larger of two lower bounds. First, all bytes in flight were delivered
-        # within this frame's round trip. Second, the bytes behind the oldest frame in flight (``later_bytes``) were
-        # delivered between that frame's arrival and this one's, which are at most ``arrival_gap_s`` apart. That gap is
-        # the time between the two sends, plus the time that this frame spent in a queue.
+        # Step 2: estimate the bandwidth as the larger of two lower bounds. For example, six frames of 10 kB are sent at
+        # once on a path with 1 MB/s. The last one is queued for 50 ms, and acknowledged after 100 ms.
+        # - All bytes in flight arrived within the round trip: 60 kB in 100 ms, or 0.6 MB/s.
+        # - The bytes behind the oldest frame arrived between that frame and this one. That gap is at most the time
+        #   between the two sends plus this frame's queueing delay: 50 kB in 50 ms, or 1 MB/s.
         arrival_gap_s = frame.sent_at - frame.oldest_at + queue_delay_s + TIMESTAMP_STEP_S
-        later_bytes = in_flight - max(frame.oldest_bytes, self._min_in_flight_bytes)
+        later_bytes = in_flight - max(frame.oldest_bytes, baseline.in_flight_bytes)
         bytes_per_s = max(in_flight / round_trip_s, later_bytes / arrival_gap_s)
 
         # Step 3: estimate the window as the bandwidth times the sum of three delays: the minimum round trip, the time
         # that acknowledgements wait behind the peer's own data, and the target queueing delay.
-        return_queue_s = min(max(round_trip_s - queue_delay_s - self._min_round_trip_s, 0.0), MAX_QUEUE_S)
-        target_s = min(max(2 * self._min_round_trip_s, MIN_QUEUE_S), MAX_QUEUE_S)
+        return_queue_s = min(max(round_trip_s - queue_delay_s - baseline.round_trip_s, 0.0), MAX_QUEUE_S)
+        target_s = min(max(2 * baseline.round_trip_s, MIN_QUEUE_S), MAX_QUEUE_S)
         # Only traffic beyond ``MEASURED_BYTES`` says anything about the bandwidth, so only that lets the window grow.
         growth_limit_bytes = max(0, in_flight - MEASURED_BYTES) * MAX_GROWTH
-        covered_s = self._min_round_trip_s + return_queue_s + target_s
+        covered_s = baseline.round_trip_s + return_queue_s + target_s
         estimate = int(min(bytes_per_s * covered_s, growth_limit_bytes))
 
         # Step 4: decide whether the path is slow or overloaded. The queueing delay is capped at the round-trip time,
         # because a larger value means that the peer's clock has jumped.
-        queue_delay_s = min(queue_delay_s, round_trip_s)
+        capped_delay_s = min(queue_delay_s, round_trip_s)
         if estimate >= FAST_WINDOW_BYTES:
             self._slow_since = None
-        elif self._slow_since is None and queue_delay_s > target_s / 2:
+        elif self._slow_since is None and capped_delay_s > target_s / 2:
             self._slow_since = now
-        extra_round_trip_s = round_trip_s - self._min_round_trip_s
-        if min(queue_delay_s, extra_round_trip_s) > OVERLOAD_FACTOR * target_s:
+        extra_round_trip_s = round_trip_s - baseline.round_trip_s
+        if min(capped_delay_s, extra_round_trip_s) > OVERLOAD_FACTOR * target_s:
             # The queue is far too long, so the remembered window estimates are too high for this path. Discard them.
             self._current_period_max_bytes = self._previous_period_max_bytes = 0
 
-        # Step 5: a persistent delay means either a queue or a change to a longer network path. To find out which,
-        # shrink the window until any queue has drained, and then measure the minimum delay again. If the delay is far
-        # above its target, do that sooner.
-        drain_after_s = MEMORY_S if queue_delay_s > 2 * target_s else DRAIN_AFTER_S
-        if queue_delay_s <= target_s / 2:
-            self._queue_empty_at = now
-        elif now - self._queue_empty_at > drain_after_s:
-            self._draining_since = min(self._draining_since, now)
+        # Step 5: drain the path if the delay lasts (see ``_PathBaseline``), and sooner if it is far above its target.
+        drain_after_s = MEMORY_S if capped_delay_s > 2 * target_s else DRAIN_AFTER_S
+        if capped_delay_s <= target_s / 2:
+            baseline.confirmed_at = now
+        elif now - baseline.confirmed_at > drain_after_s and self._draining_since is None:
+            self._draining_since = now
         self._apply_estimate(now, estimate)
 
     def _apply_estimate(self, now: float, estimate: int) -> None:
@@ -281,12 +260,35 @@ class CongestionWindow:
         # queueing delay has shown that the path is slow.
         least = INITIAL_WINDOW_BYTES if self._slow_since is None else MIN_WINDOW_BYTES
         window_bytes = max(self._current_period_max_bytes, self._previous_period_max_bytes, least)
-        if self._draining_since < inf:
+        if self._draining_since is not None:
             window_bytes = MIN_WINDOW_BYTES
         if window_bytes != self.window_bytes:
             self._resize(window_bytes)
 
-    # -- stalled peers and idle links ----------------------------------------------------------------------------------
+    # -- new connections, stalled peers and idle links -----------------------------------------------------------------
+
+    def connected(self, now: float, *, is_local: bool) -> None:
+        """Restart the delay measurements for a new connection, which may use a different network path."""
+        has_measurements = self._baseline.round_trip_s < inf
+        if has_measurements:
+            # The link now resends its unacknowledged frames. Do not time them, because an acknowledgement could be for
+            # either the original or the copy.
+            self._valid_from = now
+        else:
+            # These frames were waiting for the connection, which must not count as a delay of the path.
+            for frame in self.measured:
+                frame.sent_at = frame.oldest_at = now
+        self._forget_path()
+        self._progress_at = now
+        if is_local:
+            self._mode = _Mode.LOCAL
+            self.measured.clear()
+            self.measured_from_bytes = MAX_NUMBER
+            self._period_ends_at = None
+            self._resize(MAX_NUMBER)
+        elif self._mode is _Mode.LOCAL:
+            self._mode = _Mode.MEASURING
+            self._reset_window()
 
     def handle_timeout(self, now: float) -> bool:
         """Update the window if ``next_deadline`` has passed. Returns whether it has passed.
@@ -309,12 +311,15 @@ class CongestionWindow:
             return None
         if not self.measured:
             is_initial = self.window_bytes == INITIAL_WINDOW_BYTES and self._slow_since is None
-            return None if is_initial or self._period_ends_at is None else self._period_ends_at + MEMORY_S
+            if is_initial or self._period_ends_at is None:
+                return None
+            # The link is idle, and its last estimate is outdated at this time.
+            return self._period_ends_at + MEMORY_S
         # Late acknowledgements are normal on a slow path, and do not matter while little is in flight. A path is known
         # to be slow only if the link was still making progress ``STALL_S`` after the first sign of a queue.
         is_slow = self._slow_since is not None and self._progress_at - self._slow_since >= STALL_S
         if is_slow or self.measured[-1].in_flight_bytes < MEASURED_BYTES:
             return None
         stall_s = STALL_S if self._slow_since is None else QUEUED_STALL_S
-        round_trip_s = self._min_round_trip_s if self._min_round_trip_s < inf else 0.0
+        round_trip_s = self._baseline.round_trip_s if self._baseline.round_trip_s < inf else 0.0
         return self._progress_at + stall_s + round_trip_s

@@ -68,11 +68,14 @@ _TraceText = Annotated[str, Meta(max_length=MAX_TRACE_CHARS)]
 TraceHeaders = Annotated[dict[_TraceText, _TraceText], Meta(max_length=MAX_TRACE_HEADERS)]
 
 
-class Kind(enum.IntEnum):
-    """The type of the records in a ``RecordGroup``.
+encode = msgspec.msgpack.Encoder().encode
 
-    Records that refer to a request, such as REPLY or CANCEL, have that request's number in ``correlations``.
-    """
+
+# -- records -----------------------------------------------------------------------------------------------------------
+
+
+class Kind(enum.IntEnum):
+    """The type of the records in a ``RecordGroup``."""
 
     MESSAGE = 0
     REQUEST = 1
@@ -111,34 +114,10 @@ class Kind(enum.IntEnum):
     INTERLEAVED = 18
 
 
-class TopicControlKind(enum.IntEnum):
-    """The kind of a ``TopicControl`` message. The kind determines what the message's ``position`` field means."""
-
-    # The publisher confirms the subscription. Its next message has the number ``position``.
-    SUBSCRIBED = 0
-    # The subscriber acknowledges all messages below ``position``.
-    POSITION = 1
-    # The subscriber asks for a retransmission, starting at ``position``.
-    REPAIR = 2
-    # The publisher has published all messages below ``position``. The subscriber answers with POSITION.
-    TAIL = 3
-    # The publisher can no longer retransmit the messages below ``position``.
-    GONE = 4
-    # The subscriber has left, so the publisher must stop waiting for it.
-    UNSUBSCRIBED = 5
-    # The subscriber asks for a ``RetainedPage`` with the latest retained messages. ``position`` says how many.
-    REPLAY = 6
-    # The subscriber asks for the next page of retained messages, starting at ``position``.
-    REPLAY_MORE = 7
-
-
-class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A control message about a topic. ``incarnation`` identifies the publisher's process."""
-
-    kind: TopicControlKind
-    topic: _Topic
-    incarnation: WireNumber
-    position: WireNumber
+# These aliases speed up decoding: looking up an enum member costs 100 ns in CPython 3.11.
+_STREAM = Kind.STREAM
+_MESSAGE = Kind.MESSAGE
+_INTERLEAVED = Kind.INTERLEAVED
 
 
 class RecordGroup(msgspec.Struct, array_like=True, gc=False):
@@ -146,6 +125,12 @@ class RecordGroup(msgspec.Struct, array_like=True, gc=False):
 
     ``ids`` and ``timestamps`` are None unless the sending program has set them. By default, the receiver derives them
     from the record numbers and the frame.
+
+    What ``correlations`` holds depends on ``kind``, and it is None for the kinds that are not listed:
+
+    - REPLY, FAILURE, CANCEL, ITEM, PROGRESS, CREDIT, WATCH: the number of the request that each record refers to.
+    - STREAM: the offset at which each stream must begin.
+    - INTERLEAVED: the records' addresses, of three numbers each (see ``split_interleaved``).
 
     A large payload is sent outside the encoded frame, as an *attachment*, and may be split over several frames. Such a
     frame has only one record group, in which ``payloads`` is empty and ``part`` is ``(total_bytes, offset)``.
@@ -223,6 +208,75 @@ def trace_of(record_group: msgspec.Struct) -> TraceHeaders | None:
     return getattr(record_group, "trace", None)
 
 
+def record_count(record_group: RecordGroup) -> int:
+    return 1 if record_group.part is not None else len(record_group.payloads)
+
+
+ADDRESS_FIELDS: Final = 3  # An INTERLEAVED message's address is ``to_agent``, ``from_agent`` and ``message_type``.
+
+
+def split_interleaved(record_group: RecordGroup, start: int = 0) -> Iterator[tuple[RecordGroup, int]]:
+    """Split an INTERLEAVED record group into MESSAGE record groups, beginning at record index ``start``.
+
+    Yields pairs of (new record group, index of its first record).
+
+    The input's ``correlations`` holds three numbers per record: ``to_agent``, ``from_agent`` and ``message_type``. If
+    there are more records than triples, the remaining records use the last triple.
+
+    For example, five payloads with the triples A, A, B yield the records 0-1 for A, and the records 2-4 for B.
+    """
+    addresses = record_group.correlations or []
+    payloads = record_group.payloads
+    priority = record_group.priority
+    encoding = record_group.encoding
+    run_start = start
+    address = addresses[start * ADDRESS_FIELDS : (start + 1) * ADDRESS_FIELDS]
+    # Yield each run of records with the same address. After the last triple, ``following`` is empty, and the final run
+    # takes all remaining payloads.
+    for end in range(start + 1, len(addresses) // ADDRESS_FIELDS + 1):
+        following = addresses[end * ADDRESS_FIELDS : (end + 1) * ADDRESS_FIELDS]
+        if following != address:
+            to_agent, from_agent, message_type = address
+            run = payloads[run_start:end] if following else payloads[run_start:]
+            plain = RecordGroup(_MESSAGE, to_agent, from_agent, message_type, priority, 0, run)
+            yield with_encoding(plain, encoding) if encoding else plain, run_start
+            run_start = end
+            address = following
+
+
+# -- frames on a link --------------------------------------------------------------------------------------------------
+
+
+class TopicControlKind(enum.IntEnum):
+    """The kind of a ``TopicControl`` message. The kind determines what the message's ``position`` field means."""
+
+    # The publisher confirms the subscription. Its next message has the number ``position``.
+    SUBSCRIBED = 0
+    # The subscriber acknowledges all messages below ``position``.
+    POSITION = 1
+    # The subscriber asks for a retransmission, starting at ``position``.
+    REPAIR = 2
+    # The publisher has published all messages below ``position``. The subscriber answers with POSITION.
+    TAIL = 3
+    # The publisher can no longer retransmit the messages below ``position``.
+    GONE = 4
+    # The subscriber has left, so the publisher must stop waiting for it.
+    UNSUBSCRIBED = 5
+    # The subscriber asks for a ``RetainedPage`` with the latest retained messages. ``position`` says how many.
+    REPLAY = 6
+    # The subscriber asks for the next page of retained messages, starting at ``position``.
+    REPLAY_MORE = 7
+
+
+class TopicControl(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A control message about a topic. ``incarnation`` identifies the publisher's process."""
+
+    kind: TopicControlKind
+    topic: _Topic
+    incarnation: WireNumber
+    position: WireNumber
+
+
 class Frame(msgspec.Struct, array_like=True, gc=False):
     """One ZeroMQ message from a node to a peer.
 
@@ -269,6 +323,180 @@ class ReceivedFrame(FeatureFrame):
     """The type that incoming frames are decoded to. It includes all optional fields."""
 
     record_groups: list[JobRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
+
+
+def with_bundle(frame: Frame, sizes: list[int]) -> BundleFrame:
+    """Return a copy of the frame with ``bundle`` set to ``sizes``, the sizes of the attached payloads."""
+    bundled = BundleFrame(*msgspec.structs.astuple(frame))
+    bundled.bundle = sizes
+    return bundled
+
+
+def with_features(frame: Frame, *, takes_bundles: bool) -> FeatureFrame:
+    """Return a copy of ``frame`` that announces which optional wire formats this node accepts.
+
+    ``frame`` must have no records.
+    """
+    announcing = FeatureFrame(*msgspec.structs.astuple(frame))
+    announcing.bundle = [] if takes_bundles else None
+    announcing.takes_interleaved = True
+    return announcing
+
+
+# A ``LateDecoder`` is built at its first use, which keeps the import fast.
+_elements_decoder = LateDecoder(list[msgspec.Raw])
+_AGE_INDEX: Final = BundleFrame.__struct_fields__.index("age_ms")
+
+
+def aged(data: bytes | memoryview, age_ms: int) -> bytes:
+    """Set ``age_ms`` in an encoded frame, without encoding its records again."""
+    elements = _elements_decoder.decode(data)
+    return encode([*elements[:_AGE_INDEX], min(age_ms, MAX_NUMBER), *elements[_AGE_INDEX + 1 :]])
+
+
+# -- decoding and checking a frame -------------------------------------------------------------------------------------
+
+
+class _Versioned(msgspec.Struct, array_like=True):
+    """The beginning of a frame, which is the same in all versions."""
+
+    version: int
+
+
+_frame_decoder = msgspec.msgpack.Decoder(ReceivedFrame)
+_version_decoder = LateDecoder(_Versioned)
+
+
+_KINDS_WITH_CORRELATIONS: Final = frozenset(
+    {
+        Kind.REPLY,
+        Kind.FAILURE,
+        Kind.CANCEL,
+        Kind.STREAM,
+        Kind.ITEM,
+        Kind.PROGRESS,
+        Kind.CREDIT,
+        Kind.WATCH,
+        Kind.INTERLEAVED,
+    }
+)
+# Every frame needs this lookup, and a tuple that is indexed by kind is faster than the set.
+_HAS_CORRELATIONS: Final = tuple(kind in _KINDS_WITH_CORRELATIONS for kind in range(max(Kind) + 1))
+
+
+def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
+    """Decode a frame, and check that its parts are consistent. Raises only ``ProtocolViolation``."""
+    try:
+        frame = _frame_decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise _undecodable(data, error) from None
+    if frame.version != WIRE_VERSION:
+        raise _wrong_version(frame.version)
+    record_groups = frame.record_groups
+    # For speed, each check is called only if the frame has one of the rare features that the check is about.
+    if frame.flags or not record_groups or not frame.first or frame.bundle is not None:
+        _check_header(frame)
+    for record_group in record_groups:
+        is_plain = (
+            record_group.part is None
+            and record_group.ids is None
+            and record_group.timestamps is None
+            and record_group.parents is None
+        )
+        if not (is_plain and record_group.payloads):
+            _check_columns(record_group, len(record_groups))
+        if record_group.correlations is not None or _HAS_CORRELATIONS[record_group.kind]:
+            _check_correlations(record_group)
+    return frame
+
+
+def _undecodable(data: bytes | memoryview, error: Exception) -> ProtocolViolation:
+    """Return the error for a frame that could not be decoded. If the wire version differs, the error says so."""
+    try:
+        version = _version_decoder.decode(data).version
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        # Not even the version can be read.
+        return ProtocolViolation("malformed_frame", str(error))
+    if version != WIRE_VERSION:
+        return _wrong_version(version)
+    return ProtocolViolation("malformed_frame", str(error))
+
+
+def _wrong_version(version: int) -> ProtocolViolation:
+    return ProtocolViolation(
+        "wrong_version", f"received a frame of wire version {version}, but this node uses version {WIRE_VERSION}"
+    )
+
+
+def _check_header(frame: ReceivedFrame) -> None:
+    if frame.flags & ~KNOWN_FLAGS:
+        raise ProtocolViolation("malformed_frame", f"invalid frame: unknown flags {frame.flags:#x}")
+    must_have_records = frame.first != 0 and not frame.flags & FLAG_PROBE
+    if bool(frame.record_groups) != must_have_records:
+        raise ProtocolViolation(
+            "malformed_frame",
+            "invalid frame: it has records but no sequence number, or a sequence number but no records",
+        )
+    only_announces_bundles = not frame.bundle and not frame.record_groups
+    if frame.bundle is not None and not only_announces_bundles:
+        # Each bundled payload needs an empty placeholder among the frame's first records.
+        payloads = [payload for record_group in frame.record_groups for payload in record_group.payloads]
+        placeholders = payloads[: len(frame.bundle)]
+        if len(placeholders) < len(frame.bundle) or any(placeholders) or not placeholders:
+            raise ProtocolViolation("malformed_frame", "invalid frame: its attached payloads do not match its messages")
+
+
+def _check_columns(record_group: MultiTraceRecordGroup, group_count: int) -> None:
+    if record_group.part is not None:
+        _check_part(record_group, group_count)
+    elif not record_group.payloads:
+        raise ProtocolViolation("malformed_frame", "invalid frame: it contains an empty batch of messages")
+    for column in (record_group.ids, record_group.timestamps, record_group.parents):
+        if column is not None and len(column) != record_count(record_group):
+            raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
+
+
+def _check_correlations(record_group: RecordGroup) -> None:
+    correlations = record_group.correlations
+    if correlations is None or not _HAS_CORRELATIONS[record_group.kind]:
+        raise ProtocolViolation(
+            "malformed_frame",
+            "invalid frame: a correlation id is missing from a request or reply, or present in another kind of record",
+        )
+    if record_group.kind is _INTERLEAVED:
+        _check_interleaved(record_group, correlations)
+    elif len(correlations) != (len(record_group.payloads) or 1):
+        # The ``or 1`` covers a single large record, whose payload is the frame's attachment.
+        raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
+    if record_group.kind is _STREAM and min(correlations) < 0:
+        raise ProtocolViolation("malformed_frame", "invalid frame: a stream request has a negative offset")
+
+
+def _check_interleaved(record_group: RecordGroup, addresses: list[int]) -> None:
+    count, surplus = divmod(len(addresses), ADDRESS_FIELDS)
+    is_complete = 0 < count <= len(record_group.payloads) and not surplus
+    # Every third number is a message type, and sealed messages cannot be interleaved.
+    if not is_complete or min(addresses) < 0 or max(addresses[2::ADDRESS_FIELDS]) >= SEALED:
+        raise ProtocolViolation("malformed_frame", "invalid frame: interleaved messages have invalid addresses")
+    if record_group.ttl_ms or record_group.ids or record_group.timestamps or trace_of(record_group):
+        raise ProtocolViolation(
+            "malformed_frame", "invalid frame: interleaved messages have a TTL, ids, timestamps or a trace"
+        )
+
+
+def _check_part(record_group: RecordGroup, group_count: int) -> None:
+    total, offset = record_group.part or (0, 0)
+    if record_group.payloads or offset >= total:
+        raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload lies outside its message")
+    if group_count > 1:
+        # If several record groups could refer to one attached payload, each would get a copy. A malicious frame could
+        # then exhaust this node's memory.
+        raise ProtocolViolation(
+            "malformed_frame", "invalid frame: a message with an attached payload must be alone in its frame"
+        )
+
+
+# -- frames of published messages --------------------------------------------------------------------------------------
 
 
 class TopicRecordGroup(msgspec.Struct, array_like=True, gc=False):
@@ -336,209 +564,7 @@ class ReceivedTopicFrame(TopicFrameWithOptions):
     age_ms: WireNumber = 0  # A retransmitted broadcast has used up this much of its TTL.
 
 
-class _Versioned(msgspec.Struct, array_like=True):
-    """The beginning of a frame, which is the same in all versions."""
-
-    version: int
-
-
-class _Failure(msgspec.Struct, array_like=True):
-    error_type: str
-    error_text: str
-
-
-class _DetailedFailure(_Failure):
-    # This is the serialized exception. It is sent only for exception types that a function declares with ``raises=``.
-    details: Annotated[bytes, Meta(max_length=MAX_FAILURE_DETAILS_BYTES)]
-
-
-encode = msgspec.msgpack.Encoder().encode
-_frame_decoder = msgspec.msgpack.Decoder(ReceivedFrame)
-# A ``LateDecoder`` is built at its first use, which keeps the import fast.
 _topic_decoder = LateDecoder(ReceivedTopicFrame)
-_version_decoder = LateDecoder(_Versioned)
-_failure_decoder = LateDecoder(_Failure)
-_details_decoder = LateDecoder(_DetailedFailure)
-_elements_decoder = LateDecoder(list[msgspec.Raw])
-_AGE_INDEX: Final = BundleFrame.__struct_fields__.index("age_ms")
-
-# This says for each kind of record whether it must have the field ``correlations``. It is a tuple indexed by kind for
-# speed, because every frame needs the lookup. The second range is CANCEL, STREAM, ITEM, PROGRESS, CREDIT and WATCH.
-_HAS_CORRELATIONS: Final = tuple(
-    Kind.REPLY <= kind <= Kind.FAILURE or Kind.CANCEL <= kind <= Kind.WATCH or kind == Kind.INTERLEAVED
-    for kind in range(max(Kind) + 1)
-)
-# These aliases speed up decoding: looking up an enum member costs 100 ns in CPython 3.11.
-_STREAM = Kind.STREAM
-_MESSAGE = Kind.MESSAGE
-_INTERLEAVED = Kind.INTERLEAVED
-ADDRESS_FIELDS: Final = 3  # An INTERLEAVED message's address is ``to_agent``, ``from_agent`` and ``message_type``.
-
-
-def with_bundle(frame: Frame, sizes: list[int]) -> BundleFrame:
-    """Return a copy of the frame with ``bundle`` set to ``sizes``, the sizes of the attached payloads."""
-    bundled = BundleFrame(*msgspec.structs.astuple(frame))
-    bundled.bundle = sizes
-    return bundled
-
-
-def with_features(frame: Frame, *, takes_bundles: bool) -> FeatureFrame:
-    """Return a copy of ``frame`` that announces which optional wire formats this node accepts.
-
-    ``frame`` must have no records.
-    """
-    announcing = FeatureFrame(*msgspec.structs.astuple(frame))
-    announcing.bundle = [] if takes_bundles else None
-    announcing.takes_interleaved = True
-    return announcing
-
-
-def split_interleaved(record_group: RecordGroup, start: int = 0) -> Iterator[tuple[RecordGroup, int]]:
-    """Split an INTERLEAVED record group into MESSAGE record groups, beginning at record index ``start``.
-
-    Yields pairs of (new record group, index of its first record).
-
-    The input's ``correlations`` holds three numbers per record: ``to_agent``, ``from_agent`` and ``message_type``. If
-    there are more records than triples, the remaining records use the last triple.
-    """
-    addresses = record_group.correlations or []
-    payloads = record_group.payloads
-    priority = record_group.priority
-    encoding = record_group.encoding
-    address = addresses[start * ADDRESS_FIELDS : (start + 1) * ADDRESS_FIELDS]
-    # Yield each run of records with the same address. After the last triple, ``following`` is empty, and the final run
-    # takes all remaining payloads.
-    for end in range(start + 1, len(addresses) // ADDRESS_FIELDS + 1):
-        following = addresses[end * ADDRESS_FIELDS : (end + 1) * ADDRESS_FIELDS]
-        if following != address:
-            to_agent, from_agent, message_type = address
-            run = payloads[start:end] if following else payloads[start:]
-            plain = RecordGroup(_MESSAGE, to_agent, from_agent, message_type, priority, 0, run)
-            yield with_encoding(plain, encoding) if encoding else plain, start
-            start = end
-            address = following
-
-
-def aged(data: bytes | memoryview, age_ms: int) -> bytes:
-    """Set ``age_ms`` in an encoded frame, without encoding its records again."""
-    elements = _elements_decoder.decode(data)
-    return encode([*elements[:_AGE_INDEX], min(age_ms, MAX_NUMBER), *elements[_AGE_INDEX + 1 :]])
-
-
-def record_count(record_group: RecordGroup) -> int:
-    return 1 if record_group.part is not None else len(record_group.payloads)
-
-
-def decode_frame(data: bytes | memoryview) -> ReceivedFrame:
-    """Decode a frame, and check that its parts are consistent. Raises only ``ProtocolViolation``."""
-    try:
-        frame = _frame_decoder.decode(data)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise _undecodable(data, error) from None
-    if frame.version != WIRE_VERSION:
-        _check_version(frame.version)
-    record_groups = frame.record_groups
-    # For speed, each check is called only if the frame has one of the rare features that the check is about.
-    if frame.flags or not record_groups or not frame.first or frame.bundle is not None:
-        _check_header(frame)
-    for record_group in record_groups:
-        is_plain = (
-            record_group.part is None
-            and record_group.ids is None
-            and record_group.timestamps is None
-            and record_group.parents is None
-        )
-        if not (is_plain and record_group.payloads):
-            _check_columns(record_group, len(record_groups))
-        if record_group.correlations is not None or _HAS_CORRELATIONS[record_group.kind]:
-            _check_correlations(record_group)
-    return frame
-
-
-def _undecodable(data: bytes | memoryview, error: Exception) -> ProtocolViolation:
-    """Return the error for a frame that could not be decoded. If the wire version differs, the error says so."""
-    try:
-        _check_version(_version_decoder.decode(data).version)
-    except ProtocolViolation as violation:
-        return violation
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        # Not even the version can be read.
-        return ProtocolViolation("malformed_frame", str(error))
-    return ProtocolViolation("malformed_frame", str(error))
-
-
-def _check_version(version: int) -> None:
-    if version != WIRE_VERSION:
-        raise ProtocolViolation(
-            "wrong_version", f"received a frame of wire version {version}, but this node uses version {WIRE_VERSION}"
-        )
-
-
-def _check_header(frame: ReceivedFrame) -> None:
-    if frame.flags & ~KNOWN_FLAGS:
-        raise ProtocolViolation("malformed_frame", f"invalid frame: unknown flags {frame.flags:#x}")
-    must_have_records = frame.first != 0 and not frame.flags & FLAG_PROBE
-    if bool(frame.record_groups) != must_have_records:
-        raise ProtocolViolation(
-            "malformed_frame",
-            "invalid frame: it has records but no sequence number, or a sequence number but no records",
-        )
-    if frame.bundle or (frame.record_groups and frame.bundle is not None):
-        # Each bundled payload needs an empty placeholder among the frame's first records.
-        payloads = [payload for record_group in frame.record_groups for payload in record_group.payloads]
-        placeholders = payloads[: len(frame.bundle)]
-        if len(placeholders) < len(frame.bundle) or any(placeholders) or not placeholders:
-            raise ProtocolViolation("malformed_frame", "invalid frame: its attached payloads do not match its messages")
-
-
-def _check_columns(record_group: MultiTraceRecordGroup, group_count: int) -> None:
-    if record_group.part is not None:
-        _check_part(record_group, group_count)
-    elif not record_group.payloads:
-        raise ProtocolViolation("malformed_frame", "invalid frame: it contains an empty batch of messages")
-    for column in (record_group.ids, record_group.timestamps, record_group.parents):
-        if column is not None and len(column) != record_count(record_group):
-            raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
-
-
-def _check_correlations(record_group: RecordGroup) -> None:
-    correlations = record_group.correlations
-    if correlations is None or not _HAS_CORRELATIONS[record_group.kind]:
-        raise ProtocolViolation(
-            "malformed_frame",
-            "invalid frame: a correlation id is missing from a request or reply, or present in another kind of record",
-        )
-    if record_group.kind is _INTERLEAVED:
-        _check_interleaved(record_group, correlations)
-    elif len(correlations) != (len(record_group.payloads) or 1):
-        # The ``or 1`` covers a single large record, whose payload is the frame's attachment.
-        raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
-    if record_group.kind is _STREAM and min(correlations) < 0:
-        raise ProtocolViolation("malformed_frame", "invalid frame: a stream request has a negative offset")
-
-
-def _check_interleaved(record_group: RecordGroup, addresses: list[int]) -> None:
-    count, surplus = divmod(len(addresses), ADDRESS_FIELDS)
-    is_complete = 0 < count <= len(record_group.payloads) and not surplus
-    # Every third number is a message type, and sealed messages cannot be interleaved.
-    if not is_complete or min(addresses) < 0 or max(addresses[2::ADDRESS_FIELDS]) >= SEALED:
-        raise ProtocolViolation("malformed_frame", "invalid frame: interleaved messages have invalid addresses")
-    if record_group.ttl_ms or record_group.ids or record_group.timestamps or trace_of(record_group):
-        raise ProtocolViolation(
-            "malformed_frame", "invalid frame: interleaved messages have a TTL, ids, timestamps or a trace"
-        )
-
-
-def _check_part(record_group: RecordGroup, group_count: int) -> None:
-    total, offset = record_group.part or (0, 0)
-    if record_group.payloads or offset >= total:
-        raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload lies outside its message")
-    if group_count > 1:
-        # If several record groups could refer to one attached payload, each would get a copy. A malicious frame could
-        # then exhaust this node's memory.
-        raise ProtocolViolation(
-            "malformed_frame", "invalid frame: a message with an attached payload must be alone in its frame"
-        )
 
 
 def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
@@ -548,7 +574,7 @@ def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise _undecodable(data, error) from None
     if frame.version != WIRE_VERSION:
-        _check_version(frame.version)
+        raise _wrong_version(frame.version)
     count = 0
     for record_group in frame.record_groups:
         if not record_group.payloads:
@@ -568,33 +594,7 @@ def options_of(frame: TopicFrame) -> BroadcastOptions | None:
     return frame.options if isinstance(frame, TopicFrameWithOptions) else None
 
 
-def encode_failure(error_type: str, error_text: str, details: bytes = b"") -> bytes:
-    """Encode the payload of a FAILURE record. The text is truncated to 4,096 characters."""
-    texts = encodable(error_type[:200]), encodable(error_text[:4096])
-    return encode(_DetailedFailure(*texts, details) if details else _Failure(*texts))
-
-
-def failure_details(payload: bytes) -> bytes:
-    """Return the ``details`` field of a FAILURE payload, or empty bytes if there is none."""
-    try:
-        return _details_decoder.decode(payload).details
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return b""
-
-
-def encodable(text: str) -> str:
-    """Replace surrogate characters with question marks, because UTF-8 cannot encode surrogates."""
-    return text.encode("utf-8", "replace").decode()
-
-
-def decode_failure(payload: bytes) -> tuple[str, str]:
-    """Decode the payload of a FAILURE record to ``(error_type, error_text)``. Raises ``ProtocolViolation``."""
-    try:
-        failure = _failure_decoder.decode(payload)
-    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_frame", f"invalid failure record: {error}") from None
-    return failure.error_type, failure.error_text
-
+# -- retained messages -------------------------------------------------------------------------------------------------
 
 # The following types carry a topic's retained messages to a subscriber. They are sent in ``Frame.repairs``, like
 # retransmitted topic frames (docs/spec/05-broadcast.md).
@@ -654,7 +654,52 @@ def decode_retained(data: bytes | memoryview) -> RetainedPage:
     return page
 
 
-# Requests and streams: the payloads of CREDIT, PROGRESS and WATCH records.
+# -- the payload of a FAILURE record -----------------------------------------------------------------------------------
+
+
+class _Failure(msgspec.Struct, array_like=True):
+    error_type: str
+    error_text: str
+
+
+class _DetailedFailure(_Failure):
+    # This is the serialized exception. It is sent only for exception types that a function declares with ``raises=``.
+    details: Annotated[bytes, Meta(max_length=MAX_FAILURE_DETAILS_BYTES)]
+
+
+_failure_decoder = LateDecoder(_Failure)
+_details_decoder = LateDecoder(_DetailedFailure)
+
+
+def encode_failure(error_type: str, error_text: str, details: bytes = b"") -> bytes:
+    """Encode the payload of a FAILURE record. The text is truncated to 4,096 characters."""
+    texts = encodable(error_type[:200]), encodable(error_text[:4096])
+    return encode(_DetailedFailure(*texts, details) if details else _Failure(*texts))
+
+
+def failure_details(payload: bytes) -> bytes:
+    """Return the ``details`` field of a FAILURE payload, or empty bytes if there is none."""
+    try:
+        return _details_decoder.decode(payload).details
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return b""
+
+
+def encodable(text: str) -> str:
+    """Replace surrogate characters with question marks, because UTF-8 cannot encode surrogates."""
+    return text.encode("utf-8", "replace").decode()
+
+
+def decode_failure(payload: bytes) -> tuple[str, str]:
+    """Decode the payload of a FAILURE record to ``(error_type, error_text)``. Raises ``ProtocolViolation``."""
+    try:
+        failure = _failure_decoder.decode(payload)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_frame", f"invalid failure record: {error}") from None
+    return failure.error_type, failure.error_text
+
+
+# -- the payloads of CREDIT, PROGRESS and WATCH records ----------------------------------------------------------------
 
 
 class Credit(msgspec.Struct, array_like=True, frozen=True):

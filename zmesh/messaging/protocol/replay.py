@@ -102,25 +102,25 @@ class RetainedStore:
     def page_of_last(self, count: int, end: int) -> ReplayPage:
         """The first page of the last ``count`` records; ``end`` is the number that the next record will have."""
         numbers = list(self._records)
-        return self._page(numbers, max(0, len(numbers) - count), end, first=None)
+        newest = numbers[max(0, len(numbers) - count) :]
+        first = newest[0] if newest else end
+        return self._page(newest, first, end)
 
     def page_from(self, first: int, end: int) -> ReplayPage:
         """A page of the records from number ``first`` on."""
         numbers = list(self._records)
-        return self._page(numbers, bisect_left(numbers, first), end, first)
+        return self._page(numbers[bisect_left(numbers, first) :], first, end)
 
-    def _page(self, numbers: Sequence[int], index: int, end: int, first: int | None) -> ReplayPage:
+    def _page(self, numbers: Sequence[int], first: int, end: int) -> ReplayPage:
+        """Fill a page with the records that have these numbers. If they do not all fit, it stops before ``end``."""
         records: list[RetainedMessage] = []
         size = 0
-        for number in numbers[index:]:
+        for number in numbers:
             record = self._records[number]
             if records and size + record.size > PAGE_BYTES:
-                end = number
-                break
+                return ReplayPage(first, number, records)
             records.append(record)
             size += record.size
-        if first is None:
-            first = records[0].number if records else end
         return ReplayPage(first, end, records)
 
     def _evict_oldest(self) -> None:
@@ -135,19 +135,13 @@ class RetainedStore:
 
 
 # -- replay: an agent that joins late fetches retained messages before it gets live ones -------------------------------
-#
-# ``live_from`` is the number of the agent's first live message. Retained messages below it are requested page by page,
-# each page repeatedly until it arrives. Meanwhile the driver holds live messages back. Retained messages from
-# ``live_from`` on are skipped, since they also arrive live: so there is no gap, and no message arrives twice.
-#
-# A message that is published after the agent has joined, but before the publisher answers, may replace a retained one.
-# It arrives live, but is now the retained value too. So live messages below ``retained_until`` may be marked as
-# retained.
 
 # A request without an answer is repeated with this backoff.
 ASK_AGAIN: Final = Backoff(0.5, 2.0)
 # If a page has not arrived after this time, the replay fails, and the live messages are delivered.
 GIVE_UP_S: Final = 10.0
+# The next page is requested only once the handler has at most this much left, so a slow handler slows the replay down.
+_PREFETCH_AT_BYTES: Final = PAGE_BYTES // 2
 
 
 class ReplayRequest(Struct, frozen=True):
@@ -158,12 +152,24 @@ class ReplayRequest(Struct, frozen=True):
 
 
 class ReplayMachine:
-    """Fetches the retained messages of one topic of one publisher, for one agent."""
+    """Fetches the retained messages of one topic of one publisher, for one agent.
+
+    For example, the agent wants the last 50 messages, and its live messages begin at 100 (``live_from``). The driver
+    holds those back until ``is_done``.
+
+    1. ``handle_timeout`` returns a request for the last 50, and repeats it until a page arrives.
+    2. The page has 52 to 79, which ``receive`` returns. The next request asks for those from 80 on (``next_first``).
+    3. That page has 80 to 101, so the replay is done. ``receive`` leaves out 100 and 101, which also arrive live.
+
+    A message that is published after the agent has joined, but before the publisher answers, may replace a retained
+    one. It arrives live, but is now the retained value too. So the driver may mark live messages below
+    ``retained_until`` as retained.
+    """
 
     __slots__ = (
         "_ask_at",
-        "_last",
         "_wait_s",
+        "_wanted_count",
         "give_up_at",
         "has_failed",
         "held_bytes",
@@ -175,7 +181,7 @@ class ReplayMachine:
 
     def __init__(self, last: int) -> None:
         """Prepare to fetch the ``last`` newest messages. ``last`` is at least 1."""
-        self._last = last
+        self._wanted_count = last
         # The next page begins at this number, which is unknown until the first page has arrived.
         self.next_first: int | None = None
         self._ask_at: float | None = None
@@ -184,7 +190,7 @@ class ReplayMachine:
         self.live_from: int | None = None
         # All messages below this number were published before the publisher's first answer.
         self.retained_until = 0
-        # The handler has yet to finish this many bytes of retained messages.
+        # The handler has yet to finish this many bytes of retained messages. The driver adds what it delivers.
         self.held_bytes = 0
         self.is_done = False
         # If true, messages are missing because the publisher has not answered.
@@ -201,12 +207,12 @@ class ReplayMachine:
     def receive(self, now: float, last: int, page: ReplayPage) -> Sequence[RetainedMessage]:
         """Process a page, and return the records for the agent. ``last`` is that of the request that it answers."""
         # The first page is requested by a count, ``last``. Later ones are requested by number, with a ``last`` of 0.
-        is_first_page = self.next_first is None and last != 0 and last == self._last
+        is_first_page = self.next_first is None and last != 0 and last == self._wanted_count
         is_next_page = last == 0 and page.first == self.next_first
         is_expected = (is_first_page or is_next_page) and page.first <= page.until
         if self.is_done or self.live_from is None or not is_expected:
             return ()
-        if self.next_first is None and page.records:
+        if is_first_page and page.records:
             self.retained_until = page.until
         self.next_first = page.until
         if page.until >= self.live_from:
@@ -222,7 +228,9 @@ class ReplayMachine:
 
     def handle_timeout(self, now: float) -> ReplayRequest | None:
         """Request the next page when half of the last one is handled, and again while it does not arrive."""
-        if self.is_done or self._ask_at is None or now < self._ask_at or self.held_bytes > PAGE_BYTES // 2:
+        if self.is_done or self._ask_at is None or now < self._ask_at:
+            return None
+        if self.held_bytes > _PREFETCH_AT_BYTES:
             return None
         if self.give_up_at is None:
             self.give_up_at = now + GIVE_UP_S
@@ -232,11 +240,11 @@ class ReplayMachine:
         self._ask_at = now + self._wait_s
         self._wait_s = ASK_AGAIN.longer(self._wait_s)
         if self.next_first is None:
-            return ReplayRequest(last=self._last, first=0)
+            return ReplayRequest(last=self._wanted_count, first=0)
         return ReplayRequest(last=0, first=self.next_first)
 
     def next_deadline(self) -> float | None:
-        return None if self.held_bytes > PAGE_BYTES // 2 else self._ask_at
+        return None if self.held_bytes > _PREFETCH_AT_BYTES else self._ask_at
 
     def _want_next_page(self, now: float) -> None:
         self._ask_at = now

@@ -21,72 +21,193 @@ from zmesh.errors import ProtocolViolation, check
 from zmesh.messaging.protocol.congestion import MEASURED_BYTES, CongestionWindow
 from zmesh.messaging.protocol.frames import Kind
 
-# zmesh fills records of these kinds with many messages or keys, regardless of ``max_message_bytes``. Refusing one would
-# stall its sender forever, so their size limit is at least ``MIN_BATCH_LIMIT_BYTES``.
-BATCH_KINDS: Final = frozenset({Kind.DURABLE_BATCH, Kind.DURABLE_ACK, Kind.TREE, Kind.STATE})
-MIN_BATCH_LIMIT_BYTES: Final = 8 * 1024 * 1024
+# -- sending -----------------------------------------------------------------------------------------------------------
+
+# The peer is probed after this long without an acknowledgement. That is many round trips on a LAN, and on a WAN it
+# costs at most an unnecessary probe.
+PROBE_WAIT: Final = Backoff(0.2, 3.0)
 
 
-class Reassembly:
-    """Joins the chunks of one large message at a time. Chunks come in order, and those of two messages never mix.
+class UnacknowledgedFrame(Struct):
+    """An unacknowledged frame: ``count`` records from number ``first``, in ``size`` bytes of ZeroMQ parts."""
 
-    A sender may give a message up between two chunks, because its user stopped waiting for credit. The next message
-    then begins with its first chunk.
+    first: int
+    count: int
+    size: int
+    parts: tuple[bytes | memoryview, ...]
+    committed_at: float = 0.0
+
+
+class Resend(Struct, frozen=True):
+    """Hand these frames to the transport again, in this order."""
+
+    frames: tuple[UnacknowledgedFrame, ...]
+
+
+class SendProbe(Struct, frozen=True):
+    """Send a frame with PROBE set."""
+
+
+class ReplaceSession(Struct, frozen=True):
+    """The peer has lost this session, so it is a new process. Report the held frames, and begin a new session."""
+
+
+DeliveryEffect = Resend | SendProbe | ReplaceSession
+_NOTHING: tuple[DeliveryEffect, ...] = ()
+
+
+class SendSession:
+    """The sending half of a session: it numbers records from 1, and holds frames until they are acknowledged.
+
+    It is like a TCP connection, one layer up: acks are cumulative, and the peer's credit says how many bytes may be
+    under way. Unlike TCP it survives a broken connection: everything held is sent again on the next one, and the
+    receiver drops duplicates by their numbers. When acks stall, a probe asks the peer. ZeroMQ keeps the order of a
+    connection, so the answer tells exactly which records were lost, and only those are sent again. (Sending again
+    without asking would fill ZeroMQ's queue with copies for a peer that is only paused.)
+
+    For example, three frames with the records 1-3, 4-5 and 6 are held, and the second is lost. The peer drops the
+    third, and answers with ``ack=4`` and a request to *rewind*. That frees the first frame, and resends the other two.
     """
 
-    __slots__ = ("_buffer", "_max_message_bytes", "_total", "abandoned")
+    __slots__ = (
+        "_probe_at",
+        "_probe_wait_s",
+        "_resent_below",
+        "acked",
+        "congestion",
+        "held",
+        "in_flight_bytes",
+        "limit",
+        "next_record",
+        "sent_bytes",
+    )
 
-    def __init__(self, max_message_bytes: int) -> None:
-        self._max_message_bytes = max_message_bytes
-        self._buffer = BytesIO()
-        self._total = 0  # The unfinished message will have this many bytes.
-        self.abandoned = 0  # Senders have given up this many messages before their last chunk.
+    def __init__(self, initial_credit_bytes: int) -> None:
+        self.next_record = 1
+        self.acked = 1  # The peer has acknowledged every record below this number.
+        self.sent_bytes = 0
+        self.limit = initial_credit_bytes  # The peer's credit lets ``sent_bytes`` grow to this value.
+        self.held: deque[UnacknowledgedFrame] = deque()
+        self.in_flight_bytes = 0  # The held frames have this total size.
+        self.congestion = CongestionWindow()
+        self._probe_at: float | None = None
+        self._probe_wait_s = PROBE_WAIT.first_s
+        # Records below this number may have been sent twice, so the delay of their acks is ignored (Karn's algorithm).
+        self._resent_below = 0
 
     @property
-    def held_bytes(self) -> int:
-        """How many bytes of the unfinished message have arrived."""
-        return self._buffer.tell()
+    def room_bytes(self) -> int:
+        """The remaining credit; negative if replies have overdrawn it."""
+        return self.limit - self.sent_bytes
 
-    def check_total(self, total: int, kind: int = Kind.MESSAGE) -> None:
-        """Raise ``ProtocolViolation`` for a record of this kind above the size limit."""
-        if total > self._max_message_bytes and (kind not in BATCH_KINDS or total > MIN_BATCH_LIMIT_BYTES):
-            self._buffer = BytesIO()
-            raise ProtocolViolation(
-                "oversize_message",
-                f"the peer announced a message of {total} bytes, but the limit is {self._max_message_bytes}",
-            )
+    @property
+    def path_room_bytes(self) -> int:
+        """The free part of the congestion window; negative if more is in flight."""
+        return self.congestion.window_bytes - self.in_flight_bytes
 
-    def receive(
-        self, total: int, offset: int, chunk: bytes | memoryview, kind: int = Kind.MESSAGE
-    ) -> bytes | memoryview | None:
-        """Add one chunk. Returns the payload after its last chunk, else None; a message of one chunk is not copied.
+    def commit(self, now: float, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> UnacknowledgedFrame:
+        """Number ``count`` records and hold their frame."""
+        frame = UnacknowledgedFrame(self.next_record, count, size, parts, now)
+        self.next_record += count
+        self.sent_bytes += size
+        self.held.append(frame)
+        self.in_flight_bytes = in_flight = self.in_flight_bytes + size
+        if in_flight >= self.congestion.measured_from_bytes:
+            self._time_newest_frame(now)
+        if self._probe_at is None:
+            self._probe_at = now + self._probe_wait_s
+        return frame
 
-        Raises ``ProtocolViolation``.
+    def add_unnumbered(self, now: float, size: int) -> None:
+        """Count ``size`` bytes of frames without records, such as retransmitted topic frames, as in flight.
+
+        Such frames get no acknowledgement of their own, so their bytes are added to the last held frame.
         """
-        self.check_total(total, kind)
-        if offset == 0 and len(chunk) == total:
-            # A message in one piece may arrive between the chunks of another message.
-            return chunk
-        if offset == 0:
-            if self._buffer.tell():
-                self.abandoned += 1
-            self._buffer = BytesIO()
-            self._total = total
-        buffer = self._buffer
-        continues_message = total == self._total and offset == buffer.tell()
-        if not continues_message or not 0 < len(chunk) <= total - offset:
-            self._buffer = BytesIO()
+        self.held[-1].size += size
+        self.in_flight_bytes += size
+        if self.in_flight_bytes >= self.congestion.measured_from_bytes:
+            self._time_newest_frame(now)
+
+    def _time_newest_frame(self, now: float) -> None:
+        oldest = self.held[0]
+        self.congestion.sent(now, self.next_record, self.in_flight_bytes, oldest.committed_at, oldest.size)
+
+    def receive(self, now: float, ack: int, limit: int, rewind: bool, peer_ms: int = 0) -> tuple[DeliveryEffect, ...]:
+        """Process the ack part of a frame from the peer. Raises ``ProtocolViolation`` for an impossible ack.
+
+        With ``rewind``, the peer asks for all records from ``ack`` on again. ``peer_ms`` is the frame's timestamp.
+        """
+        if ack > self.next_record:
             raise ProtocolViolation(
-                "chunk_out_of_order",
-                f"a chunk at offset {offset} with {len(chunk)} bytes does not fit a message of {total} bytes",
+                "impossible_ack",
+                f"the peer acknowledged record {ack}, but only records below {self.next_record} were sent",
             )
-        # The buffer grows as chunks arrive, so that an announced size alone costs no memory.
-        buffer.write(chunk)
-        if buffer.tell() < total:
-            return None
-        self._buffer = BytesIO()
-        # ``getvalue`` makes no copy, unlike the conversion of a bytearray to bytes.
-        return buffer.getvalue()
+        if limit > self.limit:
+            self.limit = limit
+
+        if ack > self.acked:
+            # Free the acknowledged frames. A valid acknowledgement ends exactly where a frame ends.
+            held = self.held
+            ack_took_s = 0.0
+            while held:
+                frame = held[0]
+                end = frame.first + frame.count
+                if end > ack:
+                    break
+                self.acked = end
+                ack_took_s = now - frame.committed_at
+                self.in_flight_bytes -= frame.size
+                held.popleft()
+            if self.acked != ack:
+                end = held[0].first + held[0].count
+                raise ProtocolViolation(
+                    "impossible_ack",
+                    f"the peer acknowledged record {ack}, which is in the middle of the frame that ends at record "
+                    f"{end}",
+                )
+            # Restart the probe timer. A slow peer gets twice as long as this ack took, because each probe would add to
+            # its backlog.
+            is_peer_slow = ack_took_s > PROBE_WAIT.first_s / 2 and ack > self._resent_below
+            wait_s = PROBE_WAIT.longer(ack_took_s) if is_peer_slow else PROBE_WAIT.first_s
+            self._probe_wait_s = wait_s
+            self._probe_at = now + wait_s if held else None
+            if self.congestion.measured:
+                self.congestion.acknowledged(now, ack, peer_ms / 1000)
+
+        if not rewind:
+            return _NOTHING
+        if ack == 1 and self.acked > 1:
+            # The peer asks for records that it had acknowledged, so it has lost its state.
+            return (ReplaceSession(),)
+        is_latest_ack = ack == self.acked
+        return self._resend() if is_latest_ack and self.held else _NOTHING
+
+    def connected(self, now: float) -> tuple[DeliveryEffect, ...]:
+        """Send everything held again, because there is a new connection."""
+        if not self.held:
+            return _NOTHING
+        self._probe_at = now + self._probe_wait_s
+        return self._resend()
+
+    def _resend(self) -> tuple[DeliveryEffect, ...]:
+        self._resent_below = self.next_record
+        return (Resend(tuple(self.held)),)
+
+    def want_probe(self, now: float) -> None:
+        """Probe the peer soon, because credit is needed and no frame is held whose ack would bring it."""
+        if self._probe_at is None:
+            self._probe_at = now + self._probe_wait_s
+
+    def handle_timeout(self, now: float) -> tuple[DeliveryEffect, ...]:
+        """Probe the peer if acks have stalled. The wait doubles, up to 3 s, while no ack comes."""
+        if self._probe_at is None or now < self._probe_at:
+            return _NOTHING
+        self._probe_wait_s = PROBE_WAIT.longer(self._probe_wait_s)
+        self._probe_at = now + self._probe_wait_s if self.held else None
+        return (SendProbe(),)
+
+    def next_deadline(self) -> float | None:
+        return self._probe_at
 
 
 # -- receiving ---------------------------------------------------------------------------------------------------------
@@ -198,12 +319,14 @@ class ReceiveSession:
             check(False, "flow control consumed more data than was received")
         self._unreported_bytes += size
         if self._unreported_bytes >= self._ack_at_once_bytes:
-            ack_delay_s = 0.0
+            due_at = now
         elif self._unreported_bytes >= MEASURED_BYTES:
             # The sender's congestion control measures the delay of this acknowledgement.
-            ack_delay_s = ACK_DELAY_S
-        if self.ack_at is None or now + ack_delay_s < self.ack_at:
-            self.ack_at = now + ack_delay_s
+            due_at = now + ACK_DELAY_S
+        else:
+            due_at = now + ack_delay_s
+        if self.ack_at is None or due_at < self.ack_at:
+            self.ack_at = due_at
 
     def ack_due(self, now: float) -> bool:
         """Whether an ack must leave now, in a frame of its own."""
@@ -230,189 +353,74 @@ class ReceiveSession:
         self.ack_at = now
 
 
-# -- sending -----------------------------------------------------------------------------------------------------------
+# -- joining chunks ----------------------------------------------------------------------------------------------------
 
-# The peer is probed after this long without an acknowledgement. That is many round trips on a LAN, and on a WAN it
-# costs at most an unnecessary probe.
-PROBE_WAIT: Final = Backoff(0.2, 3.0)
-
-
-class UnacknowledgedFrame(Struct):
-    """An unacknowledged frame: ``count`` records from number ``first``, in ``size`` bytes of ZeroMQ parts."""
-
-    first: int
-    count: int
-    size: int
-    parts: tuple[bytes | memoryview, ...]
-    committed_at: float = 0.0
+# zmesh fills records of these kinds with many messages or keys, regardless of ``max_message_bytes``. Refusing one would
+# stall its sender forever, so their size limit is at least ``MIN_BATCH_LIMIT_BYTES``.
+BATCH_KINDS: Final = frozenset({Kind.DURABLE_BATCH, Kind.DURABLE_ACK, Kind.TREE, Kind.STATE})
+MIN_BATCH_LIMIT_BYTES: Final = 8 * 1024 * 1024
 
 
-class Resend(Struct, frozen=True):
-    """Hand these frames to the transport again, in this order."""
+class Reassembly:
+    """Joins the chunks of one large message at a time. Chunks come in order, and those of two messages never mix.
 
-    frames: tuple[UnacknowledgedFrame, ...]
-
-
-class SendProbe(Struct, frozen=True):
-    """Send a frame with PROBE set."""
-
-
-class ReplaceSession(Struct, frozen=True):
-    """The peer has lost this session, so it is a new process. Report the held frames, and begin a new session."""
-
-
-DeliveryEffect = Resend | SendProbe | ReplaceSession
-_NOTHING: tuple[DeliveryEffect, ...] = ()
-
-
-class SendSession:
-    """The sending half of a session: it numbers records from 1, and holds frames until they are acknowledged.
-
-    It is like a TCP connection, one layer up: acks are cumulative, and the peer's credit says how many bytes may be
-    under way. Unlike TCP it survives a broken connection: everything held is sent again on the next one, and the
-    receiver drops duplicates by their numbers. When acks stall, a probe asks the peer. ZeroMQ keeps the order of a
-    connection, so the answer tells exactly which records were lost, and only those are sent again. (Sending again
-    without asking would fill ZeroMQ's queue with copies for a peer that is only paused.)
+    A sender may give a message up between two chunks, because its user stopped waiting for credit. The next message
+    then begins with its first chunk.
     """
 
-    __slots__ = (
-        "_probe_at",
-        "_probe_wait_s",
-        "_resent_below",
-        "acked",
-        "congestion",
-        "held",
-        "in_flight_bytes",
-        "limit",
-        "next_record",
-        "sent_bytes",
-    )
+    __slots__ = ("_buffer", "_max_message_bytes", "_total", "abandoned")
 
-    def __init__(self, initial_credit_bytes: int) -> None:
-        self.next_record = 1
-        self.acked = 1  # The peer has acknowledged every record below this number.
-        self.sent_bytes = 0
-        self.limit = initial_credit_bytes  # The peer's credit lets ``sent_bytes`` grow to this value.
-        self.held: deque[UnacknowledgedFrame] = deque()
-        self.in_flight_bytes = 0  # The held frames have this total size.
-        self.congestion = CongestionWindow()
-        self._probe_at: float | None = None
-        self._probe_wait_s = PROBE_WAIT.first_s
-        # Records below this number may have been sent twice, so the delay of their acks is ignored (Karn's algorithm).
-        self._resent_below = 0
+    def __init__(self, max_message_bytes: int) -> None:
+        self._max_message_bytes = max_message_bytes
+        self._buffer = BytesIO()
+        self._total = 0  # The unfinished message will have this many bytes.
+        self.abandoned = 0  # Senders have given up this many messages before their last chunk.
 
     @property
-    def room_bytes(self) -> int:
-        """The remaining credit; negative if replies have overdrawn it."""
-        return self.limit - self.sent_bytes
+    def held_bytes(self) -> int:
+        """How many bytes of the unfinished message have arrived."""
+        return self._buffer.tell()
 
-    @property
-    def path_room_bytes(self) -> int:
-        """The free part of the congestion window; negative if more is in flight."""
-        return self.congestion.window_bytes - self.in_flight_bytes
-
-    def commit(self, now: float, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> UnacknowledgedFrame:
-        """Number ``count`` records and hold their frame."""
-        frame = UnacknowledgedFrame(self.next_record, count, size, parts, now)
-        self.next_record += count
-        self.sent_bytes += size
-        self.held.append(frame)
-        self.in_flight_bytes = in_flight = self.in_flight_bytes + size
-        if in_flight >= self.congestion.measured_from_bytes:
-            self._measure(now)
-        if self._probe_at is None:
-            self._probe_at = now + self._probe_wait_s
-        return frame
-
-    def add_unnumbered(self, now: float, size: int) -> None:
-        """Count ``size`` bytes of frames without records, such as retransmitted topic frames, as in flight.
-
-        Such frames get no acknowledgement of their own, so their bytes are added to the last held frame.
-        """
-        self.held[-1].size += size
-        self.in_flight_bytes += size
-        if self.in_flight_bytes >= self.congestion.measured_from_bytes:
-            self._measure(now)
-
-    def _measure(self, now: float) -> None:
-        oldest = self.held[0]
-        self.congestion.sent(now, self.next_record, self.in_flight_bytes, oldest.committed_at, oldest.size)
-
-    def receive(self, now: float, ack: int, limit: int, rewind: bool, peer_ms: int = 0) -> tuple[DeliveryEffect, ...]:
-        """Process the ack part of a frame from the peer. Raises ``ProtocolViolation`` for an impossible ack.
-
-        With ``rewind``, the peer asks for all records from ``ack`` on again. ``peer_ms`` is the frame's timestamp.
-        """
-        if ack > self.next_record:
+    def check_total(self, total: int, kind: int = Kind.MESSAGE) -> None:
+        """Raise ``ProtocolViolation`` for a record of this kind above the size limit."""
+        if total > self._max_message_bytes and (kind not in BATCH_KINDS or total > MIN_BATCH_LIMIT_BYTES):
+            self._buffer = BytesIO()
             raise ProtocolViolation(
-                "impossible_ack",
-                f"the peer acknowledged record {ack}, but only records below {self.next_record} were sent",
+                "oversize_message",
+                f"the peer announced a message of {total} bytes, but the limit is {self._max_message_bytes}",
             )
-        if limit > self.limit:
-            self.limit = limit
 
-        if ack > self.acked:
-            # Free the acknowledged frames. A valid acknowledgement ends exactly where a frame ends.
-            held = self.held
-            committed_at = now
-            while held:
-                frame = held[0]
-                end = frame.first + frame.count
-                if end > ack:
-                    break
-                self.acked = end
-                committed_at = frame.committed_at
-                self.in_flight_bytes -= frame.size
-                held.popleft()
-            if self.acked != ack:
-                end = held[0].first + held[0].count
-                raise ProtocolViolation(
-                    "impossible_ack",
-                    f"the peer acknowledged record {ack}, which is in the middle of the frame that ends at record "
-                    f"{end}",
-                )
-            # If this ack took more than half the usual wait for a probe, wait twice as long as it took before the next
-            # probe. The peer is slow, and each probe would add to its backlog.
-            is_late = 2 * (now - committed_at) > PROBE_WAIT.first_s and ack > self._resent_below
-            wait_s = PROBE_WAIT.longer(now - committed_at) if is_late else PROBE_WAIT.first_s
-            self._probe_wait_s = wait_s
-            self._probe_at = now + wait_s if held else None
-            if self.congestion.measured:
-                self.congestion.acknowledged(now, ack, peer_ms / 1000)
+    def receive(
+        self, total: int, offset: int, chunk: bytes | memoryview, kind: int = Kind.MESSAGE
+    ) -> bytes | memoryview | None:
+        """Add one chunk. Returns the payload after its last chunk, else None; a message of one chunk is not copied.
 
-        if not rewind:
-            return _NOTHING
-        if ack == 1 and self.acked > 1:
-            # The peer asks for records that it had acknowledged, so it has lost its state.
-            return (ReplaceSession(),)
-        return self._resend() if ack == self.acked and self.held else _NOTHING
-
-    def connected(self, now: float) -> tuple[DeliveryEffect, ...]:
-        """Send everything held again, because there is a new connection."""
-        if not self.held:
-            return _NOTHING
-        self._probe_at = now + self._probe_wait_s
-        return self._resend()
-
-    def _resend(self) -> tuple[DeliveryEffect, ...]:
-        self._resent_below = self.next_record
-        return (Resend(tuple(self.held)),)
-
-    def want_probe(self, now: float) -> None:
-        """Probe the peer soon, because credit is needed and no frame is held whose ack would bring it."""
-        if self._probe_at is None:
-            self._probe_at = now + self._probe_wait_s
-
-    def handle_timeout(self, now: float) -> tuple[DeliveryEffect, ...]:
-        """Probe the peer if acks have stalled. The wait doubles, up to 3 s, while no ack comes."""
-        if self._probe_at is None or now < self._probe_at:
-            return _NOTHING
-        self._probe_wait_s = PROBE_WAIT.longer(self._probe_wait_s)
-        self._probe_at = now + self._probe_wait_s if self.held else None
-        return (SendProbe(),)
-
-    def next_deadline(self) -> float | None:
-        return self._probe_at
+        Raises ``ProtocolViolation``.
+        """
+        self.check_total(total, kind)
+        if offset == 0 and len(chunk) == total:
+            # A message in one piece may arrive between the chunks of another message.
+            return chunk
+        if offset == 0:
+            if self._buffer.tell():
+                self.abandoned += 1
+            self._buffer = BytesIO()
+            self._total = total
+        buffer = self._buffer
+        continues_message = total == self._total and offset == buffer.tell()
+        if not continues_message or not 0 < len(chunk) <= total - offset:
+            self._buffer = BytesIO()
+            raise ProtocolViolation(
+                "chunk_out_of_order",
+                f"a chunk at offset {offset} with {len(chunk)} bytes does not fit a message of {total} bytes",
+            )
+        # The buffer grows as chunks arrive, so that an announced size alone costs no memory.
+        buffer.write(chunk)
+        if buffer.tell() < total:
+            return None
+        self._buffer = BytesIO()
+        # ``getvalue`` makes no copy, unlike the conversion of a bytearray to bytes.
+        return buffer.getvalue()
 
 
 # -- matching frames to sessions ---------------------------------------------------------------------------------------
@@ -443,6 +451,16 @@ class SessionMatch(enum.Enum):
 
 def match_session(own: int, remote: int, sender: int, receiver: int, *, is_over: bool = False) -> SessionMatch:
     """Classify a frame by its session numbers.
+
+    For example, with ``own=5``:
+
+        remote  sender  receiver
+        9       8       any       STALE: the frame was delayed
+        0       9       4         FORGOTTEN: the peer still talks to this node's previous process
+        9       9       any       CURRENT
+        9       20      0         NEW_PROCESS: the peer has restarted
+        9       10      5         FIRST: the peer gave up its session, but remembers ours
+        0       9       0 or 5    FIRST: the link is new
 
     Args:
         own: This node's sending session.

@@ -60,7 +60,7 @@ class ChecksByCommits(DurableReceiver):
     def accept_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
         state = self.sequences.get(sequence)
         if state is not None:
-            state.accepted = state.last
+            state.last_accepted = state.last_committed
         return super().accept_new(sequence, first, last, after)
 
 

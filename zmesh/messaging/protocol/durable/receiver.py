@@ -80,8 +80,8 @@ class PendingSpan:
         self.has_ended = False  # An ended span may stay in its queue until it reaches the front.
 
 
-class _PostponedRemoval(NamedTuple):
-    """The arguments of a call to ``DurableReceiver.keep_assigned``, which explains them."""
+class _Reassignment(NamedTuple):
+    """Says which messages now belong to other agents. ``DurableReceiver.keep_assigned`` explains the fields."""
 
     last: int
     left: Sequence[tuple[int, int]]
@@ -89,16 +89,20 @@ class _PostponedRemoval(NamedTuple):
 
 
 class InboundSequence:
-    """The receiver's state for one sequence: the ordered messages from one journal to one agent, at one priority."""
+    """The receiver's state for one sequence: the ordered messages from one journal to one agent, at one priority.
+
+    A span moves from ``uncommitted`` to ``waiting``, and then to ``delivering``. The next delivery can start only while
+    ``delivering``, ``retry_at`` and ``suspended_until`` are all None.
+    """
 
     __slots__ = (
-        "accepted",
         "agent",
         "delivering",
         "expired_count",
         "is_gap_reported",
         "key",
-        "last",
+        "last_accepted",
+        "last_committed",
         "postponed_removal",
         "queue",
         "rejected_from",
@@ -114,26 +118,25 @@ class InboundSequence:
         self.agent = agent
         # The sequence joins this round-robin queue of its agent when it has messages to deliver.
         self.queue = agent.queue_of(key.priority)
-        # ``last`` is the highest message number committed to the journal. ``accepted`` is the highest number accepted,
-        # whether committed or not. ``uncommitted`` has the last number of each span that is being committed.
-        self.last = last
-        self.accepted = last
+        # ``uncommitted`` has the last number of each span that is accepted, but not yet committed. For example, while
+        # the spans 5-7 and 8-9 are being committed, these three fields are 4, 9 and [7, 9].
+        self.last_committed = last
+        self.last_accepted = last
         self.uncommitted: deque[int] = deque()
         self.is_gap_reported = False  # A gap is reported once, because the sender then resends everything after it.
         # Messages that arrive after a gap are rejected. The most recently rejected span began at this number.
         self.rejected_from = 0
-        # When a commit fails, ``last`` is saved here. If ``last`` is still the same after ``UNDO_WAIT_S`` seconds, the
-        # receiver asks the sender to resend the uncommitted messages.
-        self.rolled_back_to = -1
+        # ``last_committed`` had this value when a commit last failed. While the two are equal, the messages of that
+        # commit are still missing (see ``DurableReceiver.ask_again``).
+        self.rolled_back_to: int | None = None
         self.waiting: deque[PendingSpan] = deque()
         # This counts the spans in ``waiting`` that have expired (``has_ended``), and are not removed yet.
         self.expired_count = 0
         self.delivering: PendingSpan | None = None
         # After a failure, the first message is not retried before this time.
         self.retry_at: float | None = None
-        # ``keep_assigned`` cannot delete messages while the handler has them. It saves its arguments here, so that the
-        # deletion can be done when the handler finishes.
-        self.postponed_removal: _PostponedRemoval | None = None
+        # Messages cannot be deleted while the handler has them, so this is applied again when the handler finishes.
+        self.postponed_removal: _Reassignment | None = None
         # Delivery is paused until this time, while the sender is asked whether it has reassigned the waiting messages.
         self.suspended_until: float | None = None
 
@@ -190,6 +193,52 @@ class ReceivingAgent:
         return None
 
 
+class _PoisonIsolation:
+    """Gives a poison candidate its last attempt alone, so that it is not blamed for another message's crash.
+
+    For example, A crashes the process each time, while the harmless B is running too. Both use up their attempts. If
+    they also shared the last one, both would become dead letters. Alone, B succeeds.
+
+    A last attempt starts only while no other candidate runs, and then blocks the other candidates until it ends. Those
+    without recorded attempts are blocked only until ``ends_at``. Each candidate is represented by its sequence.
+    """
+
+    __slots__ = ("_on_last_attempt", "blocked", "ends_at", "running")
+
+    def __init__(self) -> None:
+        self.running: dict[InboundSequence, None] = {}
+        self.blocked: dict[InboundSequence, None] = {}
+        self._on_last_attempt: InboundSequence | None = None
+        self.ends_at = 0.0
+
+    def start_or_block(self, now: float, sequence: InboundSequence, attempts: int, *, is_last_attempt: bool) -> bool:
+        """Add a candidate to ``running`` and return True, or add it to ``blocked`` and return False."""
+        would_not_be_alone = is_last_attempt and self.running
+        would_disturb_other = self._on_last_attempt is not None and (attempts or now < self.ends_at)
+        if would_not_be_alone or would_disturb_other:
+            self.blocked[sequence] = None
+            return False
+        self.running[sequence] = None
+        if is_last_attempt:
+            self._on_last_attempt = sequence
+            self.ends_at = now + ISOLATION_S
+        return True
+
+    def finish(self, sequence: InboundSequence) -> Iterable[InboundSequence]:
+        """End the attempt of a running candidate, and return the candidates that this unblocks."""
+        del self.running[sequence]
+        if sequence is self._on_last_attempt:
+            self._on_last_attempt = None
+            return self.unblock_all()
+        return () if self.running else self.unblock_all()
+
+    def unblock_all(self) -> Iterable[InboundSequence]:
+        """Return the blocked candidates, which may now try to start again."""
+        unblocked = self.blocked
+        self.blocked = {}
+        return unblocked
+
+
 def _no_attempts_text(attempts: int, allowed: int) -> str:
     """Explain why a message that was read from the journal gets no further attempt."""
     if attempts > allowed:
@@ -212,10 +261,6 @@ class DurableReceiver:
 
     Messages are also handled in order. A message waits until every earlier message of its sequence has succeeded or
     failed permanently. A retry does not delay other sequences.
-
-    When a process dies, any message that it was handling may be the cause. These messages are **poison candidates**.
-    Other candidates wait while one candidate has its last attempt. Otherwise, a crash caused by one message could use
-    up the last attempt of a harmless message.
     """
 
     def __init__(self, random: random.Random, attempts: int = ATTEMPTS) -> None:
@@ -234,87 +279,11 @@ class DurableReceiver:
         self._serial = 0
         # This counts the unfinished spans with an expiry time, to decide when to compact ``timers``.
         self._expiring = 0
-        # Each of these sequences is delivering a message that is suspected of an earlier crash. The value is true if
-        # the message is on its last allowed attempt.
-        self._running_candidates: dict[InboundSequence, bool] = {}
-        # The next message of each of these sequences is a poison candidate that waits for the running candidates.
-        # Running such messages separately shows which one causes the crash.
-        self._blocked_candidates: dict[InboundSequence, None] = {}
-        # Until this time, a last attempt also blocks the candidates without recorded attempts (see ``ISOLATION_S``).
-        self._isolated_until = 0.0
+        self._isolation = _PoisonIsolation()
 
     # -- arriving messages ---------------------------------------------------------------------------------------------
 
-    def restore(
-        self, now: float, lasts: MutableMapping[tuple[bytes, int, int], int], spans: Iterable[ReceivedSpan]
-    ) -> tuple[ReceiverEffect, ...]:
-        """Load the stored messages at startup. ``spans`` must be in order.
-
-        ``lasts`` maps each sequence to its highest message number. ``forget_idle`` updates it.
-
-        One of the oldest messages may have crashed the previous process. To limit such crashes, each attempt to deliver
-        those messages is recorded before the handler starts (see ``SUSPECTED_AT_START``).
-        """
-        self._last_numbers = lasts
-        effects: list[ReceiverEffect] = []
-        # This counts the messages of each sequence restored so far.
-        restored_counts: dict[SequenceKey, int] = {}
-        for span in spans:
-            sequence = self._sequence_of(span.sequence)
-            if span.last > sequence.last:
-                raise InternalError(f"{span} is beyond the last sequence number of its stream")
-            # A message with no attempts left becomes a dead letter. Postpone that if the sender may have reassigned the
-            # message to another node, because both nodes could then create a dead letter.
-            if span.attempts >= self._max_attempts and not span.is_reassignable:
-                effects.append(
-                    MakeDeadLetter(span, _no_attempts_text(span.attempts, self._max_attempts), span.attempts)
-                )
-                continue
-            # If the first message of a sequence has been tried before, its backoff starts again.
-            if 0 < span.attempts < self._max_attempts and not sequence.waiting:
-                self._retry_later(now, sequence, span.attempts)
-            count = restored_counts.get(span.sequence, 0)
-            restored_counts[span.sequence] = count + span.length
-            may_have_crashed = count < SUSPECTED_AT_START or span.attempts != 0
-            self._enqueue(sequence, PendingSpan(span, must_record_attempt=may_have_crashed))
-        return self.advance(now, effects)
-
-    def forget_idle(self) -> None:
-        """Free the state of the idle sequences, and keep only the last message number of each."""
-        busy = {}
-        for key, sequence in self.sequences.items():
-            # A sequence whose last commit has failed still expects those messages again.
-            is_receiving = sequence.uncommitted or sequence.rolled_back_to == sequence.last
-            if is_receiving or sequence.head() is not None or not self.can_deliver(sequence):
-                busy[key] = sequence
-            else:
-                self._last_numbers[key] = sequence.last
-                sequence.queue.pop(sequence, None)
-        self.sequences = busy
-        used = {key.to_agent for key in busy}
-        self._agents = {number: agent for number, agent in self._agents.items() if agent.slots or number in used}
-
-    def readmit(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
-        """Queue dead letters that are being retried, behind the messages that are already waiting."""
-        for span in spans:
-            self._enqueue(self._sequence_of(span.sequence), PendingSpan(span, must_record_attempt=True))
-        return self.advance(now, [])
-
-    def upcoming(self, sequence: SequenceKey, limit: int) -> list[ReceivedSpan]:
-        """Return up to ``limit`` spans from the front of a sequence's delivery queue."""
-        return [pending.span for pending in islice(self.sequences[sequence].waiting, limit) if not pending.has_ended]
-
-    def accepted(self, sequence: SequenceKey) -> int:
-        """Return the sequence's highest message number, including messages that are still being committed."""
-        state = self.sequences.get(sequence)
-        return state.accepted if state is not None else self.last(sequence)
-
-    def last(self, sequence: SequenceKey) -> int:
-        """Return the sequence's highest committed message number."""
-        state = self.sequences.get(sequence)
-        return state.last if state is not None else self._last_numbers.get(sequence, 0)
-
-    def accept_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
+    def accept_new(self, key: SequenceKey, first: int, last: int, after: int) -> int | None:
         """Accept the new messages among ``first`` to ``last``, and return the number of the first of them.
 
         Returns ``last + 1`` if all are duplicates. ``after`` is the number of the preceding message. If that message is
@@ -322,15 +291,15 @@ class DurableReceiver:
 
         The driver commits the new messages, and then calls ``stored``. If the commit fails, it calls ``undo`` instead.
         """
-        state = self._sequence_of(sequence)
-        accepted = state.accepted
+        sequence = self._sequence_of(key)
+        accepted = sequence.last_accepted
         if first > accepted and after > accepted:
             self.gaps += 1
             # If ``first`` has not advanced since the last rejected span, the sender has started over without filling
             # the gap. The gap report was probably lost, so allow another report.
-            if first <= state.rejected_from:
-                state.is_gap_reported = False
-            state.rejected_from = first
+            if first <= sequence.rejected_from:
+                sequence.is_gap_reported = False
+            sequence.rejected_from = first
             return None
 
         # Skip the duplicates. For example, if 5 to 9 arrive and 7 was accepted before, the first new message is 8.
@@ -339,10 +308,10 @@ class DurableReceiver:
             new = min(accepted, last) + 1
         self.duplicates += new - first
         if new <= last:
-            state.accepted = last
-            state.uncommitted.append(last)
-        state.is_gap_reported = False
-        state.rejected_from = 0
+            sequence.last_accepted = last
+            sequence.uncommitted.append(last)
+        sequence.is_gap_reported = False
+        sequence.rejected_from = 0
         return new
 
     def answers(self, checked: Iterable[tuple[SequenceKey, int | None]]) -> tuple[AckStored | Gap, ...]:
@@ -359,21 +328,23 @@ class DurableReceiver:
                 acked[key] = None
         answers: list[AckStored | Gap] = [AckStored(key, self.last(key)) for key in acked]
         for key in gaps:
-            state = self._sequence_of(key)
-            if not state.is_gap_reported:
-                answers.append(Gap(key, state.last))
-                state.is_gap_reported = True
+            sequence = self._sequence_of(key)
+            if not sequence.is_gap_reported:
+                answers.append(Gap(key, sequence.last_committed))
+                sequence.is_gap_reported = True
         return tuple(answers)
 
     def stored(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """Queue new messages for delivery, once they have been committed to the journal."""
         for span in spans:
-            state = self.sequences[span.sequence]
-            if not state.uncommitted or state.uncommitted[0] != span.last:
+            sequence = self.sequences[span.sequence]
+            if not sequence.uncommitted or sequence.uncommitted[0] != span.last:
                 check(False, f"{span} was committed before earlier messages of its stream")
-            state.uncommitted.popleft()
-            state.last = span.last
-            self._enqueue(state, PendingSpan(span, must_record_attempt=span.attempts != 0 or span.is_poison_candidate))
+            sequence.uncommitted.popleft()
+            sequence.last_committed = span.last
+            self._enqueue(
+                sequence, PendingSpan(span, must_record_attempt=span.attempts != 0 or span.is_poison_candidate)
+            )
         return self.advance(now, [])
 
     def undo(self, now: float, spans: Iterable[ReceivedSpan]) -> None:
@@ -383,306 +354,16 @@ class DurableReceiver:
         ``handle_timeout`` asks the senders to resend the messages.
         """
         for span in spans:
-            state = self.sequences[span.sequence]
-            if span.last not in state.uncommitted:
+            sequence = self.sequences[span.sequence]
+            if span.last not in sequence.uncommitted:
                 continue  # The span was rolled back together with an earlier span.
-            while state.uncommitted and state.uncommitted[-1] >= span.last:
-                state.uncommitted.pop()
-            state.accepted = state.uncommitted[-1] if state.uncommitted else state.last
-            state.is_gap_reported = True
-            state.rolled_back_to = state.last
-            self._schedule(now + UNDO_WAIT_S, self.ask_again, state)
-
-    # -- handlers ------------------------------------------------------------------------------------------------------
-
-    def serve(self, now: float, agent: int, slots: int) -> tuple[ReceiverEffect, ...]:
-        """Set an agent's concurrency limit to ``slots``. Pass 0 if the agent has no handler.
-
-        Running handlers are not affected.
-        """
-        found = self._agent(agent)
-        found.slots = slots
-        self._agents_to_check[found] = None
-        return self.advance(now, [])
-
-    def handled(
-        self,
-        now: float,
-        span: ReceivedSpan,
-        last: int,
-        *,
-        has_begun_next: bool = False,
-        cause: RemovalCause = RemovalCause.HANDLED,
-    ) -> tuple[ReceiverEffect, ...]:
-        """Delete the delivered messages up to number ``last``. ``cause`` is the reason for the deletion.
-
-        Set ``has_begun_next`` if the handler has started on the next message. Without that flag, the remaining messages
-        of ``span`` are requeued.
-        """
-        sequence, pending = self._delivery_of(span)
-        effects: list[ReceiverEffect] = [DeleteMessages((pending.span._replace(last=last),), cause)]
-        if last == pending.span.last:
-            self._mark_ended(pending)
-            self._end_delivery(sequence)
-        else:
-            pending.span = pending.span._replace(first=last + 1)
-            pending.attempts = 1 if has_begun_next else 0
-            if not has_begun_next:
-                self._end_delivery(sequence, requeue=pending)
-                if pending.span.expires_at is not None and pending.span.expires_at <= now:
-                    effects += self._expire(now, (sequence, pending))
-        if sequence.delivering is None:
-            effects += self._apply_postponed_removal(sequence)
-        return self.advance(now, effects)
-
-    def lost(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
-        """Skip an undeliverable span, and deliver the next. This does not delete the span from the journal."""
-        sequence, pending = self._delivery_of(span)
-        self._mark_ended(pending)
-        self._end_delivery(sequence)
-        return self.advance(now, [])
-
-    def failed(self, now: float, span: ReceivedSpan, error: str) -> tuple[ReceiverEffect, ...]:
-        """Record that the handler has raised an error for the first unhandled message of a span."""
-        sequence, pending = self._delivery_of(span)
-        first = pending.span.first
-        last = pending.span.last
-        expires_at = pending.span.expires_at
-        # Only the first message has failed. Split it off, and requeue the others without counting an attempt.
-        if first < last:
-            self._requeue_after(sequence, pending, first)
-        effects: list[ReceiverEffect] = []
-        if pending.attempts >= self._max_attempts or error.startswith(UNDECODABLE):
-            effects.append(MakeDeadLetter(pending.span, error, pending.attempts))
-        elif expires_at is not None and expires_at <= now:
-            effects.append(DeleteMessages((pending.span,), RemovalCause.EXPIRED))
-        if effects:
-            self._mark_ended(pending)
-            self._end_delivery(sequence)
-        else:
-            # Retry the message. Its handler has ended without a crash, so it is no longer a poison candidate.
-            pending.must_record_attempt = True
-            pending.is_poison_candidate = False
-            self._end_delivery(sequence, requeue=pending)
-            self._retry_later(now, sequence, pending.attempts)
-        effects += self._apply_postponed_removal(sequence)
-        return self.advance(now, effects)
-
-    # -- messages that their sender may have given to another agent ----------------------------------------------------
-
-    def suspend(self, now: float, sequence: SequenceKey, wait_s: float) -> bool:
-        """Pause the delivery of a sequence's messages for ``wait_s`` seconds. ``keep_assigned`` ends the pause early.
-
-        Returns False if the sequence has no messages.
-        """
-        state = self.sequences.get(sequence)
-        if state is None or (state.head() is None and state.delivering is None):
-            return False
-        state.suspended_until = now + wait_s
-        self._schedule(state.suspended_until, self._end_suspension, state)
-        return True
-
-    def keep_assigned(
-        self,
-        now: float,
-        sequence: SequenceKey,
-        last: int,
-        left: Sequence[tuple[int, int]],
-        is_covered: Callable[[ReceivedSpan], bool],
-    ) -> tuple[ReceiverEffect, ...]:
-        """Delete the messages that the sender has reassigned to other agents, and resume delivering the rest.
-
-        For example, the spans 1-6 and 7-9 wait. The sender says that up to 6 (``last``), only 1 and 2 are still
-        this agent's (``left``). Then 3 to 6 are deleted. A running handler is not interrupted.
-
-        Args:
-            last: Messages with a higher number are kept.
-            left: The ranges of message numbers that still belong to this agent. These messages are kept.
-            is_covered: Returns whether the sender tracks a span. Untracked spans were not reassigned, and are kept.
-        """
-        state = self.sequences.get(sequence)
-        if state is None:
-            return ()
-        effects = self._remove_reassigned(state, last, left, is_covered)
-        if state.delivering is not None:
-            # The messages in ``state.delivering`` cannot be deleted while the handler has them. Save the arguments, so
-            # that ``_apply_postponed_removal`` can repeat the deletion when the handler finishes.
-            state.postponed_removal = _PostponedRemoval(last, left, is_covered)
-        state.suspended_until = None
-        self.wake(state)
-        return self.advance(now, effects)
-
-    def waiting_spans(self, sequence: SequenceKey) -> Iterator[ReceivedSpan]:
-        """Yield a sequence's messages that are waiting for delivery, as ranges, in order."""
-        if (state := self.sequences.get(sequence)) is not None:
-            yield from (pending.span for pending in state.waiting if not pending.has_ended)
-
-    def unended_spans(self, sequence: SequenceKey) -> list[ReceivedSpan]:
-        """Return the span that is being handled, if any, followed by the spans that wait for delivery."""
-        state = self.sequences.get(sequence)
-        spans = list(self.waiting_spans(sequence))
-        if state is not None and state.delivering is not None:
-            spans.insert(0, state.delivering.span)
-        return spans
-
-    def blocked_after(self, now: float, sequence: SequenceKey, for_s: float) -> int | None:
-        """Return the message number after which a sequence is blocked, or None if it is not blocked.
-
-        A sequence is blocked in two cases:
-
-        - Its next retry is at least ``for_s`` seconds away.
-        - Its next message is suspected of crashing a process, and must wait for other suspect messages to finish.
-        """
-        state = self.sequences.get(sequence)
-        if state is None or state.delivering is not None:
-            return None
-        head = state.head()
-        if head is None:
-            return None
-        if state in self._blocked_candidates:
-            return head.span.first - 1
-        return head.span.last if state.retry_at is not None and state.retry_at >= now + for_s else None
-
-    def shorten(self, span: ReceivedSpan, last: int) -> None:
-        """Make the current delivery stop at message number ``last``, and requeue the rest of ``span``.
-
-        Call ``suspend`` first, to keep the requeued messages from being delivered immediately.
-        """
-        sequence, pending = self._delivery_of(span)
-        if last < pending.span.first:
-            # None of the messages is delivered, so take the attempt back, and requeue the whole span.
-            pending.attempts -= 1
-            pending.must_record_attempt = pending.attempts != 0 or pending.is_poison_candidate
-            self._end_delivery(sequence, requeue=pending)
-        elif last < pending.span.last:
-            self._requeue_after(sequence, pending, last)
-
-    def give_away(
-        self, now: float, sequence: SequenceKey, spans: Container[ReceivedSpan]
-    ) -> tuple[ReceiverEffect, ...]:
-        """Delete ``spans``, which this node has reassigned to other agents. Then resume delivering the rest."""
-        state = self._sequence_of(sequence)
-        # No number and no range is exempt, so exactly the given spans are removed.
-        effects = self._remove_reassigned(state, MAX_MESSAGE_NUMBER, (), spans.__contains__)
-        state.suspended_until = None
-        self.wake(state)
-        return self.advance(now, effects)
-
-    def unserved(self) -> list[int]:
-        """Return the agents that have waiting messages, but no handler on this node."""
-        return [agent_id for agent_id, agent in self._agents.items() if not agent.slots and agent.has_messages()]
-
-    def is_served(self, agent_id: int) -> bool:
-        return agent_id in self._agents and self._agents[agent_id].slots > 0
-
-    def _apply_postponed_removal(self, sequence: InboundSequence) -> list[ReceiverEffect]:
-        """Drop the messages that the sender reassigned to other agents while the handler was running."""
-        removal = sequence.postponed_removal
-        sequence.postponed_removal = None
-        return self._remove_reassigned(sequence, *removal) if removal is not None else []
-
-    def _remove_reassigned(
-        self,
-        state: InboundSequence,
-        last: int,
-        left: Sequence[tuple[int, int]],
-        is_covered: Callable[[ReceivedSpan], bool],
-    ) -> list[ReceiverEffect]:
-        """Delete the waiting messages that were reassigned. The arguments are those of ``keep_assigned``."""
-        effects: list[ReceiverEffect] = []
-        head = state.head()
-        waiting = state.waiting
-        state.waiting = deque()
-        state.expired_count = 0
-        for pending in waiting:
-            if pending.has_ended:
-                continue
-            if pending.span.first > last or not is_covered(pending.span):
-                state.waiting.append(pending)
-                continue
-            # Split the span into ``(first, last, is_kept)`` parts, which lie inside or outside the ranges of ``left``.
-            parts = list(parts_in(pending.span.first, pending.span.last, left))
-            if parts == [(pending.span.first, pending.span.last, True)]:  # The whole span stays.
-                state.waiting.append(pending)
-                continue
-            # Replace the span by its parts that stay with this agent, and delete the other parts.
-            self._mark_ended(pending)
-            for begin, end, is_kept in parts:
-                part = pending.span._replace(first=begin, last=end)
-                if is_kept:
-                    state.waiting.append(PendingSpan(part, must_record_attempt=pending.must_record_attempt))
-                    self._schedule_expiry(state, state.waiting[-1])
-                else:
-                    effects.append(DeleteMessages((part,), RemovalCause.MOVED))
-        if head is not None and head.has_ended:
-            state.retry_at = None
-        return effects
-
-    def last_ended(self, sequence: SequenceKey) -> int:
-        """Return the message number up to which all messages of the sequence are finished."""
-        state = self.sequences.get(sequence)
-        if state is None:
-            return self.last(sequence)
-        first = state.delivering if state.delivering is not None else state.head()
-        return state.last if first is None else min(state.last, first.span.first - 1)
-
-    def _end_suspension(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
-        if sequence.suspended_until is not None and sequence.suspended_until <= now:
-            sequence.suspended_until = None
-            self.wake(sequence)
-        return ()
-
-    # -- time ----------------------------------------------------------------------------------------------------------
-
-    def handle_timeout(self, now: float) -> tuple[ReceiverEffect, ...]:
-        """Drop expired messages, start due retries, and request again the messages that could not be stored."""
-        return self.advance(now, [])
-
-    def next_deadline(self) -> float | None:
-        if not self.timers:
-            return None
-        due_at, _, _, _ = self.timers[0]
-        return due_at
-
-    def _schedule(
-        self, when: float, action: Callable[[float, Any], Iterable[ReceiverEffect]], argument: object
-    ) -> None:
-        """Schedule ``action(now, argument)``. If the heap has grown large, drop the expiry timers of ended spans."""
-        self._serial += 1
-        heappush(self.timers, (when, self._serial, action, argument))
-        if len(self.timers) > 2 * (self._expiring + len(self.sequences)) + SPARE:
-            self.timers[:] = [
-                (due_at, serial, callback, subject)
-                for due_at, serial, callback, subject in self.timers
-                if not _is_obsolete_expiry(subject)
-            ]
-            heapify(self.timers)
-
-    def _expire(self, now: float, expired: tuple[InboundSequence, PendingSpan]) -> Iterable[ReceiverEffect]:
-        sequence, pending = expired
-        if pending.has_ended or pending.is_being_handled:
-            # Messages that are being handled are checked for expiry when their handler finishes.
-            return ()
-        self._mark_ended(pending)
-        sequence.mark_expired(pending)
-        self.wake(sequence)
-        return (DeleteMessages((pending.span,), RemovalCause.EXPIRED),)
-
-    def _retry(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
-        if sequence.retry_at is not None and sequence.retry_at <= now:
-            sequence.retry_at = None
-            self.wake(sequence)
-        return ()
-
-    def ask_again(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
-        """Ask the sender to resend what could not be stored, unless it has done so meanwhile."""
-        if sequence.rolled_back_to == sequence.last == sequence.accepted:
-            return (Gap(sequence.key, sequence.last),)
-        return ()
-
-    def _retry_later(self, now: float, sequence: InboundSequence, attempts: int) -> None:
-        sequence.retry_at = now + RETRY.pause_s(attempts + 1) * (1.0 + self._random.random()) / 2
-        self._schedule(sequence.retry_at, self._retry, sequence)
+            while sequence.uncommitted and sequence.uncommitted[-1] >= span.last:
+                sequence.uncommitted.pop()
+            sequence.last_accepted = sequence.uncommitted[-1] if sequence.uncommitted else sequence.last_committed
+            # Later spans now follow a gap. Reporting it would make the sender resend before the wait is over.
+            sequence.is_gap_reported = True
+            sequence.rolled_back_to = sequence.last_committed
+            self._schedule(now + UNDO_WAIT_S, self.ask_again, sequence)
 
     # -- starting deliveries -------------------------------------------------------------------------------------------
 
@@ -727,33 +408,404 @@ class DurableReceiver:
             yield DeliverSpan(pending.span, pending.attempts, must_record_attempt=must_record_attempt)
 
     def _admit_candidate(self, now: float, sequence: InboundSequence, pending: PendingSpan) -> bool:
-        """Try to start delivering a poison candidate. Returns False, and blocks its sequence, if it must wait.
-
-        A candidate gets its last attempt alone, so that it is not blamed for another message's crash.
-        """
+        """Try to start delivering a poison candidate. Returns False, and blocks its sequence, if it must wait."""
         is_last_attempt = pending.attempts > 0 and pending.attempts == self._max_attempts - 1
-        # Checking the first entry is enough, because a last attempt starts only while no other candidate runs.
-        is_other_on_last_attempt = next(iter(self._running_candidates.values()), False)
-        would_not_be_alone = is_last_attempt and self._running_candidates
-        would_disturb_other = is_other_on_last_attempt and (pending.attempts or now < self._isolated_until)
-        if would_not_be_alone or would_disturb_other:
-            self._blocked_candidates[sequence] = None
-            return False
-        self._running_candidates[sequence] = is_last_attempt
-        if is_last_attempt:
-            self._isolated_until = now + ISOLATION_S
-            self._schedule(self._isolated_until, self._wake_blocked, None)
-        return True
-
-    def _wake_blocked(self, _now: float = 0.0, _: None = None) -> Iterable[ReceiverEffect]:
-        blocked = self._blocked_candidates
-        self._blocked_candidates = {}
-        for sequence in blocked:
-            self.wake(sequence)
-        return ()
+        has_started = self._isolation.start_or_block(now, sequence, pending.attempts, is_last_attempt=is_last_attempt)
+        if has_started and is_last_attempt:
+            self._schedule(self._isolation.ends_at, self._end_isolation, self._isolation)
+        return has_started
 
     def can_deliver(self, sequence: InboundSequence) -> bool:
         return sequence.delivering is None and sequence.retry_at is None and sequence.suspended_until is None
+
+    # -- handlers ------------------------------------------------------------------------------------------------------
+
+    def serve(self, now: float, agent: int, slots: int) -> tuple[ReceiverEffect, ...]:
+        """Set an agent's concurrency limit to ``slots``. Pass 0 if the agent has no handler.
+
+        Running handlers are not affected.
+        """
+        found = self._agent(agent)
+        found.slots = slots
+        self._agents_to_check[found] = None
+        return self.advance(now, [])
+
+    def handled(
+        self,
+        now: float,
+        span: ReceivedSpan,
+        last: int,
+        *,
+        has_begun_next: bool = False,
+        cause: RemovalCause = RemovalCause.HANDLED,
+    ) -> tuple[ReceiverEffect, ...]:
+        """Delete the delivered messages up to number ``last``. ``cause`` is the reason for the deletion.
+
+        Set ``has_begun_next`` if the handler has started on the next message. Without that flag, the remaining messages
+        of ``span`` are requeued.
+        """
+        sequence, pending = self._delivery_of(span)
+        effects: list[ReceiverEffect] = [DeleteMessages((pending.span._replace(last=last),), cause)]
+        if last == pending.span.last:
+            self._mark_ended(pending)
+            self._end_delivery(sequence)
+        elif has_begun_next:
+            # The delivery continues, with the first attempt of the next message.
+            pending.span = pending.span._replace(first=last + 1)
+            pending.attempts = 1
+        else:
+            pending.span = pending.span._replace(first=last + 1)
+            pending.attempts = 0
+            self._end_delivery(sequence, requeue=pending)
+            if pending.span.expires_at is not None and pending.span.expires_at <= now:
+                effects += self._expire(now, (sequence, pending))
+        if sequence.delivering is None:
+            effects += self._apply_postponed_removal(sequence)
+        return self.advance(now, effects)
+
+    def lost(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
+        """Skip an undeliverable span, and deliver the next. This does not delete the span from the journal."""
+        sequence, pending = self._delivery_of(span)
+        self._mark_ended(pending)
+        self._end_delivery(sequence)
+        return self.advance(now, [])
+
+    def failed(self, now: float, span: ReceivedSpan, error: str) -> tuple[ReceiverEffect, ...]:
+        """Record that the handler has raised an error for the first unhandled message of a span."""
+        sequence, pending = self._delivery_of(span)
+        first = pending.span.first
+        last = pending.span.last
+        expires_at = pending.span.expires_at
+        # Only the first message has failed. Split it off, and requeue the others without counting an attempt.
+        if first < last:
+            self._requeue_after(sequence, pending, first)
+        effects: list[ReceiverEffect] = []
+        if pending.attempts >= self._max_attempts or error.startswith(UNDECODABLE):
+            effects.append(MakeDeadLetter(pending.span, error, pending.attempts))
+            self._mark_ended(pending)
+            self._end_delivery(sequence)
+        elif expires_at is not None and expires_at <= now:
+            effects.append(DeleteMessages((pending.span,), RemovalCause.EXPIRED))
+            self._mark_ended(pending)
+            self._end_delivery(sequence)
+        else:
+            # Retry the message. Its handler has ended without a crash, so it is no longer a poison candidate.
+            pending.must_record_attempt = True
+            pending.is_poison_candidate = False
+            self._end_delivery(sequence, requeue=pending)
+            self._retry_later(now, sequence, pending.attempts)
+        effects += self._apply_postponed_removal(sequence)
+        return self.advance(now, effects)
+
+    def _retry_later(self, now: float, sequence: InboundSequence, attempts: int) -> None:
+        sequence.retry_at = now + RETRY.pause_s(attempts + 1) * (1.0 + self._random.random()) / 2
+        self._schedule(sequence.retry_at, self._retry, sequence)
+
+    def _delivery_of(self, span: ReceivedSpan) -> tuple[InboundSequence, PendingSpan]:
+        """Look up the delivery state of ``span``, which must be with a handler now."""
+        sequence = self.sequences.get(span.sequence)
+        pending = sequence.delivering if sequence is not None else None
+        if sequence is None or pending is None or pending.span.last != span.last:
+            raise InternalError(f"{span} was marked as finished, but was never delivered")
+        return sequence, pending
+
+    def _end_delivery(self, sequence: InboundSequence, *, requeue: PendingSpan | None = None) -> None:
+        """End a sequence's current delivery, and free the concurrency slot."""
+        if sequence.delivering is not None:
+            sequence.delivering.is_being_handled = False
+            sequence.delivering = None
+        sequence.agent.running -= 1
+        if sequence in self._isolation.running:
+            for unblocked in self._isolation.finish(sequence):
+                self.wake(unblocked)
+        if requeue is not None:
+            sequence.waiting.appendleft(requeue)
+        self.wake(sequence)
+
+    # -- messages that their sender may have given to another agent ----------------------------------------------------
+
+    def suspend(self, now: float, key: SequenceKey, wait_s: float) -> bool:
+        """Pause the delivery of a sequence's messages for ``wait_s`` seconds. ``keep_assigned`` ends the pause early.
+
+        Returns False if the sequence has no messages.
+        """
+        sequence = self.sequences.get(key)
+        if sequence is None or (sequence.head() is None and sequence.delivering is None):
+            return False
+        sequence.suspended_until = now + wait_s
+        self._schedule(sequence.suspended_until, self._end_suspension, sequence)
+        return True
+
+    def keep_assigned(
+        self,
+        now: float,
+        key: SequenceKey,
+        last: int,
+        left: Sequence[tuple[int, int]],
+        is_covered: Callable[[ReceivedSpan], bool],
+    ) -> tuple[ReceiverEffect, ...]:
+        """Delete the messages that the sender has reassigned to other agents, and resume delivering the rest.
+
+        For example, the spans 1-6 and 7-9 wait. The sender says that up to 6 (``last``), only 1 and 2 are still
+        this agent's (``left``). Then 3 to 6 are deleted. A running handler is not interrupted.
+
+        Args:
+            last: Messages with a higher number are kept.
+            left: The ranges of message numbers that still belong to this agent. These messages are kept.
+            is_covered: Returns whether the sender tracks a span. Untracked spans were not reassigned, and are kept.
+        """
+        sequence = self.sequences.get(key)
+        if sequence is None:
+            return ()
+        reassignment = _Reassignment(last, left, is_covered)
+        effects = self._remove_reassigned(sequence, reassignment)
+        if sequence.delivering is not None:
+            sequence.postponed_removal = reassignment
+        sequence.suspended_until = None
+        self.wake(sequence)
+        return self.advance(now, effects)
+
+    def shorten(self, span: ReceivedSpan, last: int) -> None:
+        """Make the current delivery stop at message number ``last``, and requeue the rest of ``span``.
+
+        Call ``suspend`` first, to keep the requeued messages from being delivered immediately.
+        """
+        sequence, pending = self._delivery_of(span)
+        if last < pending.span.first:
+            # None of the messages is delivered, so take the attempt back, and requeue the whole span.
+            pending.attempts -= 1
+            pending.must_record_attempt = pending.attempts != 0 or pending.is_poison_candidate
+            self._end_delivery(sequence, requeue=pending)
+        elif last < pending.span.last:
+            self._requeue_after(sequence, pending, last)
+
+    def give_away(self, now: float, key: SequenceKey, spans: Container[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
+        """Delete ``spans``, which this node has reassigned to other agents. Then resume delivering the rest."""
+        sequence = self._sequence_of(key)
+        reassignment = _Reassignment(last=MAX_MESSAGE_NUMBER, left=(), is_covered=spans.__contains__)
+        effects = self._remove_reassigned(sequence, reassignment)
+        sequence.suspended_until = None
+        self.wake(sequence)
+        return self.advance(now, effects)
+
+    def _apply_postponed_removal(self, sequence: InboundSequence) -> list[ReceiverEffect]:
+        """Drop the messages that the sender reassigned to other agents while the handler was running."""
+        removal = sequence.postponed_removal
+        sequence.postponed_removal = None
+        return self._remove_reassigned(sequence, removal) if removal is not None else []
+
+    def _remove_reassigned(self, sequence: InboundSequence, reassignment: _Reassignment) -> list[ReceiverEffect]:
+        """Rebuild ``sequence.waiting`` without the reassigned messages, and return the effects that delete them."""
+        last, left, is_covered = reassignment
+        effects: list[ReceiverEffect] = []
+        head = sequence.head()
+        waiting = sequence.waiting
+        sequence.waiting = deque()
+        sequence.expired_count = 0
+        for pending in waiting:
+            if pending.has_ended:
+                continue
+            if pending.span.first > last or not is_covered(pending.span):
+                sequence.waiting.append(pending)
+                continue
+            # Split the span into ``(first, last, is_kept)`` parts, which lie inside or outside the ranges of ``left``.
+            parts = list(parts_in(pending.span.first, pending.span.last, left))
+            if parts == [(pending.span.first, pending.span.last, True)]:  # The whole span stays.
+                sequence.waiting.append(pending)
+                continue
+            # Replace the span by its parts that stay with this agent, and delete the other parts.
+            self._mark_ended(pending)
+            for begin, end, is_kept in parts:
+                part = pending.span._replace(first=begin, last=end)
+                if is_kept:
+                    sequence.waiting.append(PendingSpan(part, must_record_attempt=pending.must_record_attempt))
+                    self._schedule_expiry(sequence, sequence.waiting[-1])
+                else:
+                    effects.append(DeleteMessages((part,), RemovalCause.MOVED))
+        if head is not None and head.has_ended:
+            # The backoff belonged to the first span, which is gone.
+            sequence.retry_at = None
+        return effects
+
+    # -- startup and maintenance ---------------------------------------------------------------------------------------
+
+    def restore(
+        self, now: float, lasts: MutableMapping[tuple[bytes, int, int], int], spans: Iterable[ReceivedSpan]
+    ) -> tuple[ReceiverEffect, ...]:
+        """Load the stored messages at startup. ``spans`` must be in order.
+
+        ``lasts`` maps each sequence to its highest message number. ``forget_idle`` updates it.
+
+        One of the oldest messages may have crashed the previous process. To limit such crashes, each attempt to deliver
+        those messages is recorded before the handler starts (see ``SUSPECTED_AT_START``).
+        """
+        self._last_numbers = lasts
+        effects: list[ReceiverEffect] = []
+        # This counts the messages of each sequence restored so far.
+        restored_counts: dict[SequenceKey, int] = {}
+        for span in spans:
+            sequence = self._sequence_of(span.sequence)
+            if span.last > sequence.last_committed:
+                raise InternalError(f"{span} is beyond the last sequence number of its stream")
+            # A message with no attempts left becomes a dead letter. Postpone that if the sender may have reassigned the
+            # message to another node, because both nodes could then create a dead letter.
+            if span.attempts >= self._max_attempts and not span.is_reassignable:
+                effects.append(
+                    MakeDeadLetter(span, _no_attempts_text(span.attempts, self._max_attempts), span.attempts)
+                )
+                continue
+            # If the first message of a sequence has been tried before, its backoff starts again.
+            if 0 < span.attempts < self._max_attempts and not sequence.waiting:
+                self._retry_later(now, sequence, span.attempts)
+            count = restored_counts.get(span.sequence, 0)
+            restored_counts[span.sequence] = count + span.length
+            may_have_crashed = count < SUSPECTED_AT_START or span.attempts != 0
+            self._enqueue(sequence, PendingSpan(span, must_record_attempt=may_have_crashed))
+        return self.advance(now, effects)
+
+    def readmit(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
+        """Queue dead letters that are being retried, behind the messages that are already waiting."""
+        for span in spans:
+            self._enqueue(self._sequence_of(span.sequence), PendingSpan(span, must_record_attempt=True))
+        return self.advance(now, [])
+
+    def forget_idle(self) -> None:
+        """Free the state of the idle sequences, and keep only the last message number of each."""
+        busy = {}
+        for key, sequence in self.sequences.items():
+            # A sequence whose last commit has failed still expects those messages again.
+            is_receiving = sequence.uncommitted or sequence.rolled_back_to == sequence.last_committed
+            if is_receiving or sequence.head() is not None or not self.can_deliver(sequence):
+                busy[key] = sequence
+            else:
+                self._last_numbers[key] = sequence.last_committed
+                sequence.queue.pop(sequence, None)
+        self.sequences = busy
+        used = {key.to_agent for key in busy}
+        self._agents = {number: agent for number, agent in self._agents.items() if agent.slots or number in used}
+
+    # -- queries -------------------------------------------------------------------------------------------------------
+
+    def accepted(self, key: SequenceKey) -> int:
+        """Return the sequence's highest message number, including messages that are still being committed."""
+        sequence = self.sequences.get(key)
+        return sequence.last_accepted if sequence is not None else self.last(key)
+
+    def last(self, key: SequenceKey) -> int:
+        """Return the sequence's highest committed message number."""
+        sequence = self.sequences.get(key)
+        return sequence.last_committed if sequence is not None else self._last_numbers.get(key, 0)
+
+    def last_ended(self, key: SequenceKey) -> int:
+        """Return the message number up to which all messages of the sequence are finished."""
+        sequence = self.sequences.get(key)
+        if sequence is None:
+            return self.last(key)
+        first = sequence.delivering if sequence.delivering is not None else sequence.head()
+        return sequence.last_committed if first is None else min(sequence.last_committed, first.span.first - 1)
+
+    def upcoming(self, key: SequenceKey, limit: int) -> list[ReceivedSpan]:
+        """Return up to ``limit`` spans from the front of a sequence's delivery queue."""
+        return [pending.span for pending in islice(self.sequences[key].waiting, limit) if not pending.has_ended]
+
+    def waiting_spans(self, key: SequenceKey) -> Iterator[ReceivedSpan]:
+        """Yield a sequence's messages that are waiting for delivery, as ranges, in order."""
+        if (sequence := self.sequences.get(key)) is not None:
+            yield from (pending.span for pending in sequence.waiting if not pending.has_ended)
+
+    def unended_spans(self, key: SequenceKey) -> list[ReceivedSpan]:
+        """Return the span that is being handled, if any, followed by the spans that wait for delivery."""
+        sequence = self.sequences.get(key)
+        spans = list(self.waiting_spans(key))
+        if sequence is not None and sequence.delivering is not None:
+            spans.insert(0, sequence.delivering.span)
+        return spans
+
+    def blocked_after(self, now: float, key: SequenceKey, for_s: float) -> int | None:
+        """Return the message number after which a sequence is blocked, or None if it is not blocked.
+
+        A sequence is blocked in two cases:
+
+        - Its next retry is at least ``for_s`` seconds away.
+        - Its next message is suspected of crashing a process, and must wait for other suspect messages to finish.
+        """
+        sequence = self.sequences.get(key)
+        if sequence is None or sequence.delivering is not None:
+            return None
+        head = sequence.head()
+        if head is None:
+            return None
+        if sequence in self._isolation.blocked:
+            return head.span.first - 1
+        return head.span.last if sequence.retry_at is not None and sequence.retry_at >= now + for_s else None
+
+    def unserved(self) -> list[int]:
+        """Return the agents that have waiting messages, but no handler on this node."""
+        return [agent_id for agent_id, agent in self._agents.items() if not agent.slots and agent.has_messages()]
+
+    def is_served(self, agent_id: int) -> bool:
+        return agent_id in self._agents and self._agents[agent_id].slots > 0
+
+    # -- time ----------------------------------------------------------------------------------------------------------
+
+    def handle_timeout(self, now: float) -> tuple[ReceiverEffect, ...]:
+        """Drop expired messages, start due retries, and request again the messages that could not be stored."""
+        return self.advance(now, [])
+
+    def next_deadline(self) -> float | None:
+        if not self.timers:
+            return None
+        due_at, _, _, _ = self.timers[0]
+        return due_at
+
+    def _schedule(
+        self, when: float, action: Callable[[float, Any], Iterable[ReceiverEffect]], argument: object
+    ) -> None:
+        """Schedule ``action(now, argument)``. If the heap has grown large, drop the expiry timers of ended spans."""
+        self._serial += 1
+        heappush(self.timers, (when, self._serial, action, argument))
+        if len(self.timers) > 2 * (self._expiring + len(self.sequences)) + SPARE:
+            self.timers[:] = [
+                (due_at, serial, callback, subject)
+                for due_at, serial, callback, subject in self.timers
+                if not _is_obsolete_expiry(subject)
+            ]
+            heapify(self.timers)
+
+    # The following methods are the timers' actions. Timers are not cancelled, so an action may find nothing to do.
+
+    def _expire(self, now: float, expired: tuple[InboundSequence, PendingSpan]) -> Iterable[ReceiverEffect]:
+        sequence, pending = expired
+        if pending.has_ended or pending.is_being_handled:
+            # Messages that are being handled are checked for expiry when their handler finishes.
+            return ()
+        self._mark_ended(pending)
+        sequence.mark_expired(pending)
+        self.wake(sequence)
+        return (DeleteMessages((pending.span,), RemovalCause.EXPIRED),)
+
+    def _retry(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
+        if sequence.retry_at is not None and sequence.retry_at <= now:
+            sequence.retry_at = None
+            self.wake(sequence)
+        return ()
+
+    def _end_suspension(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
+        if sequence.suspended_until is not None and sequence.suspended_until <= now:
+            sequence.suspended_until = None
+            self.wake(sequence)
+        return ()
+
+    def _end_isolation(self, now: float, isolation: _PoisonIsolation) -> Iterable[ReceiverEffect]:
+        for sequence in isolation.unblock_all():
+            self.wake(sequence)
+        return ()
+
+    def ask_again(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
+        """Ask the sender to resend what could not be stored, unless it has done so meanwhile."""
+        if sequence.rolled_back_to == sequence.last_committed == sequence.last_accepted:
+            return (Gap(sequence.key, sequence.last_committed),)
+        return ()
 
     # -- sequences and their queues ------------------------------------------------------------------------------------
 
@@ -797,28 +849,6 @@ class DurableReceiver:
         pending.has_ended = True
         if pending.span.expires_at is not None:
             self._expiring -= 1
-
-    def _delivery_of(self, span: ReceivedSpan) -> tuple[InboundSequence, PendingSpan]:
-        """Look up the delivery state of ``span``, which must be with a handler now."""
-        sequence = self.sequences.get(span.sequence)
-        pending = sequence.delivering if sequence is not None else None
-        if sequence is None or pending is None or pending.span.last != span.last:
-            raise InternalError(f"{span} was marked as finished, but was never delivered")
-        return sequence, pending
-
-    def _end_delivery(self, sequence: InboundSequence, *, requeue: PendingSpan | None = None) -> None:
-        """End a sequence's current delivery, and free the concurrency slot."""
-        if sequence.delivering is not None:
-            sequence.delivering.is_being_handled = False
-            sequence.delivering = None
-        sequence.agent.running -= 1
-        # Blocked poison candidates may start once a last attempt has ended, or no other candidate is running.
-        was_last_attempt = self._running_candidates.pop(sequence, None)
-        if was_last_attempt is not None and (was_last_attempt or not self._running_candidates):
-            self._wake_blocked()
-        if requeue is not None:
-            sequence.waiting.appendleft(requeue)
-        self.wake(sequence)
 
 
 def _is_obsolete_expiry(argument: object) -> bool:

@@ -64,15 +64,22 @@ class OutboxEntry:
 
 
 class OutboundSequence:
-    """The sender's queue for one agent and priority."""
+    """The sender's queue for one agent and priority.
+
+    A span moves from ``waiting`` to ``unacked`` when it is sent, and back if it may have been lost. All spans in
+    ``unacked`` went to ``last_node``, and count towards that node's ``unacked_bytes``.
+
+    So a sequence has messages in flight to one node at most. For example, the agent moves from node A to node B.
+    ``next_node`` is then None until the spans sent to A are acknowledged or requeued, and only then becomes B.
+    """
 
     __slots__ = (
         "expired_count",
         "is_paused",
+        "last_node",
         "max_sent",
         "newest",
         "next_node",
-        "node",
         "priority",
         "to_agent",
         "unacked",
@@ -93,9 +100,7 @@ class OutboundSequence:
         self.is_paused = False
         # No higher number was ever sent, so a node may not acknowledge one.
         self.max_sent = 0
-        # Messages were last sent to ``node``, and will next be sent to ``next_node``. The two differ after the
-        # receiving agent has moved to another node.
-        self.node: ReceivingNode | None = None
+        self.last_node: ReceivingNode | None = None
         self.next_node: ReceivingNode | None = None
 
     def has_waiting(self) -> bool:
@@ -106,10 +111,10 @@ class OutboundSequence:
             self.expired_count -= 1
         return bool(waiting)
 
-    def mark_expired(self, slack: int) -> None:
-        """Count a waiting span as expired, and remove such spans once they exceed ``slack`` and half the queue."""
+    def mark_expired(self) -> None:
+        """Count a waiting span as expired, and remove such spans once they exceed ``SPARE`` and half the queue."""
         self.expired_count += 1
-        if self.expired_count > slack and self.expired_count * 2 > len(self.waiting):
+        if self.expired_count > SPARE and self.expired_count * 2 > len(self.waiting):
             self.waiting = deque(entry for entry in self.waiting if entry.state is not ENDED)
             self.expired_count = 0
 
@@ -117,14 +122,14 @@ class OutboundSequence:
 class ReceivingNode:
     """Builds the batches for one node. Higher priorities go first, and sequences of equal priority take turns."""
 
-    __slots__ = ("_batch_count", "_last_assigned", "_queues", "node_id", "unacked", "unacked_bytes")
+    __slots__ = ("_batch_count", "_last_assigned", "_queues", "node_id", "unacked_bytes", "unacked_sequences")
 
     def __init__(self, node_id: str, last_assigned: Callable[[int, int], int]) -> None:
         """``DurableSender.__init__`` explains ``last_assigned``."""
         self._last_assigned = last_assigned
         self.node_id = node_id
         # These sequences have spans that the node has not acknowledged yet.
-        self.unacked: dict[OutboundSequence, None] = {}
+        self.unacked_sequences: dict[OutboundSequence, None] = {}
         self.unacked_bytes = 0
         # Each priority has a round-robin queue of the sequences that have messages to send.
         self._queues: dict[int, OrderedDict[OutboundSequence, None]] = {}
@@ -161,13 +166,18 @@ class ReceivingNode:
         return order
 
     def _fill_batch(self, spans: list[SentSpan], afters: list[int]) -> None:
-        """Collect one batch in ``spans``. For each span, ``afters`` gets the number of the preceding message."""
+        """Collect one batch in ``spans``. For each span, ``afters`` gets the number of the preceding message.
+
+        The sequences of one priority take turns: each adds about ``QUANTUM_BYTES``, and moves to the back of the queue.
+        The batch ends at the first span that does not fit. Its sequence stays at the front, for the next batch.
+        """
         room_bytes = min(BATCH_BYTES, WINDOW_BYTES - self.unacked_bytes)
         for priority in self._priority_order():
             queue = self._queues[priority]
             while queue:
                 sequence = next(iter(queue))
                 if sequence.next_node is not self or not sequence.has_waiting():
+                    # Since it was enqueued, the sequence was paused, redirected or emptied.
                     del queue[sequence]
                     continue
                 cost = sequence.waiting[0].cost
@@ -178,8 +188,8 @@ class ReceivingNode:
                     if spans or exceeds_window:
                         return
                     room_bytes = cost
-                quantum = room_bytes if len(queue) == 1 else max(cost, min(room_bytes, QUANTUM_BYTES))
-                room_bytes -= self._add_to_batch(sequence, quantum, spans, afters)
+                fair_share_bytes = room_bytes if len(queue) == 1 else max(cost, min(room_bytes, QUANTUM_BYTES))
+                room_bytes -= self._add_to_batch(sequence, fair_share_bytes, spans, afters)
                 if sequence.waiting:
                     queue.move_to_end(sequence)
                 else:
@@ -188,7 +198,7 @@ class ReceivingNode:
                     return
 
     def _add_to_batch(self, sequence: OutboundSequence, budget: int, spans: list[SentSpan], afters: list[int]) -> int:
-        """Add up to ``budget`` bytes of waiting messages to the batch ``spans``. Returns the bytes added."""
+        """Move up to ``budget`` bytes from ``waiting`` to ``unacked``, and into the batch. Returns the bytes moved."""
         waiting = sequence.waiting
         unacked = sequence.unacked
         used = 0
@@ -207,9 +217,9 @@ class ReceivingNode:
             spans.append(entry.span)
             afters.append(after)
             after = entry.span.last
-        sequence.node = self
+        sequence.last_node = self
         sequence.max_sent = max(sequence.max_sent, after)
-        self.unacked[sequence] = None
+        self.unacked_sequences[sequence] = None
         self.unacked_bytes += used
         return used
 
@@ -223,7 +233,10 @@ class DurableSender:
 
     Each message is sent with ``after``: the number of the closest earlier message that the sender still stores, or 0.
     The receiver uses this number to detect missing messages. ``after`` is computed when the message is sent, because a
-    stored value would be wrong once the earlier message has expired.
+    stored value would be wrong once the earlier message has expired. For example, if 1 and 3 are stored and 2 has
+    expired, then 3 is sent with ``after=1``, and the receiver does not wait for 2.
+
+    An input changes some sequences, and then calls ``advance``, which is the only method that sends.
     """
 
     def __init__(self, last_assigned: Callable[[int, int], int] = lambda _agent, _priority: 0) -> None:
@@ -248,19 +261,7 @@ class DurableSender:
         # This counts the unfinished spans with an expiry time, to decide when to compact ``expiries``.
         self._expiring = 0
 
-    # -- inputs --------------------------------------------------------------------------------------------------------
-
-    def restore(
-        self,
-        now: float,
-        spans: Iterable[tuple[SentSpan, int, float | None]],
-        newest: Mapping[OutboxKey, int],
-    ) -> tuple[SenderEffect, ...]:
-        """Load the stored messages at startup. ``newest`` has the highest message number per (agent, priority)."""
-        effects = self.append(now, spans)
-        for key, sequence in self.sequences.items():
-            sequence.newest = sequence.max_sent = max(sequence.newest, newest.get(key, 0))
-        return effects
+    # -- sending -------------------------------------------------------------------------------------------------------
 
     def append(self, now: float, spans: Iterable[tuple[SentSpan, int, float | None]]) -> tuple[SenderEffect, ...]:
         """Queue messages for sending, once they are committed to the journal.
@@ -293,21 +294,42 @@ class DurableSender:
             self._locations[agent] = node_id
         return self.advance(now, self._sequences_by_agent.get(agent, ()))
 
-    @property
-    def agents(self) -> KeysView[int]:
-        """The ids of the destination agents. The driver must report each agent's node with ``set_location``."""
-        return self._sequences_by_agent.keys()
+    def advance(self, now: float, sequences: Iterable[OutboundSequence]) -> tuple[SenderEffect, ...]:
+        """Drop expired messages, and then send as many waiting messages as possible.
 
-    def forget_idle(self) -> None:
-        """Stop tracking the agents and nodes without pending messages. Later acknowledgements for them are ignored."""
-        for agent, sequences in list(self._sequences_by_agent.items()):
-            if not any(sequence.unacked or sequence.has_waiting() for sequence in sequences):
-                del self._sequences_by_agent[agent]
-                self._locations.pop(agent, None)
-                for sequence in sequences:
-                    del self.sequences[agent, sequence.priority]
-        used = {node for sequence in self.sequences.values() for node in (sequence.node, sequence.next_node)}
-        self._nodes = {node_id: node for node_id, node in self._nodes.items() if node in used}
+        Call this after changing any sequences, and pass the changed sequences.
+        """
+        effects = list(self._expire(now))
+        nodes: dict[ReceivingNode, None] = {}
+        for sequence in sequences:
+            if sequence.last_node is not None:
+                # Try sending to this node again: an acknowledgement may have made room for more messages.
+                nodes[sequence.last_node] = None
+            location = None if sequence.is_paused else self._locations.get(sequence.to_agent)
+            # Send nothing while the agent's node is unknown, or while its previous node has unacknowledged messages.
+            has_moved = sequence.last_node is not None and sequence.last_node.node_id != location
+            if location is None or (has_moved and sequence.unacked):
+                sequence.next_node = None
+                continue
+            node = self._nodes.get(location)
+            if node is None:
+                node = self._nodes[location] = ReceivingNode(location, self._last_assigned)
+            nodes[node] = None
+            sequence.next_node = node
+            if sequence.waiting:
+                node.enqueue(sequence)
+        for node in nodes:
+            effects += node.batches()
+        return tuple(effects)
+
+    def _sequence(self, to_agent: int, priority: int) -> OutboundSequence:
+        sequence = self.sequences.get((to_agent, priority))
+        if sequence is None:
+            sequence = self.sequences[to_agent, priority] = OutboundSequence(to_agent, priority)
+            self._sequences_by_agent.setdefault(to_agent, []).append(sequence)
+        return sequence
+
+    # -- acknowledgements ----------------------------------------------------------------------------------------------
 
     def acked(self, now: float, node_id: str, positions: Iterable[tuple[int, int, int]]) -> tuple[SenderEffect, ...]:
         """Process a node's acknowledgement. Raises ``ProtocolViolation`` if it covers a message that was never sent.
@@ -323,6 +345,48 @@ class DurableSender:
                 self._end_acknowledged(sequence, last, spans)
                 touched.append(sequence)
         return (*_forget_effects(spans, RemovalCause.ACKED), *self.advance(now, touched))
+
+    def _sequence_for_answer(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundSequence | None:
+        """Return the sequence that a node's acknowledgement or gap report refers to. Returns None to ignore it."""
+        sequence = self.sequences.get((to_agent, priority))
+        if (
+            sequence is None
+            or sequence.is_paused
+            or sequence.last_node is None
+            or sequence.last_node.node_id != node_id
+        ):
+            self.stray_answers += 1
+            return None
+        if last > sequence.max_sent:
+            raise ProtocolViolation(
+                "impossible_kept",
+                f"the receiver acknowledged durable message {last}, but the last one sent is {sequence.max_sent}",
+            )
+        return sequence
+
+    def _end_acknowledged(self, sequence: OutboundSequence, last: int, spans: list[SentSpan]) -> None:
+        """Finish the spans that the node has acknowledged, and append them to ``spans``."""
+        unacked = sequence.unacked
+        node = sequence.last_node
+        while unacked and unacked[0].span.last <= last:
+            entry = unacked.popleft()
+            if node is not None:
+                node.unacked_bytes -= entry.cost
+            self._mark_ended(entry)
+            spans.append(entry.span)
+        if not unacked and node is not None:
+            node.unacked_sequences.pop(sequence, None)
+            # A late acknowledgement may also cover messages that were requeued when the session was lost.
+            waiting = sequence.waiting
+            while waiting and waiting[0].span.last <= last:
+                entry = waiting.popleft()
+                if entry.state is ENDED:
+                    sequence.expired_count -= 1
+                    continue
+                self._mark_ended(entry)
+                spans.append(entry.span)
+
+    # -- sending again -------------------------------------------------------------------------------------------------
 
     def gap(self, now: float, node_id: str, to_agent: int, priority: int, last: int) -> tuple[SenderEffect, ...]:
         """Resend the messages that follow number ``last``, because the node has reported them missing.
@@ -346,7 +410,7 @@ class DurableSender:
         node = self._nodes.get(node_id)
         if node is None:
             return ()
-        sequences = list(node.unacked)
+        sequences = list(node.unacked_sequences)
         expired: list[SentSpan] = []
         for sequence in sequences:
             expired += self._requeue_unacked(sequence, now)
@@ -370,10 +434,79 @@ class DurableSender:
         """Pause or resume sending to an agent at one priority. Either way, unacknowledged messages are requeued."""
         sequence = self._sequence(to_agent, priority)
         sequence.is_paused = is_paused
-        return (
-            *_forget_effects(self._requeue_unacked(sequence, now), RemovalCause.EXPIRED),
-            *self.advance(now, (sequence,)),
-        )
+        expired = self._requeue_unacked(sequence, now)
+        return (*_forget_effects(expired, RemovalCause.EXPIRED), *self.advance(now, (sequence,)))
+
+    def _requeue_unacked(self, sequence: OutboundSequence, now: float) -> list[SentSpan]:
+        """Requeue the sequence's unacknowledged spans. Expired spans are dropped and returned."""
+        expired = []
+        node = sequence.last_node
+        while sequence.unacked:
+            entry = sequence.unacked.pop()
+            if node is not None:
+                node.unacked_bytes -= entry.cost
+            if entry.expires_at is not None and entry.expires_at <= now:
+                self._mark_ended(entry)
+                expired.append(entry.span)
+            else:
+                entry.state = WAITING
+                sequence.waiting.appendleft(entry)
+        if node is not None:
+            node.unacked_sequences.pop(sequence, None)
+        expired.reverse()
+        return expired
+
+    # -- startup and maintenance ---------------------------------------------------------------------------------------
+
+    def restore(
+        self,
+        now: float,
+        spans: Iterable[tuple[SentSpan, int, float | None]],
+        newest: Mapping[OutboxKey, int],
+    ) -> tuple[SenderEffect, ...]:
+        """Load the stored messages at startup. ``newest`` has the highest message number per (agent, priority)."""
+        effects = self.append(now, spans)
+        for key, sequence in self.sequences.items():
+            sequence.newest = sequence.max_sent = max(sequence.newest, newest.get(key, 0))
+        return effects
+
+    def withdraw(self, now: float, span: SentSpan) -> tuple[SenderEffect, ...]:
+        """Remove ``span`` from the send queue, without deleting its messages from the journal."""
+        sequence = self.sequences[span.to_agent, span.priority]
+        if (entry := _find_entry(sequence.unacked, span)) is not None:
+            sequence.unacked.remove(entry)
+            self._mark_ended(entry)
+            if (node := sequence.last_node) is not None:
+                node.unacked_bytes -= entry.cost
+                if not sequence.unacked:
+                    node.unacked_sequences.pop(sequence, None)
+        if (entry := _find_entry(sequence.waiting, span)) is not None:
+            sequence.waiting.remove(entry)
+            self._mark_ended(entry)
+        return self.advance(now, (sequence,))
+
+    def forget_idle(self) -> None:
+        """Stop tracking the agents and nodes without pending messages. Later acknowledgements for them are ignored."""
+        for agent, sequences in list(self._sequences_by_agent.items()):
+            if not any(sequence.unacked or sequence.has_waiting() for sequence in sequences):
+                del self._sequences_by_agent[agent]
+                self._locations.pop(agent, None)
+                for sequence in sequences:
+                    del self.sequences[agent, sequence.priority]
+        used = {node for sequence in self.sequences.values() for node in (sequence.last_node, sequence.next_node)}
+        self._nodes = {node_id: node for node_id, node in self._nodes.items() if node in used}
+
+    # -- queries -------------------------------------------------------------------------------------------------------
+
+    @property
+    def agents(self) -> KeysView[int]:
+        """The ids of the destination agents. The driver must report each agent's node with ``set_location``."""
+        return self._sequences_by_agent.keys()
+
+    @property
+    def waiting(self) -> int:
+        """The number of spans that are waiting to be sent."""
+        return sum(len(sequence.waiting) - sequence.expired_count for sequence in self.sequences.values())
 
     def spans_of(self, to_agent: int, priority: int) -> Iterator[SentSpan]:
         """Yield the unacknowledged spans for an agent and priority, in order."""
@@ -386,33 +519,14 @@ class DurableSender:
         Returns None if sending is paused, or if the latest messages did not go to ``node_id``.
         """
         sequence = self.sequences.get((to_agent, priority))
-        if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
+        if (
+            sequence is None
+            or sequence.is_paused
+            or sequence.last_node is None
+            or sequence.last_node.node_id != node_id
+        ):
             return None
         return sequence.max_sent
-
-    def withdraw(self, now: float, span: SentSpan) -> tuple[SenderEffect, ...]:
-        """Remove ``span`` from the send queue, without deleting its messages from the journal."""
-        sequence = self.sequences[span.to_agent, span.priority]
-        for queue in (sequence.unacked, sequence.waiting):
-            entry = next((entry for entry in queue if entry.span == span and entry.state is not ENDED), None)
-            if entry is None:
-                continue
-            queue.remove(entry)
-            self._mark_ended(entry)
-            if queue is sequence.unacked and sequence.node is not None:
-                sequence.node.unacked_bytes -= entry.cost
-                if not queue:
-                    sequence.node.unacked.pop(sequence, None)
-        return self.advance(now, (sequence,))
-
-    def handle_timeout(self, now: float) -> tuple[SenderEffect, ...]:
-        return self._expire(now)
-
-    def next_deadline(self) -> float | None:
-        if not self.expiries:
-            return None
-        expires_at, _, _ = self.expiries[0]
-        return expires_at
 
     def is_out(self, to_agent: int, priority: int, number: int) -> bool:
         """Whether the message has been sent, and awaits its acknowledgement."""
@@ -434,108 +548,21 @@ class DurableSender:
         sequence = self.sequences.get((span.to_agent, span.priority))
         return sequence is not None and span.first > sequence.max_sent
 
-    @property
-    def waiting(self) -> int:
-        """The number of spans that are waiting to be sent."""
-        return sum(len(sequence.waiting) - sequence.expired_count for sequence in self.sequences.values())
-
     def unacked_bytes(self, node_id: str) -> int:
         """Return the size of a node's unacknowledged messages, including ``RECORD_BYTES`` of overhead for each."""
         node = self._nodes.get(node_id)
         return node.unacked_bytes if node is not None else 0
 
-    # -- steps ---------------------------------------------------------------------------------------------------------
-
-    def _sequence(self, to_agent: int, priority: int) -> OutboundSequence:
-        sequence = self.sequences.get((to_agent, priority))
-        if sequence is None:
-            sequence = self.sequences[to_agent, priority] = OutboundSequence(to_agent, priority)
-            self._sequences_by_agent.setdefault(to_agent, []).append(sequence)
-        return sequence
-
-    def _sequence_for_answer(self, node_id: str, to_agent: int, priority: int, last: int) -> OutboundSequence | None:
-        """Return the sequence that a node's acknowledgement or gap report refers to. Returns None to ignore it."""
-        sequence = self.sequences.get((to_agent, priority))
-        if sequence is None or sequence.is_paused or sequence.node is None or sequence.node.node_id != node_id:
-            self.stray_answers += 1
-            return None
-        if last > sequence.max_sent:
-            raise ProtocolViolation(
-                "impossible_kept",
-                f"the receiver acknowledged durable message {last}, but the last one sent is {sequence.max_sent}",
-            )
-        return sequence
-
-    def _end_acknowledged(self, sequence: OutboundSequence, last: int, spans: list[SentSpan]) -> None:
-        """Finish the spans that the node has acknowledged, and append them to ``spans``."""
-        unacked = sequence.unacked
-        node = sequence.node
-        while unacked and unacked[0].span.last <= last:
-            entry = unacked.popleft()
-            if node is not None:
-                node.unacked_bytes -= entry.cost
-            self._mark_ended(entry)
-            spans.append(entry.span)
-        if not unacked and node is not None:
-            node.unacked.pop(sequence, None)
-            # A late acknowledgement may also cover messages that were requeued when the session was lost.
-            waiting = sequence.waiting
-            while waiting and waiting[0].span.last <= last:
-                entry = waiting.popleft()
-                if entry.state is ENDED:
-                    sequence.expired_count -= 1
-                    continue
-                self._mark_ended(entry)
-                spans.append(entry.span)
-
-    def _requeue_unacked(self, sequence: OutboundSequence, now: float) -> list[SentSpan]:
-        """Requeue the sequence's unacknowledged spans. Expired spans are dropped and returned."""
-        expired = []
-        node = sequence.node
-        while sequence.unacked:
-            entry = sequence.unacked.pop()
-            if node is not None:
-                node.unacked_bytes -= entry.cost
-            if entry.expires_at is not None and entry.expires_at <= now:
-                self._mark_ended(entry)
-                expired.append(entry.span)
-            else:
-                entry.state = WAITING
-                sequence.waiting.appendleft(entry)
-        if node is not None:
-            node.unacked.pop(sequence, None)
-        expired.reverse()
-        return expired
-
-    def advance(self, now: float, sequences: Iterable[OutboundSequence]) -> tuple[SenderEffect, ...]:
-        """Drop expired messages, and then send as many waiting messages as possible.
-
-        Call this after changing any sequences, and pass the changed sequences.
-        """
-        effects = list(self._expire(now))
-        nodes: dict[ReceivingNode, None] = {}
-        for sequence in sequences:
-            if sequence.node is not None:
-                # Try sending to this node again: an acknowledgement may have made room for more messages.
-                nodes[sequence.node] = None
-            location = None if sequence.is_paused else self._locations.get(sequence.to_agent)
-            # Send nothing while the agent's node is unknown, or while its previous node has unacknowledged messages.
-            has_moved = sequence.node is not None and sequence.node.node_id != location
-            if location is None or (has_moved and sequence.unacked):
-                sequence.next_node = None
-                continue
-            node = self._nodes.get(location)
-            if node is None:
-                node = self._nodes[location] = ReceivingNode(location, self._last_assigned)
-            nodes[node] = None
-            sequence.next_node = node
-            if sequence.waiting:
-                node.enqueue(sequence)
-        for node in nodes:
-            effects += node.batches()
-        return tuple(effects)
-
     # -- expiry --------------------------------------------------------------------------------------------------------
+
+    def handle_timeout(self, now: float) -> tuple[SenderEffect, ...]:
+        return self._expire(now)
+
+    def next_deadline(self) -> float | None:
+        if not self.expiries:
+            return None
+        expires_at, _, _ = self.expiries[0]
+        return expires_at
 
     def _schedule_expiry(self, entry: OutboxEntry, expires_at: float) -> None:
         self._serial += 1
@@ -564,9 +591,16 @@ class DurableSender:
             heappop(expiries)
             if entry.state is WAITING:
                 self._mark_ended(entry)
-                self.sequences[entry.span.to_agent, entry.span.priority].mark_expired(SPARE)
+                self.sequences[entry.span.to_agent, entry.span.priority].mark_expired()
                 spans.append(entry.span)
         return _forget_effects(spans, RemovalCause.EXPIRED)
+
+
+def _find_entry(entries: Iterable[OutboxEntry], span: SentSpan) -> OutboxEntry | None:
+    for entry in entries:
+        if entry.span == span and entry.state is not ENDED:
+            return entry
+    return None
 
 
 def _forget_effects(spans: list[SentSpan], cause: RemovalCause) -> tuple[SenderEffect, ...]:

@@ -11,6 +11,7 @@ A *try* is one greeting and the wait for its answer. ``try_s`` is the length of 
 
 from __future__ import annotations
 
+import enum
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
@@ -82,19 +83,46 @@ RETRY_S: Final = 5.0
 MAX_STEPS: Final = 128
 
 
+class _Contact(enum.Enum):
+    """Whether a member answers. It is a neighbour unless it has been given up.
+
+    TRYING   -> ANSWERED  any message arrives from the member
+    TRYING   -> GIVEN_UP  the try ends without an answer, or the connection is lost
+    ANSWERED -> GIVEN_UP  the connection is lost
+    GIVEN_UP -> ANSWERED  a message arrives after all
+    GIVEN_UP -> TRYING    a walk reaches the member after ``retry_at``
+    """
+
+    TRYING = "trying"
+    ANSWERED = "answered"
+    GIVEN_UP = "given_up"
+
+
+# These aliases are for speed: each lookup of an enum member costs 100 ns in CPython 3.11.
+_TRYING: Final = _Contact.TRYING
+_ANSWERED: Final = _Contact.ANSWERED
+_GIVEN_UP: Final = _Contact.GIVEN_UP
+
+
 class _Candidate(Struct):
     """A member that this node has greeted, or that has greeted this node."""
 
-    greeted_at: float
+    contact: _Contact
+    # The waits for an answer and for a retry count from this time: that of the greeting, or of the lost connection.
+    since: float
     try_s: float = 0.0  # The member has this long to answer. It is 0 if this node has not begun a try.
-    is_neighbour: bool = True
-    has_answered: bool = False
     we_want: bool = False  # This node has greeted the member, and has not sent a Leave since.
     wants_us: bool = False  # The member has greeted this node, and has not sent a Leave since.
 
     @property
     def retry_at(self) -> float:
-        return self.greeted_at + self.try_s + RETRY_S - TRY_S
+        return self.since + self.try_s + RETRY_S - TRY_S
+
+
+class _WalkResult(Struct, frozen=True):
+    # These are the members that are being tried, and the nearest one that has answered.
+    wanted_members: list[str]
+    to_greet: str | None
 
 
 class NeighbourChanges(Struct, frozen=True):
@@ -150,41 +178,42 @@ class Overlay:
     def heard(self, now: float, name: str) -> bool:
         """Record a message from a member. Returns whether it had been given up, and must be added and greeted again."""
         candidate = self._candidates.get(name)
-        if candidate is None or candidate.has_answered:
+        if candidate is None or candidate.contact is _ANSWERED:
             return False
+        was_given_up = candidate.contact is _GIVEN_UP
         self._answered(now, candidate)
-        if candidate.is_neighbour:
-            return False
-        candidate.is_neighbour = candidate.we_want = True
-        return True
+        if was_given_up:
+            candidate.we_want = True
+        return was_given_up
 
     def greeted(self, now: float, name: str) -> bool:
         """Process a HELLO. Returns whether its sender must be added as a neighbour."""
         candidate = self._candidates.get(name)
         if candidate is None:
-            candidate = self._candidates[name] = _Candidate(now, is_neighbour=False)
-        was_neighbour = candidate.is_neighbour
-        candidate.is_neighbour = True
+            self._candidates[name] = _Candidate(_ANSWERED, now, wants_us=True)
+            self._due = now
+            return True
+        was_given_up = candidate.contact is _GIVEN_UP
         candidate.wants_us = True
         self._answered(now, candidate)
-        return not was_neighbour
+        return was_given_up
 
     def _answered(self, now: float, candidate: _Candidate) -> None:
         """Mark a member as responsive, and adapt the wait for answers to the time that this member has taken."""
-        if candidate.try_s and not candidate.has_answered:
-            needed_s = min(ANSWER_TIME_FACTOR * (now - candidate.greeted_at), self._longest_try_s)
+        if candidate.try_s and candidate.contact is not _ANSWERED:
+            needed_s = min(ANSWER_TIME_FACTOR * (now - candidate.since), self._longest_try_s)
             self.try_s = max(needed_s, TRY_DECAY * self.try_s, self._min_try_s)
             # The members that were greeted at the same time are probably just as slow.
             for other in self._candidates.values():
-                if other.is_neighbour and not other.has_answered:
+                if other.contact is _TRYING:
                     other.try_s = max(other.try_s, needed_s)
-        candidate.has_answered = True
+        candidate.contact = _ANSWERED
         self._due = now
 
     def left(self, now: float, name: str) -> bool:
         """Process a Leave. Returns whether its sender is no longer a neighbour."""
         candidate = self._candidates.get(name)
-        if candidate is None or not candidate.is_neighbour:
+        if candidate is None or candidate.contact is _GIVEN_UP:
             return False
         candidate.wants_us = False
         if candidate.we_want:
@@ -196,9 +225,9 @@ class Overlay:
     def down(self, now: float, name: str) -> bool:
         """Record a lost connection. Returns whether the member was a neighbour. It is tried again later."""
         candidate = self._candidates.get(name)
-        if candidate is None or not candidate.is_neighbour:
+        if candidate is None or candidate.contact is _GIVEN_UP:
             return False
-        self._candidates[name] = _Candidate(now, is_neighbour=False)
+        self._candidates[name] = _Candidate(_GIVEN_UP, now)
         self._due = now
         return True
 
@@ -210,64 +239,65 @@ class Overlay:
 
     def reconcile(self, now: float) -> NeighbourChanges:
         """Walk the rings, and return the necessary changes."""
-        changes = NeighbourChanges()
         self._due = None
-        wanted: dict[str, None] = {}
+        greet: list[str] = []
+        wanted: set[str] = set()
         for walk in self._rings.walks(self.node_id, MAX_STEPS):
-            self._walk(now, walk, wanted, changes)
+            result = self._walk(now, walk)
+            wanted.update(result.wanted_members)
+            if result.to_greet is not None:
+                greet.append(result.to_greet)
+
+        changes = NeighbourChanges(greet=greet)
         for name, candidate in list(self._candidates.items()):
-            self._reconcile_candidate(now, name, candidate, name in wanted, changes)
+            if name not in self._rings:
+                # The member has left the mesh.
+                del self._candidates[name]
+                if candidate.contact is not _GIVEN_UP:
+                    changes.drop.append(name)
+            elif candidate.contact is _TRYING and now >= candidate.since + candidate.try_s:
+                # The member has not answered in time. It gets a Leave, because it may have received the HELLO.
+                candidate.contact = _GIVEN_UP
+                candidate.we_want = False
+                changes.leave.append(name)
+                changes.drop.append(name)
+            elif candidate.contact is _ANSWERED and candidate.we_want and name not in wanted:
+                # No walk reaches the member any more, usually because a nearer one has answered.
+                candidate.we_want = False
+                changes.leave.append(name)
+                if not candidate.wants_us:
+                    del self._candidates[name]
+                    changes.drop.append(name)
         return changes
 
-    def next_deadline(self) -> float | None:
-        return self._due
+    def _walk(self, now: float, walk: Iterable[str]) -> _WalkResult:
+        """Walk up to the first member that has answered, and begin at most one try on the way.
 
-    def _walk(self, now: float, walk: Iterable[str], wanted: dict[str, None], changes: NeighbourChanges) -> None:
-        """Walk up to the first member that has answered, and add it and those that are being tried to ``wanted``.
-
-        Only one member is tried at a time. The walk continues past it, so that a more distant neighbour is kept until
-        the nearer member answers.
+        For example, the walk is A, B, C, D. A was given up a moment ago, B and C are new, and D has answered. A is
+        skipped, and B is greeted. C is not, because a nearer member is being tried. D stays wanted until B answers.
         """
-        is_trying = False
+        trying: list[str] = []
+        to_greet = None
         for name in walk:
             candidate = self._candidates.get(name)
-            if candidate is not None and candidate.has_answered:
-                wanted[name] = None
-                return
-            if candidate is not None and now < candidate.greeted_at + candidate.try_s:
+            if candidate is not None and candidate.contact is _ANSWERED:
+                return _WalkResult([*trying, name], to_greet)
+            if candidate is not None and now < candidate.since + candidate.try_s:
                 # The member was greeted, and still has time to answer.
-                wanted[name] = None
-                is_trying = True
-                self.wait_until(candidate.greeted_at + candidate.try_s)
+                trying.append(name)
+                self.wait_until(candidate.since + candidate.try_s)
             elif candidate is not None and now < candidate.retry_at:
                 # The member did not answer in time. Skip it until it may be greeted again.
                 self.wait_until(candidate.retry_at)
-            elif not is_trying and self._is_eligible(name):
-                self._candidates[name] = _Candidate(now, self.try_s, we_want=True)
-                changes.greet.append(name)
-                wanted[name] = None
-                is_trying = True
+            elif not trying and self._is_eligible(name):
+                self._candidates[name] = _Candidate(_TRYING, now, self.try_s, we_want=True)
+                to_greet = name
+                trying.append(name)
                 self.wait_until(now + self.try_s)
+        return _WalkResult(trying, to_greet)
 
-    def _reconcile_candidate(
-        self, now: float, name: str, candidate: _Candidate, is_wanted: bool, changes: NeighbourChanges
-    ) -> None:
-        """Let go of a member that has left the mesh, has not answered in time, or is no longer needed."""
-        if name not in self._rings:
-            del self._candidates[name]
-            if candidate.is_neighbour:
-                changes.drop.append(name)
-        elif candidate.is_neighbour and not candidate.has_answered and now >= candidate.greeted_at + candidate.try_s:
-            candidate.is_neighbour = candidate.we_want = False
-            # The member may have received the HELLO although it did not answer.
-            changes.leave.append(name)
-            changes.drop.append(name)
-        elif candidate.has_answered and candidate.we_want and not is_wanted:
-            candidate.we_want = False
-            changes.leave.append(name)
-            if not candidate.wants_us:
-                del self._candidates[name]
-                changes.drop.append(name)
+    def next_deadline(self) -> float | None:
+        return self._due
 
     def wait_until(self, until: float) -> None:
         """Make ``reconcile`` due at ``until``, unless it is due earlier."""
