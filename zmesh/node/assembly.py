@@ -65,6 +65,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security import Verifier, revocations
 from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl, certified_roles, former_roles
+from zmesh.security.rulings_file import Rulings
 from zmesh.state.channel import Service
 from zmesh.state.lazy_start import LazyStart, load_state
 
@@ -202,27 +203,23 @@ class Node:
         Both depend on the *rulings*: the certificate authority's signed decisions, such as revocations and new roles.
         """
         identity = self.home.identity
-        # The first verifier checks only the certificates themselves. The second also consults the rulings.
+        # This verifier checks only the certificates themselves, without the rulings.
         verifier = Verifier(identity.mesh_id, identity.authority_public)
         self._rulings = self.home.open_rulings()
-        self._revocation_verifier = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
-
-        # ``is_revoked`` caches the two dicts below, for one digest of the rulings and one version of the registry.
-        self._revoked_version = (0, 0)
-        self._revoked_at_ms: dict[str, int] = {}
-        self._certificates: dict[str, bytes] = {}
+        self._revocations = RevocationLookup(self.home, self._rulings, self.registry)
+        self.is_revoked = self._revocations.is_revoked
 
         self._role_changes = self._rulings.role_changes()
         self._roles_of = certified_roles(verifier, self._wall_ms, lambda: self._role_changes)
         self.access = AccessControl(identity.node_id, self.registry, self._roles_of)
         self.access.former_roles_of = former_roles(verifier, lambda: self._role_changes)
-        self.access.revocation_of = self._why_certificate_is_revoked
+        self.access.revocation_of = self._revocations.why_certificate_is_revoked
         self.sealer = Sealer(
             lambda: self.home.identity,
             verifier,
             self.registry.certificate_of,
             self._wall_ms,
-            self._why_node_is_excluded,
+            self._revocations.why_node_is_excluded,
         )
 
     def _make_discovery(self, record: NodeRecord) -> None:
@@ -271,7 +268,7 @@ class Node:
         plane = self.plane
         registry = self.registry
         self.propagation = PropagationCheck(
-            plane, registry, self.home, self.control, self.rpc, self.problems, self._why_node_is_excluded
+            plane, registry, self.home, self.control, self.rpc, self.problems, self._revocations.why_node_is_excluded
         )
         self.audit_search = AuditSearch(plane, registry, self.home.audit, self.rpc, self.propagation)
         self.activity = MeshActivity(plane, registry, self.rpc, self.statistics, self.problems, self.propagation)
@@ -592,12 +589,7 @@ class Node:
         await self.plane.mailboxes.stop_handlers(leaving)
         await self.durable.hand_over(drain_s)
 
-        # A leaving node may *linger*: wait for unreachable subscribers, to deliver its last events. It must not if a
-        # supervisor is stopping it, because it could be killed before the subscribers are back.
-        may_be_killed = self.is_supervised or is_terminating()
-        # Nor must a worker. Its handlers have stopped, so it would lose work that other workers could do.
-        is_worker = any(agent.capabilities for agent in self.record.agents)
-        await self.agent_manager.groups.leave_mesh(drain_s, lingers=not (may_be_killed or is_worker))
+        await self.agent_manager.groups.leave_mesh(drain_s, lingers=self._may_linger())
         if self._retained is not None:
             await self._retained.leave(drain_s)
         if self._state_host is not None:
@@ -611,6 +603,14 @@ class Node:
             # Only log the count, because it includes zmesh's internal messages. If an agent's message is lost, other
             # code reports that to the user.
             logger.info("this node left the mesh with unacknowledged messages (%d)", unacknowledged)
+
+    def _may_linger(self) -> bool:
+        """Whether this leaving node may wait for unreachable subscribers, to deliver its last events."""
+        # A supervisor could kill the node before the subscribers are back.
+        may_be_killed = self.is_supervised or is_terminating()
+        # A worker's handlers have stopped, so it would lose work that other workers could do.
+        is_worker = any(agent.capabilities for agent in self.record.agents)
+        return not (may_be_killed or is_worker)
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
         """Leave the mesh, and close everything, even if a part fails. ``leaving`` is the task that asked to leave."""
@@ -712,7 +712,7 @@ class Node:
             refused_by_policy=self.access.refused_total,
             refused_if_enforced=self.access.observed_total,
             refused_connections=self.auditor.refused_connections(),
-            audit_unsigned_s=self.auditor.unsigned_s,
+            audit_unsigned_s=self.auditor.integrity.unsigned_s,
             nodes_missing=len(status.missing),
             is_in_minority=status.has_majority is False,
             lost_superseded=plane.runtime.losses.log.counts[LossCause.SUPERSEDED],
@@ -737,52 +737,6 @@ class Node:
 
     def _wall_ms(self) -> int:
         return self._environment.transports.wall_ns() // 1_000_000
-
-    # -- revocations ---------------------------------------------------------------------------------------------------
-
-    def _why_node_is_excluded(self, node_id: str) -> str:
-        """Return why a listed node's machine was revoked or forgotten, or else "". Raises ``KeystoreError``."""
-        certificate = self.registry.certificate_of(node_id)
-        self._rulings.refresh()
-        return self._revocation_verifier.revocation_of(certificate) if certificate else ""
-
-    def _why_certificate_is_revoked(self, certificate: bytes) -> str:
-        """Return why a certificate was revoked, or "" if it was not. Forgetting a machine is no revocation."""
-        with suppress(KeystoreError):  # The control plane reports damaged files.
-            self._rulings.refresh()
-        return "" if self._rulings.is_forgotten(certificate) else self._revocation_verifier.revocation_of(certificate)
-
-    def is_revoked(self, node_id: str, incarnation: int, at_ms: int) -> bool:
-        """Return whether data that a node stored at ``at_ms`` comes from a revoked machine.
-
-        The node may have left long ago, and a new machine may have been given the revoked machine's name. So data that
-        is newer than the revocation is judged by the last known certificate for that name. If no certificate is known,
-        the data counts as revoked if its process (``incarnation``) started before the revocation.
-        """
-        with suppress(KeystoreError):  # The control plane reports damaged files.
-            self._rulings.refresh()
-        version = self._rulings.digest, self.registry.table.version
-        if version != self._revoked_version:
-            self._cache_revocations()
-            self._revoked_version = version
-
-        machine, _, _ = node_id.partition("/")
-        if machine not in self._revoked_at_ms:
-            return False
-        certificate = self.registry.certificate_of(node_id) or self._certificates.get(machine)
-        revoked_at_ms = self._revoked_at_ms[machine]
-        if at_ms <= revoked_at_ms:
-            return True
-        if certificate is None:
-            # An incarnation is the time at which the process started.
-            return incarnation <= revoked_at_ms
-        return bool(self._revocation_verifier.revocation_of(certificate))
-
-    def _cache_revocations(self) -> None:
-        """Read when each machine was revoked, and the last known certificate for each machine's name."""
-        self._revoked_at_ms = {ruling.name: ruling.at_ms for ruling in revocations(self._rulings)}
-        with suppress(KeystoreError):
-            self._certificates = self._rulings.members() if self._revoked_at_ms else {}
 
     # -- events that concern several parts -----------------------------------------------------------------------------
 
@@ -852,3 +806,60 @@ class Node:
             "share a capability"
         )
         self._incidents.report(IncidentKind.SHARED_AGENT_ID, source=other, reason=reason, always=True)
+
+
+class RevocationLookup:
+    """Tells whether a node, a certificate or stored data belongs to a revoked machine, by the latest stored rulings."""
+
+    def __init__(self, home: NodeHome, rulings: Rulings, registry: Registry) -> None:
+        self._rulings = rulings
+        self._registry = registry
+        self._verifier = Verifier(home.identity.mesh_id, home.identity.authority_public, rulings)
+        # The two dicts are keyed by machine. They hold for one digest of the rulings and one version of the registry.
+        self._cached_version = (0, 0)
+        self._revoked_at_ms: dict[str, int] = {}
+        self._certificates: dict[str, bytes] = {}
+
+    def why_node_is_excluded(self, node_id: str) -> str:
+        """Return why a listed node's machine was revoked or forgotten, or else "". Raises ``KeystoreError``."""
+        certificate = self._registry.certificate_of(node_id)
+        self._rulings.refresh()
+        return self._verifier.revocation_of(certificate) if certificate else ""
+
+    def why_certificate_is_revoked(self, certificate: bytes) -> str:
+        """Return why a certificate was revoked, or "" if it was not. Forgetting a machine is no revocation."""
+        with suppress(KeystoreError):  # The control plane reports damaged files.
+            self._rulings.refresh()
+        return "" if self._rulings.is_forgotten(certificate) else self._verifier.revocation_of(certificate)
+
+    def is_revoked(self, node_id: str, incarnation: int, at_ms: int) -> bool:
+        """Return whether data that a node stored at ``at_ms`` comes from a revoked machine.
+
+        The node may have left long ago, and a new machine may have been given the revoked machine's name. So data that
+        is newer than the revocation is judged by the last known certificate for that name. If no certificate is known,
+        the data counts as revoked if its process (``incarnation``) started before the revocation.
+        """
+        with suppress(KeystoreError):  # The control plane reports damaged files.
+            self._rulings.refresh()
+        version = self._rulings.digest, self._registry.table.version
+        if version != self._cached_version:
+            self._cache_revocations()
+            self._cached_version = version
+
+        machine, _, _ = node_id.partition("/")
+        if machine not in self._revoked_at_ms:
+            return False
+        certificate = self._registry.certificate_of(node_id) or self._certificates.get(machine)
+        revoked_at_ms = self._revoked_at_ms[machine]
+        if at_ms <= revoked_at_ms:
+            return True
+        if certificate is None:
+            # An incarnation is the time at which the process started.
+            return incarnation <= revoked_at_ms
+        return bool(self._verifier.revocation_of(certificate))
+
+    def _cache_revocations(self) -> None:
+        """Read when each machine was revoked, and the last known certificate for each machine's name."""
+        self._revoked_at_ms = {ruling.name: ruling.at_ms for ruling in revocations(self._rulings)}
+        with suppress(KeystoreError):
+            self._certificates = self._rulings.members() if self._revoked_at_ms else {}

@@ -931,7 +931,7 @@ class AgentNetwork(RemoteFactory, Messenger):
 
         Asks the other nodes for their countersignatures. Raises ``KeystoreError``, ``NotJoined``.
         """
-        return await self._node_on_loop.auditor.check()
+        return await self._node_on_loop.auditor.integrity.check()
 
     async def accept_audit_log(self, reason: str, machine: str | None = None, timeout_s: float = 30.0) -> Reach:
         """End the damaged audit log of a machine, by default this one, and begin a new one. The old files are kept.
@@ -944,7 +944,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         if not isinstance(machine, str | None):
             raise UsageError(f"machine= must be a machine's name as a string, not {machine!r:.80}")
         node = await self._synced_node()
-        return await node.auditor.accept(reason, machine, timeout_s)
+        return await node.auditor.integrity.accept(reason, machine, timeout_s)
 
     async def search_audit_logs(self, query: AuditQuery, timeout_s: float = 10.0) -> list[AuditFindings]:
         """Search the audit logs of all machines in the mesh. Returns at most the last 1,000 matches of each.

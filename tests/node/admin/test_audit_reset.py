@@ -62,22 +62,22 @@ async def test_witnesses_accept_a_reset_only_from_an_administrator_and_notice_la
     async with machines(tmp_path, "desk", "lamp") as mesh:
         desk, lamp, log = mesh["desk"], mesh["lamp"], tmp_path / "lamp" / FIRST
         await desk.apply_policy(b'[admins]\nnodes = ["desk"]\nmay.administer = true\n')
-        assert await node_of(lamp).auditor.checkpoint() == 1
+        assert await node_of(lamp).auditor.integrity.checkpoint() == 1
         await until(lambda: b"log.countersigned" in log.read_bytes(), "the signature is written")
         log.write_bytes(b"".join(log.read_bytes().splitlines(keepends=True)[:1]))
-        assert await node_of(lamp).auditor.checkpoint() == 0
+        assert await node_of(lamp).auditor.integrity.checkpoint() == 0
         assert (alarms(desk), alarms(lamp)) == (["audit_rewound"], ["audit_changed"])
 
         with pytest.raises(Refused, match="administer"):
             await lamp.accept_audit_log("by itself")
         ended = [Keystore(tmp_path / "lamp", "default").audit().log_id()]
         own = sign_log_reset(node_of(lamp).home.identity, "lamp", ended, "by itself", now_ms())
-        assert "administer" in (await node_of(lamp).auditor.witness.send_reset("desk", own)).detail
+        assert "administer" in (await node_of(lamp).auditor.integrity.witness_client.send_reset("desk", own)).detail
         with pytest.raises(UsageError, match="is intact"):
             await desk.accept_audit_log("no need")
 
         assert (await desk.accept_audit_log("was restored", "lamp")).reached == ("lamp",)
-        assert await node_of(lamp).auditor.checkpoint() == 1
+        assert await node_of(lamp).auditor.integrity.checkpoint() == 1
         assert (alarms(desk), alarms(lamp), (await lamp.check_audit_log()).problem) == ([], [], None)
         await mesh.stop("desk")
         assert accepted(tmp_path / "desk") == [("the audit log of lamp", "was restored")]
@@ -95,7 +95,7 @@ async def test_witnesses_accept_a_reset_only_from_an_administrator_and_notice_la
 async def test_a_witness_that_was_away_is_notified_later_and_keeps_its_signatures_beyond_its_own_log(tmp_path):
     async with machines(tmp_path, "desk", "lamp") as mesh:
         desk, log = mesh["desk"], tmp_path / "desk" / FIRST
-        assert [await node_of(each).auditor.checkpoint() for each in (mesh["lamp"], desk)] == [1, 1]
+        assert [await node_of(each).auditor.integrity.checkpoint() for each in (mesh["lamp"], desk)] == [1, 1]
         await mesh.stop("lamp")
         await until(lambda: not sees(desk, "lamp"), "it has left")
         with log.open("r+b") as file:  # in place, since the node may be appending
@@ -105,9 +105,9 @@ async def test_a_witness_that_was_away_is_notified_later_and_keeps_its_signature
         await mesh.stop("desk")
         desk, lamp = await mesh.start("desk"), await mesh.start("lamp")
         await desk.registry.wait_for_nodes(2, PATIENCE_S)
-        assert await node_of(desk).auditor.checkpoint() == 1
+        assert await node_of(desk).auditor.integrity.checkpoint() == 1
         assert (alarms(lamp), (await desk.check_audit_log()).problem) == ([], None)
-        assert await node_of(desk).auditor.witness.witnessed_logs_of("lamp")
+        assert await node_of(desk).auditor.integrity.own_witness.witnessed_logs_of("lamp")
 
 
 @pytest.mark.slow
@@ -115,7 +115,7 @@ async def test_a_witness_that_was_away_is_notified_later_and_keeps_its_signature
 async def test_an_alarm_can_be_ended_while_the_witness_that_has_raised_it_is_away(tmp_path):
     async with machines(tmp_path, "desk", "lamp") as mesh:
         desk, log = mesh["desk"], tmp_path / "desk" / FIRST
-        assert await node_of(desk).auditor.checkpoint() == 1
+        assert await node_of(desk).auditor.integrity.checkpoint() == 1
         await mesh.stop("desk")
         log.write_bytes(b"".join(log.read_bytes().splitlines(keepends=True)[:2]))
         desk = await mesh.start("desk")

@@ -21,7 +21,7 @@ async def test_each_refusal_is_written_once_also_when_a_new_policy_resets_the_co
         await desk.apply_policy(OPEN)
         for count in (3, 0, 2):
             node.access.count_refusal("phone", "read door", count)
-            node.auditor.summarize()
+            node.auditor.summary.write()
         await desk.apply_policy(OPEN, observe=True)
         node.access.count_refusal("phone", "read door", 1, observed="refuses")
         node.access.count_refusal("phone", "read diary", 1, is_logged=True)
@@ -42,7 +42,7 @@ async def test_each_message_in_the_name_of_anothers_agent_is_written_once(tmp_pa
         for count in (2, 0, 1):
             for _ in range(count):
                 node.access.count_impostor("phone", 5)
-            node.auditor.summarize()
+            node.auditor.summary.write()
     found = [(each.who, each.target, each.count) for each in written(tmp_path, AuditEvent.REQUEST_REFUSED)]
     assert found == [("phone", "speak for agent 5", 2), ("phone", "speak for agent 5", 1)]
 

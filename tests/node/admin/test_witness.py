@@ -67,7 +67,7 @@ END = LogEnd("ab" * 16, 20, "cd" * 32)
 
 
 def witness_of(network):
-    return node_of(network).auditor.witness
+    return node_of(network).auditor.integrity.witness_client
 
 
 @in_loop
@@ -104,7 +104,7 @@ async def test_a_cut_is_found_by_the_signature_for_a_program_that_has_ended(tmp_
         job = mesh.nodes["job"] = zmesh.AgentNetwork(config(tmp_path / "desk", "desk/job"))
         await job.join_network(desk.info().addresses)
         await job.registry.wait_for_nodes(3, PATIENCE_S)
-        assert await node_of(job).auditor.checkpoint()
+        assert await node_of(job).auditor.integrity.checkpoint()
         await mesh.stop("job")
         await mesh.stop("desk")
         log.write_bytes(b"".join(log.read_bytes().splitlines(keepends=True)[:2]))

@@ -261,7 +261,7 @@ async def test_a_machine_that_is_restored_into_a_live_mesh_learns_what_it_has_fo
         await mesh.stop("thief")
         await desk.revoke("thief")
         await until(lambda: Keystore(tmp_path / "lamp", "default").rulings().in_force(), "lamp knows")
-        assert await node_of(desk).auditor.checkpoint()
+        assert await node_of(desk).auditor.integrity.checkpoint()
         await mesh.stop("desk")
         desk = await mesh.start("desk")  # others remember a start for certain, and single writes only after a while
         await desk.state.strong("key").put(b"after")

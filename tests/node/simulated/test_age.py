@@ -40,7 +40,7 @@ RESIDUES = {
     ),
     "recent nodes": (
         "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"
-        " DirectoryKeepers NodeRecord IncompleteShards PlacementCandidate AvailableNode _SpareNodes"
+        " _ContactRecorder DirectoryKeepers NodeRecord IncompleteShards PlacementCandidate AvailableNode _SpareNodes"
         " Link.controls TopicControl LoopThread Origin AckWaiters TicketQueue PriorityQueue"
     ),
     "former writers": "CausalContext BucketHashes KeyItems CrdtItem Dot",

@@ -1,17 +1,7 @@
 """Writes what happens on a node into its machine's audit log, and has other nodes countersign that log.
 
-The auditor receives every notice of the control plane (``Auditor.control_notice``) and every incident that the node
-reports (``Auditor.incident``). Frequent events, such as refused requests, are only counted where they happen. A
-periodic *summary* turns each count into one entry, so the log adds no cost per message.
-
-Other nodes, the *witnesses*, regularly sign the end of the log. These *checkpoints* reveal a log that is later
-truncated or rewritten. A *ruling* is a signed decision of the mesh's certificate authority, such as a revocation.
-
-If the log turns out to be damaged, the node raises the *alarm*, which is the problem ``AUDIT_CHANGED``. The alarm lasts
-until an administrator signs a *reset*, which ends the damaged log and starts a new one.
-
-An access policy is either enforced or *observed*. An observed policy is a dry run: the node counts what that policy
-would refuse, but allows it. A mesh can observe one policy while it enforces another.
+``Auditor`` receives the node's events, and drives the other classes: ``_EntryWriter`` appends to the log,
+``RefusalSummary`` and ``_RulingRecorder`` poll for further entries, and ``LogIntegrity`` deals with a damaged log.
 """
 
 from __future__ import annotations
@@ -34,8 +24,9 @@ from zmesh.base.records import MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError, Refused, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.node.admin.refusals import RefusalCounter
-from zmesh.node.admin.witness import ANSWER_S, Witness
+from zmesh.node.admin.witness import ANSWER_S, Witness, WitnessClient
 from zmesh.node.environment import NodeHome
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
 from zmesh.registry.registry import Registry
@@ -55,6 +46,7 @@ from zmesh.security.protocol.amendments import (
     without_ephemeral_mark,
 )
 from zmesh.security.protocol.rulings import Ruling, Standing
+from zmesh.security.rulings_file import Rulings
 
 logger = logging.getLogger("zmesh.audit")
 
@@ -101,10 +93,8 @@ _MEMBER_EVENTS: Final = {
 class Auditor:
     """Writes the audit log of a node. Used on the event loop's thread.
 
-    Rare events, such as a member that joins, become an entry at once. A timer turns counters and new rulings into
-    entries, has the ``Witness`` countersign the end of the log, and verifies the whole log every hour. ``AuditLog``
-    does the writing, on a thread of its own. Nothing happens on a node that has no log, such as a simulated node, or
-    the temporary node of a ``zmesh`` command.
+    Rare events, such as a member that joins, become an entry at once. Everything else happens on a timer (``_tick``).
+    Nothing happens on a node that has no log, such as a simulated node, or the temporary node of a ``zmesh`` command.
     """
 
     def __init__(
@@ -123,42 +113,23 @@ class Auditor:
         """
         self._runtime = plane.runtime
         self._registry = registry
-        self._home = home
         self._control_plane_counts = control_plane_counts
         files = home.audit if not is_client else None
         self._log = AuditLog(files, self._on_write_error) if files is not None else None
-
-        # A ruling gets an entry if it is newer than the known ruling about the same subject.
-        self._rulings = home.open_rulings() if files is not None else None
-        self._known_rulings: dict[bytes, Ruling] = {}
-        self._is_reading_rulings = False
-
-        # These count what is logged already. A summary logs how far the node's own counters are ahead of them.
-        self._logged_incidents: Counter[str] = Counter()  # by kind
-        self._logged_refusals: Counter[tuple[str, str, str]] = Counter()  # by (node, what, observed)
-        self._logged_impostors: Counter[tuple[str, int]] = Counter()  # by (node, the agent id that it has used)
-        self._counts_at_last_summary: Mapping[str, int] = {}
+        self._writer = _EntryWriter(self._runtime, registry, self._log)
+        self.record = self._writer.record
+        self._rulings = _RulingRecorder(home.open_rulings() if files is not None else None, self._writer)
         # Frontends, such as the gateway, count here what they refuse their clients. The policy has its own counters.
         self.refusals = RefusalCounter()
+        self.summary = RefusalSummary(self._runtime, self._writer, control_plane_counts, self.refusals)
         self._next_summary_at = 0.0
-
-        # No checkpoint is scheduled (None) until something has been written since the last one.
-        self._next_checkpoint_at: float | None = None
-        self._last_checkpoint_at = -CHECKPOINT_S
-        self._last_entry_at = 0.0
-        # The oldest entry that no witness has countersigned was written at this time.
-        self._unsigned_since: float | None = None
-        self.witness = Witness(plane, registry, home, files, rpc, self.record, self._reset_log)
-
-        self._next_verification_at = self._runtime.clock() + FIRST_CHECKPOINT_S
-        # During an alarm, this holds the id of the damaged log.
-        self._damaged_log: str | None = None
+        self.integrity = LogIntegrity(plane, registry, home, files, rpc, self._writer)
 
     def start(self) -> None:
         """Start to write the log."""
-        if self._log is None or self._rulings is None:
+        if self._log is None:
             return
-        self._known_rulings = {ruling.subject: ruling for ruling in self._rulings.in_force()}
+        self._rulings.skip_existing()
         self._log.start()
         self.record(AuditEvent.NODE_STARTED, self._runtime.node_id)
         self._runtime.timers.add(self._tick)
@@ -167,33 +138,39 @@ class Auditor:
         """Write the last entries, and close the log."""
         if self._log is not None:
             # The next start would take the rulings of the last few seconds for old ones, and would not log them.
-            await self._record_new_rulings()
-            self.summarize()
-            self._summarize_frontend_refusals(is_last=True)
+            await self._rulings.record_new()
+            self.summary.write()
+            self.summary.write_frontend_refusals(is_last=True)
             self.record(AuditEvent.NODE_STOPPED, self._runtime.node_id)
             await in_thread(self._log.close)
 
-    def record(self, event: AuditEvent, who: str = "", target: str = "", **more: Any) -> None:
-        """Write an entry. ``more`` are further fields of ``AuditEntry``."""
-        if self._log is None:
-            return
-        # Entries about the log itself need no checkpoint. Otherwise each checkpoint would cause the next one.
-        if not event.startswith("log."):
-            self._schedule_checkpoint()
-        more.setdefault("key", self._registry.table.fingerprint_of(who))
-        now_ms = self._runtime.wall_ms()
-        self._log.record(
-            AuditEntry(at_ms=now_ms, event=event, node=self._runtime.node_id, who=who, target=target, **more)
-        )
+    def _tick(self, now: float) -> float:
+        """Write the summary, and start a verification or a checkpoint if one is due. Returns when to run again.
 
-    def _schedule_checkpoint(self) -> None:
-        """Note that the log has a new entry, which witnesses have yet to countersign."""
-        if self._next_checkpoint_at is None:
-            allowed_at = self._last_checkpoint_at + CHECKPOINT_S
-            self._next_checkpoint_at = max(self._runtime.clock() + FIRST_CHECKPOINT_S, allowed_at)
-        self._last_entry_at = self._runtime.clock()
-        if self._unsigned_since is None:
-            self._unsigned_since = self._last_entry_at
+        The timers also call this whenever the node is active, so a busy node writes a summary every
+        ``SUMMARY_INTERVAL_S``. An idle node is not woken until ``idle_at``.
+        """
+        if now < self._next_summary_at:
+            return self._next_summary_at
+        idle_at = self._runtime.timers.next_idle_check(now, SUMMARY_IDLE_INTERVALS)
+        self._next_summary_at = min(now + SUMMARY_INTERVAL_S, idle_at)
+        self.summary.write()
+        self.summary.write_frontend_refusals()
+        # On a busy machine, reading the rulings can take longer than the interval.
+        if not self._rulings.is_reading:
+            self._rulings.is_reading = True
+            self._runtime.tasks.spawn(self._rulings.record_new())
+            if self.integrity.has_alarm:
+                self._runtime.tasks.spawn(self.integrity.end_alarm_if_reset())
+        if now >= self.integrity.next_verification_at:
+            self.integrity.next_verification_at = now + VERIFY_INTERVAL_S
+            self._runtime.tasks.spawn(self.integrity.check_for_damage())
+        schedule = self._writer.checkpoints
+        if schedule.due_at is not None and now >= schedule.due_at:
+            schedule.due_at = None
+            schedule.last_started_at = now
+            self._runtime.tasks.spawn(self.integrity.checkpoint_or_retry())
+        return idle_at
 
     def record_own_action(self, event: AuditEvent, count: int = 1, outcome: str = "done") -> None:
         """Write an entry for an action that this node's own program has performed on the node."""
@@ -215,7 +192,7 @@ class Auditor:
             self._record_policy(notice)
 
     def _record_policy(self, notice: PolicyNotice) -> None:
-        """Write the entry for a new policy. Its *order* is the authority's signed instruction to apply it."""
+        """Write the entry for a new policy. Its signed *order* may also hold an *observed* policy, for a dry run."""
         order = notice.order
         enforced, observed = texts_of(order)
         if enforced and observed:
@@ -269,7 +246,7 @@ class Auditor:
         """Handle an incident that this node reports to its operator."""
         kind = incident.kind
         source = incident.source
-        self._logged_incidents[kind] += 1
+        self.summary.logged_incidents[kind] += 1
         if kind == IncidentKind.REVOKED:
             # The ``ExpelledNotice`` has already caused an entry.
             return
@@ -283,150 +260,10 @@ class Auditor:
             outcome = "refused"
         self.record(event, source, outcome=outcome, rule=kind, detail=incident.reason)
 
-    # -- counters and rulings ------------------------------------------------------------------------------------------
-
-    def _tick(self, now: float) -> float:
-        """Write the summary, and start a verification or a checkpoint if one is due. Returns when to run again.
-
-        The timers also call this whenever the node is active, so a busy node writes a summary every
-        ``SUMMARY_INTERVAL_S``. An idle node is not woken until ``idle_at``.
-        """
-        if now < self._next_summary_at:
-            return self._next_summary_at
-        idle_at = self._runtime.timers.next_idle_check(now, SUMMARY_IDLE_INTERVALS)
-        self._next_summary_at = min(now + SUMMARY_INTERVAL_S, idle_at)
-        self.summarize()
-        self._summarize_frontend_refusals()
-        # On a busy machine, reading the rulings can take longer than the interval.
-        if not self._is_reading_rulings:
-            self._is_reading_rulings = True
-            self._runtime.tasks.spawn(self._record_new_rulings())
-            if self._has_alarm:
-                self._runtime.tasks.spawn(self._end_alarm_if_reset())
-        if now >= self._next_verification_at:
-            self._next_verification_at = now + VERIFY_INTERVAL_S
-            self._runtime.tasks.spawn(self._check_for_damage())
-        if self._next_checkpoint_at is not None and now >= self._next_checkpoint_at:
-            self._next_checkpoint_at = None
-            self._last_checkpoint_at = now
-            self._runtime.tasks.spawn(self._have_countersigned())
-        return idle_at
-
     def refused_connections(self) -> int:
         """Count the connections that this node has refused, on both planes."""
         counts = (*self._control_plane_counts().items(), *self._runtime.incidents.counts().items())
         return sum(count for kind, count in counts if _is_refused_connection(kind))
-
-    def summarize(self) -> None:
-        """Write one entry for all refusals of the same kind since the last call."""
-        # The control thread counts an incident before its notice arrives here and gets an entry. Work with the counts
-        # of the previous summary, whose notices have arrived by now, so that nothing is logged twice.
-        counts = self._counts_at_last_summary
-        self._counts_at_last_summary = self._control_plane_counts()
-        for kind, total in counts.items():
-            unlogged = total - self._logged_incidents[kind]
-            if unlogged > 0 and _is_refused_connection(kind):
-                self._logged_incidents[kind] = total
-                detail = "further refusals, from sources listed in earlier entries or too numerous to list"
-                self.record(AuditEvent.CONNECTION_REFUSED, count=unlogged, outcome="refused", rule=kind, detail=detail)
-        self._summarize_policy_refusals()
-        self._summarize_impostors()
-
-    def _summarize_policy_refusals(self) -> None:
-        """Write entries for the increase of the policy's refusal counters since the last summary."""
-        access = self._runtime.access
-        refused = Counter(
-            {(refusal.node, refusal.what, refusal.observed): refusal.count for refusal in access.refusals()}
-        )
-        # Nodes that have left have passed their counts on to this one, after logging them themselves.
-        refused -= access.logged_elsewhere
-        for (node, what, observed), total in refused.items():
-            before = self._logged_refusals[node, what, observed]
-            if total == before:
-                continue
-            # The total is lower than before if a new policy has reset the counter.
-            unlogged = total - before if total > before else total
-            outcome = "refused"
-            rule = "no line of the policy allows it"
-            # If only an observed policy objects, the request was carried out.
-            if access.is_observing or observed == REFUSES:
-                outcome = "allowed"
-                rule += ", which is only observed"
-            self.record(AuditEvent.REQUEST_REFUSED, node, what, count=unlogged, outcome=outcome, rule=rule)
-        self._logged_refusals = refused
-
-    def _summarize_impostors(self) -> None:
-        """Write entries for nodes that have tried to send as another node's agent since the last summary."""
-        for (name, agent_id), total in self._runtime.access.impostors.items():
-            unlogged = total - self._logged_impostors[name, agent_id]
-            if unlogged:
-                self._logged_impostors[name, agent_id] = total
-                rule = "an agent belongs to one node, and no other node may send as that agent"
-                target = f"speak for agent {agent_id}"
-                self.record(AuditEvent.REQUEST_REFUSED, name, target, count=unlogged, outcome="refused", rule=rule)
-
-    def _summarize_frontend_refusals(self, *, is_last: bool = False) -> None:
-        for (who, what, rule, frontend), count in self.refusals.take(self._runtime.clock(), is_last=is_last):
-            detail = f"over {frontend}" if frontend else ""
-            self.record(AuditEvent.REQUEST_REFUSED, who, what, count=count, outcome="refused", rule=rule, detail=detail)
-
-    async def _record_new_rulings(self) -> None:
-        """Write an entry for each new ruling of the authority, on whichever machine it was made."""
-        if self._rulings is None:
-            return
-        try:
-            await in_thread(self._rulings.refresh)
-        except KeystoreError as error:
-            # The control plane reports this error to the operator.
-            logger.debug("cannot read the CA's records: %s", error)
-            return
-        finally:
-            self._is_reading_rulings = False
-        signers = {signed.ruling: signed.signer for signed in self._rulings.signed()}
-        for ruling in self._rulings.in_force():
-            before = self._known_rulings.get(ruling.subject)
-            if before is None or before.number < ruling.number:
-                self._known_rulings[ruling.subject] = ruling
-                signer = signers.get(ruling)
-                by = ruling.by if signer is None else self._rulings.name_of(signer)
-                self._record_ruling(replace(ruling, by=by), before)
-
-    def _record_ruling(self, ruling: Ruling, before: Ruling | None) -> None:
-        """Write the entry for a ruling. ``before`` is the previous ruling about the same subject, if any."""
-        if is_amendment(ruling):
-            self._record_amendment(ruling)
-            return
-        if ruling.standing is Standing.REVOKED:
-            event = AuditEvent.MEMBER_REVOKED
-        elif ruling.standing is Standing.AUTHORITY:
-            event = AuditEvent.AUTHORITY_GIVEN
-        elif before is not None and before.standing is Standing.AUTHORITY:
-            event = AuditEvent.AUTHORITY_TAKEN
-        else:
-            event = AuditEvent.MEMBER_REINSTATED
-        self.record(
-            event, ruling.by, ruling.name or key_label(ruling), outcome="allowed", rule=f"ruling {ruling.number}"
-        )
-
-    def _record_amendment(self, ruling: Ruling) -> None:
-        """Write the entry for a ruling that forgets a machine, changes its roles, or withdraws an invitation."""
-        amendment = amendment_in(ruling)
-        rule = f"ruling {ruling.number}"
-        release = release_in(ruling)
-        if release is not None:
-            detail = "another machine has its name now" if release.successor else ""
-            event = AuditEvent.MEMBER_FORGOTTEN
-            self.record(event, ruling.by, release.name, outcome="allowed", rule=rule, detail=detail)
-        elif amendment is not None and amendment.kind is AmendmentKind.ROLES:
-            # The ruling is named "MACHINE/roles". Its roles may include a mark for an ephemeral machine, which is no
-            # role.
-            name = ruling.name.partition("/")[0]
-            roles = " and ".join(without_ephemeral_mark(amendment.roles)) or "no role"
-            self.record(AuditEvent.ROLES_CHANGED, ruling.by, name, outcome="allowed", rule=rule, detail=roles)
-        elif amendment is not None and amendment.kind is AmendmentKind.WITHDRAWAL:
-            # The ruling is named "invitation/ID".
-            label = ruling.name.replace("/", " ")
-            self.record(AuditEvent.INVITATION_WITHDRAWN, ruling.by, label, outcome="allowed", rule=rule)
 
     # -- when the log cannot be written --------------------------------------------------------------------------------
 
@@ -455,12 +292,245 @@ class Auditor:
             reason = "the audit log is writable again"
             incidents.report(IncidentKind.AUDIT_RESTORED, source=own, reason=reason, always=True)
 
-    # -- countersignatures ---------------------------------------------------------------------------------------------
+
+class _CheckpointSchedule:
+    """When to have the log countersigned next. All times are those of the node's clock."""
+
+    def __init__(self) -> None:
+        self.due_at: float | None = None  # None means that no checkpoint is planned.
+        self.last_started_at = -CHECKPOINT_S
+        # The oldest entry that no witness has countersigned was written at this time.
+        self.unsigned_since: float | None = None
+        self._last_entry_at = 0.0
+
+    def entry_written(self, now: float) -> None:
+        if self.due_at is None:
+            self.due_at = max(now + FIRST_CHECKPOINT_S, self.last_started_at + CHECKPOINT_S)
+        self._last_entry_at = now
+        if self.unsigned_since is None:
+            self.unsigned_since = now
+
+    def countersigned(self, asked_at: float) -> None:
+        # Entries that were written while the witnesses were being asked are not covered by their signatures.
+        self.unsigned_since = asked_at if self._last_entry_at > asked_at else None
+
+
+class _EntryWriter:
+    """Passes entries to the thread of the ``AuditLog``, and plans a checkpoint that will cover them."""
+
+    def __init__(self, runtime: NodeRuntime, registry: Registry, log: AuditLog | None) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self.log = log
+        self.checkpoints = _CheckpointSchedule()
+
+    def record(self, event: AuditEvent, who: str = "", target: str = "", **more: Any) -> None:
+        """Write an entry. ``more`` are further fields of ``AuditEntry``."""
+        if self.log is None:
+            return
+        # Entries about the log itself need no checkpoint. Otherwise each checkpoint would cause the next one.
+        if not event.startswith("log."):
+            self.checkpoints.entry_written(self._runtime.clock())
+        more.setdefault("key", self._registry.table.fingerprint_of(who))
+        now_ms = self._runtime.wall_ms()
+        self.log.record(
+            AuditEntry(at_ms=now_ms, event=event, node=self._runtime.node_id, who=who, target=target, **more)
+        )
+
+
+class RefusalSummary:
+    """Turns the node's counters of refusals into entries, so that the log adds no cost per message.
+
+    The summary remembers how much of each counter is logged. If a counter is at 50, and 20 are logged, the next summary
+    writes one entry with a count of 30.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        writer: _EntryWriter,
+        control_plane_counts: Callable[[], Mapping[str, int]],
+        frontend_refusals: RefusalCounter,
+    ) -> None:
+        self._runtime = runtime
+        self._writer = writer
+        self._control_plane_counts = control_plane_counts
+        self._frontend_refusals = frontend_refusals
+        self.logged_incidents: Counter[str] = Counter()  # by kind, including those that got an entry of their own
+        self._logged_refusals: Counter[tuple[str, str, str]] = Counter()  # by (node, what, observed)
+        self._logged_impostors: Counter[tuple[str, int]] = Counter()  # by (node, the agent id that it has used)
+        self._counts_at_last_summary: Mapping[str, int] = {}
+
+    def write(self) -> None:
+        """Write one entry per kind of refusal since the last call, except for the refusals of frontends."""
+        # The control thread counts an incident before its notice arrives here and gets an entry. Work with the counts
+        # of the previous summary, whose notices have arrived by now, so that nothing is logged twice.
+        counts = self._counts_at_last_summary
+        self._counts_at_last_summary = self._control_plane_counts()
+        for kind, total in counts.items():
+            unlogged = total - self.logged_incidents[kind]
+            if unlogged > 0 and _is_refused_connection(kind):
+                self.logged_incidents[kind] = total
+                detail = "further refusals, from sources listed in earlier entries or too numerous to list"
+                self._writer.record(
+                    AuditEvent.CONNECTION_REFUSED, count=unlogged, outcome="refused", rule=kind, detail=detail
+                )
+        self._write_policy_refusals()
+        self._write_impostors()
+
+    def _write_policy_refusals(self) -> None:
+        """Write entries for the increase of the policy's refusal counters since the last summary."""
+        access = self._runtime.access
+        refused = Counter(
+            {(refusal.node, refusal.what, refusal.observed): refusal.count for refusal in access.refusals()}
+        )
+        # Nodes that have left have passed their counts on to this one, after logging them themselves.
+        refused -= access.logged_elsewhere
+        for (node, what, observed), total in refused.items():
+            before = self._logged_refusals[node, what, observed]
+            if total == before:
+                continue
+            # The total is lower than before if a new policy has reset the counter.
+            unlogged = total - before if total > before else total
+            outcome = "refused"
+            rule = "no line of the policy allows it"
+            # An *observed* policy is a dry run. If only that one objects, the request was carried out.
+            if access.is_observing or observed == REFUSES:
+                outcome = "allowed"
+                rule += ", which is only observed"
+            self._writer.record(AuditEvent.REQUEST_REFUSED, node, what, count=unlogged, outcome=outcome, rule=rule)
+        self._logged_refusals = refused
+
+    def _write_impostors(self) -> None:
+        """Write entries for nodes that have tried to send as another node's agent since the last summary."""
+        for (name, agent_id), total in self._runtime.access.impostors.items():
+            unlogged = total - self._logged_impostors[name, agent_id]
+            if unlogged:
+                self._logged_impostors[name, agent_id] = total
+                rule = "an agent belongs to one node, and no other node may send as that agent"
+                target = f"speak for agent {agent_id}"
+                self._writer.record(
+                    AuditEvent.REQUEST_REFUSED, name, target, count=unlogged, outcome="refused", rule=rule
+                )
+
+    def write_frontend_refusals(self, *, is_last: bool = False) -> None:
+        for (who, what, rule, frontend), count in self._frontend_refusals.take(self._runtime.clock(), is_last=is_last):
+            detail = f"over {frontend}" if frontend else ""
+            self._writer.record(
+                AuditEvent.REQUEST_REFUSED, who, what, count=count, outcome="refused", rule=rule, detail=detail
+            )
+
+
+class _RulingRecorder:
+    """Writes an entry for each ruling that is newer than the known ruling about the same subject."""
+
+    def __init__(self, rulings: Rulings | None, writer: _EntryWriter) -> None:
+        self._rulings = rulings
+        self._writer = writer
+        self._known_rulings: dict[bytes, Ruling] = {}
+        # The timer sets this when it spawns ``record_new``, which clears it once the file has been read.
+        self.is_reading = False
+
+    def skip_existing(self) -> None:
+        """Treat the rulings that are in force now as logged."""
+        if self._rulings is not None:
+            self._known_rulings = {ruling.subject: ruling for ruling in self._rulings.in_force()}
+
+    async def record_new(self) -> None:
+        """Write an entry for each new ruling of the authority, on whichever machine it was made."""
+        if self._rulings is None:
+            return
+        try:
+            await in_thread(self._rulings.refresh)
+        except KeystoreError as error:
+            # The control plane reports this error to the operator.
+            logger.debug("cannot read the CA's records: %s", error)
+            return
+        finally:
+            self.is_reading = False
+        signers = {signed.ruling: signed.signer for signed in self._rulings.signed()}
+        for ruling in self._rulings.in_force():
+            before = self._known_rulings.get(ruling.subject)
+            if before is None or before.number < ruling.number:
+                self._known_rulings[ruling.subject] = ruling
+                signer = signers.get(ruling)
+                by = ruling.by if signer is None else self._rulings.name_of(signer)
+                self._record_ruling(replace(ruling, by=by), before)
+
+    def _record_ruling(self, ruling: Ruling, before: Ruling | None) -> None:
+        """Write the entry for a ruling. ``before`` is the previous ruling about the same subject, if any."""
+        if is_amendment(ruling):
+            self._record_amendment(ruling)
+            return
+        if ruling.standing is Standing.REVOKED:
+            event = AuditEvent.MEMBER_REVOKED
+        elif ruling.standing is Standing.AUTHORITY:
+            event = AuditEvent.AUTHORITY_GIVEN
+        elif before is not None and before.standing is Standing.AUTHORITY:
+            event = AuditEvent.AUTHORITY_TAKEN
+        else:
+            event = AuditEvent.MEMBER_REINSTATED
+        self._writer.record(
+            event, ruling.by, ruling.name or key_label(ruling), outcome="allowed", rule=f"ruling {ruling.number}"
+        )
+
+    def _record_amendment(self, ruling: Ruling) -> None:
+        """Write the entry for a ruling that forgets a machine, changes its roles, or withdraws an invitation."""
+        amendment = amendment_in(ruling)
+        rule = f"ruling {ruling.number}"
+        release = release_in(ruling)
+        if release is not None:
+            detail = "another machine has its name now" if release.successor else ""
+            event = AuditEvent.MEMBER_FORGOTTEN
+            self._writer.record(event, ruling.by, release.name, outcome="allowed", rule=rule, detail=detail)
+        elif amendment is not None and amendment.kind is AmendmentKind.ROLES:
+            # The ruling is named "MACHINE/roles". Its roles may include a mark for an ephemeral machine, which is no
+            # role.
+            name = ruling.name.partition("/")[0]
+            roles = " and ".join(without_ephemeral_mark(amendment.roles)) or "no role"
+            self._writer.record(AuditEvent.ROLES_CHANGED, ruling.by, name, outcome="allowed", rule=rule, detail=roles)
+        elif amendment is not None and amendment.kind is AmendmentKind.WITHDRAWAL:
+            # The ruling is named "invitation/ID".
+            label = ruling.name.replace("/", " ")
+            self._writer.record(AuditEvent.INVITATION_WITHDRAWN, ruling.by, label, outcome="allowed", rule=rule)
+
+
+class LogIntegrity:
+    """Detects that this machine's log was truncated or rewritten, and lets an administrator start a new one.
+
+    1. ``checkpoint`` has other nodes, the *witnesses*, sign the end of the log: say, entry 90.
+    2. Somebody cuts the log off after entry 80.
+    3. The next ``check`` or ``checkpoint`` gets the signature of entry 90 back from a witness. That raises the *alarm*,
+       which is the problem ``AUDIT_CHANGED``.
+    4. An administrator calls ``accept``, which signs a *reset*. A new log begins, the alarm ends, and the witnesses
+       forget the old log.
+    """
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        home: NodeHome,
+        files: AuditFiles | None,
+        rpc: NodeRpc,
+        writer: _EntryWriter,
+    ) -> None:
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._home = home
+        self._log = writer.log
+        self._schedule = writer.checkpoints
+        self.witness_client = WitnessClient(plane, registry, home, rpc, writer.record)
+        self.own_witness = Witness(plane, registry, home, files, writer.record, self._reset_log)
+        self.next_verification_at = self._runtime.clock() + FIRST_CHECKPOINT_S
+        # During an alarm, this holds the id of the damaged log.
+        self._damaged_log: str | None = None
 
     @property
     def unsigned_s(self) -> int:
         """The age of the oldest entry that no other node has countersigned, or 0 if there is none."""
-        return 0 if self._unsigned_since is None else int(self._runtime.clock() - self._unsigned_since)
+        since = self._schedule.unsigned_since
+        return 0 if since is None else int(self._runtime.clock() - since)
 
     @property
     def _files(self) -> AuditFiles:
@@ -474,7 +544,7 @@ class Auditor:
     ) -> tuple[list[Checkpoint], list[str]]:
         """Return the checkpoints that other nodes keep of this machine's log, and the nodes that have answered."""
         names = {machine_of(self._runtime.node_id), *(node.node_id for node in self._home.local_nodes())}
-        found = [await self.witness.fetch_checkpoints(name, among, log) for name in sorted(names)]
+        found = [await self.witness_client.fetch_checkpoints(name, among, log) for name in sorted(names)]
         responders = sorted({name for _, answered in found for name in answered})
         return [checkpoint for checkpoints, _ in found for checkpoint in checkpoints], responders
 
@@ -499,15 +569,15 @@ class Auditor:
             )
         return replace(verdict, asked=tuple(responders))
 
-    async def _check_for_damage(self) -> None:
+    async def check_for_damage(self) -> None:
         # If the log cannot be read, writing it fails too, and that is reported.
         with suppress(KeystoreError):
-            await self.check(self.witness.choose_witnesses())
+            await self.check(self.witness_client.choose_witnesses())
 
-    async def _have_countersigned(self) -> None:
+    async def checkpoint_or_retry(self) -> None:
         # If no other node has countersigned, try again soon.
         if not await self.checkpoint():
-            self._next_checkpoint_at = self._runtime.clock() + FIRST_CHECKPOINT_S
+            self._schedule.due_at = self._runtime.clock() + FIRST_CHECKPOINT_S
 
     async def checkpoint(self) -> int:
         """Have other nodes countersign the end of the log. Returns how many have done so."""
@@ -515,12 +585,11 @@ class Auditor:
             return 0
         end = await self._end_of(self._log)
         asked_at = self._runtime.clock()
-        count = await self.witness.have_countersigned(end)
+        count = await self.witness_client.have_countersigned(end)
         if count:
-            # Entries that were written while the witnesses were being asked are not covered by their signatures.
-            self._unsigned_since = asked_at if self._last_entry_at > asked_at else None
+            self._schedule.countersigned(asked_at)
         # A witness's answer may have raised the alarm. Note which log it concerns, so that a reset can end it.
-        if self._damaged_log is None and self._has_alarm:
+        if self._damaged_log is None and self.has_alarm:
             self._damaged_log = end.log
         return count
 
@@ -543,10 +612,10 @@ class Auditor:
     # -- resets --------------------------------------------------------------------------------------------------------
 
     @property
-    def _has_alarm(self) -> bool:
+    def has_alarm(self) -> bool:
         return any(problem.kind == IncidentKind.AUDIT_CHANGED for problem in self._runtime.incidents.problems())
 
-    async def _end_alarm_if_reset(self) -> None:
+    async def end_alarm_if_reset(self) -> None:
         """End the alarm if the log was reset. Any process of the machine may have done that."""
         identity = self._home.identity
         with suppress(KeystoreError):
@@ -559,7 +628,7 @@ class Auditor:
     def _end_alarm(self) -> None:
         self._damaged_log = None
         self._runtime.incidents.end(IncidentKind.AUDIT_CHANGED, source=machine_of(self._runtime.node_id))
-        self._next_verification_at = self._next_checkpoint_at = self._runtime.clock()
+        self.next_verification_at = self._schedule.due_at = self._runtime.clock()
 
     async def _reset_log(self, signed: SignedLogReset) -> None:
         """End this machine's damaged log, and with it the alarm."""
@@ -575,7 +644,7 @@ class Auditor:
         """Reset the damaged log of ``machine``, or of this machine for None. Returns which nodes have accepted that."""
         identity = self._home.identity
         reason = check_reason(reason)
-        others = self.witness.possible_witnesses()
+        others = self.witness_client.possible_witnesses()
         machine = machine_of(identity.node_id if machine is None else machine)
         self._runtime.access.check(Act.ADMINISTER)
         if machine == machine_of(identity.node_id):
@@ -590,15 +659,15 @@ class Auditor:
         """Return the ids of all logs that this machine has had, according to its files and to the witnesses."""
         identity = self._home.identity
         log_ids = await in_thread(logs_so_far, self._files, identity.mesh_id, identity.authority_public)
-        log_ids += await self.witness.witnessed_logs_of(machine)
+        log_ids += await self.own_witness.witnessed_logs_of(machine)
         checkpoints, _ = await self._witnessed_checkpoints()
         return log_ids + [checkpoint.log for checkpoint in checkpoints]
 
     async def _announce_reset(self, signed: SignedLogReset, others: list[str]) -> Reach:
         """Have this node and the ``others`` forget their checkpoints of the logs that a reset has ended."""
-        await self.witness.apply_reset(signed)
+        await self.own_witness.apply_reset(signed)
         answers = await query_each(
-            lambda name: self.witness.send_reset(name, signed),
+            lambda name: self.witness_client.send_reset(name, signed),
             others,
             ANSWER_S,
             lambda name: Unreached(name, "not_asked", NOT_ASKED),
@@ -617,15 +686,15 @@ class Auditor:
 
     async def _order_reset(self, machine: str, reason: str, timeout_s: float) -> SignedLogReset:
         """Sign a reset of another machine's log, and have a node of that machine carry it out."""
-        nodes = [name for name in self.witness.possible_witnesses() if machine_of(name) == machine]
+        nodes = [name for name in self.witness_client.possible_witnesses() if machine_of(name) == machine]
         if not nodes:
             raise UsageError(f"no node is running on a machine named {machine!r:.80}: start one (see 'zmesh members')")
-        ended_logs = await self.witness.witnessed_logs_of(machine)
+        ended_logs = await self.own_witness.witnessed_logs_of(machine)
         for name in dict.fromkeys((machine, *nodes)):
-            checkpoints, _ = await self.witness.fetch_checkpoints(name)
+            checkpoints, _ = await self.witness_client.fetch_checkpoints(name)
             ended_logs += [checkpoint.log for checkpoint in checkpoints]
         signed = sign_log_reset(self._home.identity, machine, ended_logs, reason, self._runtime.wall_ms())
-        refusal = await self.witness.send_reset(nodes[0], signed, timeout_s)
+        refusal = await self.witness_client.send_reset(nodes[0], signed, timeout_s)
         if refusal:
             why = refusal.detail
             if refusal.cause == "earlier_version":

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -85,25 +85,31 @@ class HistoryReporter:
         self._held.clear()
 
     def _report(self, request: AskHistory) -> HistoryReport | None:
-        """Return the statistics that have changed since revision ``request.after``, or None if nothing has changed."""
-        is_known = request.epoch == self._epoch
-        changes = self._recorder.changes(request.after if is_known else 0)
-        if is_known and not changes and request.waits:
+        """Return the statistics that changed since revision ``request.after``, or None if the request must wait."""
+        is_same_epoch = request.epoch == self._epoch
+        changes = self._recorder.changes(request.after if is_same_epoch else 0)
+        if is_same_epoch and not changes and request.waits:
             return None
-        records = []
-        room = REPORT_BYTES
-        for record in changes:
-            room -= len(msgspec.msgpack.encode(record))
-            if room < 0:
-                break
-            # Copy the record, because the recorder keeps changing it in place.
-            records.append(replace(record, durations=dict(record.durations)))
+        records = _copy_what_fits(changes)
+        has_more = len(records) < len(changes)
         # After this, the next change gets a new revision, and so appears in the next report.
         self._recorder.mark_read()
-        if room >= 0:
+        if not has_more:
             # Record how many calls are waiting, so that reports continue even while no call finishes.
             self._recorder.sample_queues()
-        return HistoryReport(request.ticket, self._epoch, self._runtime.wall_ms(), records, has_more=room < 0)
+        return HistoryReport(request.ticket, self._epoch, self._runtime.wall_ms(), records, has_more=has_more)
+
+
+def _copy_what_fits(records: list[MinuteRecord]) -> list[MinuteRecord]:
+    """Return the first records, up to the size of a report. They are copied, because the recorder changes its own."""
+    copies = []
+    room = REPORT_BYTES
+    for record in records:
+        room -= len(msgspec.msgpack.encode(record))
+        if room < 0:
+            break
+        copies.append(replace(record, durations=dict(record.durations)))
+    return copies
 
 
 class _HistoryCursor:
@@ -114,8 +120,15 @@ class _HistoryCursor:
         self.epoch = 0
         self.revision = 0
         # This holds the newest per-minute counts of each time series. A node reports the current minute repeatedly as
-        # the counts grow, and only the increase must be added to the totals.
+        # the counts grow, and only the increase is added to the totals: reports of 3 and then 5 calls add 3 and 2.
         self.latest: dict[SeriesKey, MinuteRecord] = {}
+
+
+class _NodePoller(NamedTuple):
+    """The task that polls one incarnation of a node."""
+
+    incarnation: int
+    task: asyncio.Task[None]
 
 
 class HistoryCollector:
@@ -131,21 +144,21 @@ class HistoryCollector:
         self._rpc = rpc
         self._reporter = HistoryReporter(plane)
         self._totals = HistoryTotals()
+        # Both are keyed by node id. Every poller has a cursor. A cursor without a poller is that of a departed node.
         self._cursors: dict[str, _HistoryCursor] = {}
-        # This maps each node id to the node's incarnation and the task that polls the node.
-        self._pollers: dict[str, tuple[int, asyncio.Task[None]]] = {}
+        self._pollers: dict[str, _NodePoller] = {}
         # The next call to ``read`` waits for these nodes to send their first statistics.
         self._first_reports: dict[str, asyncio.Future[None]] = {}
         self._turns = QueryTurns()
         # These polled nodes serve functions, or have reported statistics.
-        self._reporting: set[str] = set()
-        self._is_started = False
-        self._has_functions = False  # Polling starts once the mesh has a function.
+        self._with_statistics: set[str] = set()
+        self._is_watching = False
+        self._is_polling = False  # Polling starts once the mesh has a function.
 
     async def read(self, name: str | None) -> list[FunctionHistory]:
         """Return the last hour's statistics of one function, or of all functions if ``name`` is None."""
-        if not self._is_started:
-            self._is_started = True
+        if not self._is_watching:
+            self._is_watching = True
             self._runtime.tasks.supervise("collecting the history of functions", self._watch_nodes)
         workers = self._workers()
         if workers:
@@ -185,15 +198,15 @@ class HistoryCollector:
 
     async def _watch_nodes(self) -> None:
         async for event in self._registry.watch():
-            if self._has_functions:
+            if self._is_polling:
                 self._update_poller(event.node)
             elif event.agent is not None and DESCRIPTION_HASH_KEY in event.agent.metadata:
                 self._start_polling()
 
     def _start_polling(self) -> None:
         """Start polling all nodes, including those that only call functions. Callers report their queued calls."""
-        if not self._has_functions:
-            self._has_functions = True
+        if not self._is_polling:
+            self._is_polling = True
             for node in self._registry.nodes():
                 self._update_poller(node)
 
@@ -202,23 +215,24 @@ class HistoryCollector:
         name = node.node_id
         is_wanted = node.status is not NodeStatus.DISCONNECTED and (node.is_self or not node.is_client)
         if name in self._pollers:
-            incarnation, task = self._pollers[name]
-            if is_wanted and incarnation == node.incarnation:
+            if is_wanted and self._pollers[name].incarnation == node.incarnation:
                 return
-            task.cancel()
-            del self._pollers[name]
-            self._reporting.discard(name)
-            self._end_first_report(name)
-            self._forget_departed(name)
+            self._stop_poller(name)
         if is_wanted:
-            cursor = self._cursors.setdefault(name, _HistoryCursor())
-            self._first_reports[name] = self._runtime.loop.create_future()
-            task = self._runtime.tasks.spawn(self._keep_polling(name, cursor), "following the history of a node")
-            self._pollers[name] = node.incarnation, task
+            self._start_poller(name, node.incarnation)
 
-    def _forget_departed(self, latest: str) -> None:
-        """Make ``latest`` the most recently departed node, and drop the oldest cursors beyond ``MAX_DEPARTED``."""
-        self._cursors[latest] = self._cursors.pop(latest)
+    def _start_poller(self, node_id: str, incarnation: int) -> None:
+        cursor = self._cursors.setdefault(node_id, _HistoryCursor())
+        self._first_reports[node_id] = self._runtime.loop.create_future()
+        task = self._runtime.tasks.spawn(self._keep_polling(node_id, cursor), "following the history of a node")
+        self._pollers[node_id] = _NodePoller(incarnation, task)
+
+    def _stop_poller(self, node_id: str) -> None:
+        self._pollers.pop(node_id).task.cancel()
+        self._with_statistics.discard(node_id)
+        self._end_first_report(node_id)
+        # Move the cursor to the end, so that the cursors of the nodes that departed first are dropped first.
+        self._cursors[node_id] = self._cursors.pop(node_id)
         departed = [name for name in self._cursors if name not in self._pollers]
         for name in departed[:-MAX_DEPARTED]:
             del self._cursors[name]
@@ -229,7 +243,11 @@ class HistoryCollector:
             future.set_result(None)
 
     async def _keep_polling(self, node_id: str, cursor: _HistoryCursor) -> None:
-        """Keep polling a node until it is no longer listed, or turns out not to support the history."""
+        """Keep polling a node until it is no longer listed, or turns out not to support the history.
+
+        In a large mesh, each pass of the loop is one visit. In a small mesh, ``_poll`` keeps long-polling, so the loop
+        repeats only after an error.
+        """
         while node_id in self._registry.table.nodes:
             with suppress(NetworkError, TimeoutError):
                 scope: AbstractAsyncContextManager[None]
@@ -261,8 +279,8 @@ class HistoryCollector:
             return POLL_INTERVAL_S
         node = self._registry.table.nodes.get(node_id)
         if cursor.latest or (node is not None and node.record.serves_functions):
-            self._reporting.add(node_id)
-        competing = self._reporting if node_id in self._reporting else self._pollers
+            self._with_statistics.add(node_id)
+        competing = self._with_statistics if node_id in self._with_statistics else self._pollers
         return max(POLL_INTERVAL_S, len(competing) / VISITS_PER_S)
 
     async def _is_supported(self, node_id: str) -> bool:
@@ -277,8 +295,8 @@ class HistoryCollector:
     async def _poll(self, node_id: str, cursor: _HistoryCursor) -> None:
         """Poll a node for reports; during a visit, only until it has no more. Raises ``NetworkError``."""
         while True:
-            waits = not self._is_visited(node_id)
-            request = partial(AskHistory, epoch=cursor.epoch, after=cursor.revision, waits=waits)
+            is_long_poll = not self._is_visited(node_id)
+            request = partial(AskHistory, epoch=cursor.epoch, after=cursor.revision, waits=is_long_poll)
             if node_id == self._runtime.node_id:
                 # The missing argument is the *ticket*, by which ``rpc.call`` matches a reply. A local call needs none.
                 report = await self._reporter.local_report(request(0))
@@ -286,12 +304,13 @@ class HistoryCollector:
                 report = await self._rpc.call(node_id, request, HistoryReport)
             is_first = report.epoch != cursor.epoch
             self._add(node_id, cursor, report)
-            if not report.has_more:
-                self._end_first_report(node_id)
-                if not waits:
-                    return
-                # The first report is sent even if it is empty. Poll again at once, to get the first change promptly.
-                await asyncio.sleep(0 if is_first else POLL_INTERVAL_S)
+            if report.has_more:
+                continue
+            self._end_first_report(node_id)
+            if not is_long_poll:
+                return
+            # The first report is sent even if it is empty. Poll again at once, to get the first change promptly.
+            await asyncio.sleep(0 if is_first else POLL_INTERVAL_S)
 
     def _add(self, node_id: str, cursor: _HistoryCursor, report: HistoryReport) -> None:
         """Add a node's report to the totals, with its minutes converted to this node's clock."""

@@ -63,8 +63,8 @@ class MeshInventory:
     """Keeps this machine's list of all machines up to date. Used on the event loop's thread.
 
     The registry knows only the nodes that run. The inventory also has the machines that are off, with their last
-    contact, so that an operator can tell who has missed a revocation. Contacts are collected in memory, and stored in
-    batches.
+    contact, so that an operator can tell who has missed a revocation. The entries have two sources: this node's own
+    contacts (``_ContactRecorder``), and the ledgers that this class fetches from the issuers (``_InventoryServer``).
     """
 
     def __init__(self, plane: DataPlane, registry: Registry, home: NodeHome, rpc: NodeRpc) -> None:
@@ -72,19 +72,16 @@ class MeshInventory:
         self._registry = registry
         self._home = home
         self._rpc = rpc
-        # Each machine's latest contact, as a node's record and the time in milliseconds.
-        self._unstored_contacts: dict[str, tuple[NodeRecord, int]] = {}
-        # The certificate that was last recorded for each running node.
-        self._certificates: dict[str, bytes] = {}
+        self._contacts = _ContactRecorder(plane, registry, home)
         # The issuers whose entries may have changed.
         self._issuers_to_fetch: set[str] = set()
         # The other nodes that have announced that they hold the authority, as an ordered set.
         self._issuers: dict[str, None] = {}
-        self._answering = 0  # This counts the requests of other nodes that are in progress.
-        self._began_ms = plane.runtime.wall_ms()
+        # The state of the ledger, and the issuers that were running, at the last announcement.
+        self._announced_version: object = None
         # The node's timers set this event when members, connections or the policy change.
         self._wakeup = plane.runtime.timers.wake_event()
-        plane.dispatcher.register_control(AskInventory, self._handle_request)
+        plane.dispatcher.register_control(AskInventory, _InventoryServer(plane, home).handle_request)
         plane.dispatcher.register_control(
             InventoryChanged, lambda reply_to, _: self._issuers_to_fetch.add(reply_to.origin.node_id)
         )
@@ -93,9 +90,9 @@ class MeshInventory:
         """Fetch the other issuers' entries, and return all machines and invitations, with who was not reached."""
         asked = self._other_issuers()
         failures = await asyncio.gather(*(self._fetch(record, timeout_s) for record in asked))
-        self._record_all_contacts()
-        await self.store()
-        inventory = await self._open()
+        self._contacts.record_all()
+        await self._contacts.store()
+        inventory = await _open_inventory(self._home)
         now_ms = self._runtime.wall_ms()
         listing = await in_thread(inventory.listing, now_ms)
         machines = tuple(machine for machine in self._mark_running(listing) if not _has_departed(machine, inventory))
@@ -135,7 +132,7 @@ class MeshInventory:
 
     async def warnings(self) -> tuple[str, ...]:
         """Return a warning for each role that a machine has, but that the policy does not mention."""
-        # ``store`` reports an inventory that cannot be accessed.
+        # ``_ContactRecorder.store`` reports an inventory that cannot be accessed.
         with suppress(KeystoreError):
             inventory = await in_thread(self._home.inventory)
             if inventory is not None:
@@ -148,13 +145,7 @@ class MeshInventory:
         # An additional node, such as "desk/2", has a key of its own, so its fingerprint cannot be compared.
         return "/" in record.node_id or self._registry.table.fingerprint_of(record.node_id) == fingerprint
 
-    async def _open(self) -> Inventory:
-        inventory = await in_thread(self._home.inventory)
-        if inventory is None:
-            raise UsageError("a simulated mesh has no machine inventory: use the registry to list its nodes")
-        return inventory
-
-    # -- contacts ------------------------------------------------------------------------------------------------------
+    # -- membership ----------------------------------------------------------------------------------------------------
 
     def control_notice(self, notice: ControlNotice) -> None:
         """Record a node that joins, leaves, or has a new certificate. Call this before the registry is updated."""
@@ -163,7 +154,7 @@ class MeshInventory:
             self._registry.table.expel(notice.node_id)
         if isinstance(notice, PeerNotice):
             self._track_issuer(notice.event.record, notice.event.kind)
-            self._track_contact(notice.event.record, notice.event.kind)
+            self._contacts.member_event(notice.event.record, notice.event.kind)
 
     def _track_issuer(self, record: NodeRecord, kind: MemberEventKind) -> None:
         """Keep the list of running issuers current, and plan to fetch the entries of one that has just started."""
@@ -180,66 +171,11 @@ class MeshInventory:
         elif kind is MemberEventKind.LEFT:
             self._issuers_to_fetch.discard(name)
 
-    def _track_contact(self, record: NodeRecord, kind: MemberEventKind) -> None:
-        """Record a contact when a node ends, and when it is first seen with a certificate."""
-        name = record.node_id
-        if not record.certificate:
-            return
-        if kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
-            self._certificates.pop(name, None)
-            self._record_contact(record, self._registry.table.last_heartbeat_of(name))
-        elif self._certificates.get(name) != record.certificate:
-            self._certificates[name] = record.certificate
-            self._record_contact(record, self._runtime.wall_ms())
-
-    def _record_contact(self, record: NodeRecord, at_ms: int) -> None:
-        machine = machine_of(record.node_id)
-        _, last_ms = self._unstored_contacts.get(machine, (record, 0))
-        # A time of 0 means that the node was never heard.
-        if at_ms > 0 and at_ms >= last_ms:
-            self._unstored_contacts[machine] = record, at_ms
-
-    def _record_all_contacts(self) -> None:
-        for record in self._registry.table.present_records():
-            if record.node_id == self._runtime.node_id:
-                self._record_contact(record, self._runtime.wall_ms())
-            else:
-                self._record_contact(record, self._registry.table.last_heartbeat_of(record.node_id))
-
-    async def store(self, slack_ms: int = 0) -> None:
-        """Write the recorded contacts to the file, unless they would only advance its times by up to ``slack_ms``."""
-        heard = self._unstored_contacts
-        self._unstored_contacts = {}
-        contacts = [(record.node_id, record.certificate, record.software, at_ms) for record, at_ms in heard.values()]
-        if not any(certificate for _, certificate, _, _ in contacts):
-            return
-        own = self._runtime.node_id
-        try:
-            inventory = await in_thread(self._home.inventory)
-            if inventory is not None:
-                await in_thread(inventory.note_contacts, contacts, self._runtime.wall_ms(), slack_ms)
-                await self._prune(inventory)
-        except KeystoreError as error:
-            reason = (
-                "cannot save the machine inventory, so the last-seen times in 'zmesh machines' will be out of date: "
-                f"{error}"
-            )
-            self._runtime.incidents.begin(IncidentKind.INVENTORY_NOT_STORED, source=own, reason=reason)
-        else:
-            self._runtime.incidents.end(IncidentKind.INVENTORY_NOT_STORED, source=own)
-
-    async def _prune(self, inventory: Inventory) -> None:
-        """Forget the ephemeral machines that have gone. This needs no ruling: one that returns is listed again."""
-        now_ms = self._runtime.wall_ms()
-        present = {machine_of(record.node_id) for record in self._registry.table.present_records()}
-        absence_ms = KEEP_DEPARTED_MS if now_ms - self._began_ms >= KEEP_DEPARTED_MS else KEEP_DEPARTED_AT_START_MS
-        await in_thread(inventory.prune, present, now_ms - absence_ms, now_ms)
-
     async def leave(self) -> None:
         """Store the last contacts."""
         if len(self._registry.names()) <= MAX_NODES_TO_STORE_ON_LEAVE:
-            self._record_all_contacts()
-            await self.store(CONTACT_TOLERANCE_MS)
+            self._contacts.record_all()
+            await self._contacts.store(CONTACT_TOLERANCE_MS)
 
     # -- the background task -------------------------------------------------------------------------------------------
 
@@ -249,13 +185,13 @@ class MeshInventory:
         record_all_at = 0.0
         next_write_at = 0.0
         last_write_at = -inf
-        announced_version: object = None
+        self._announced_version = None
         other_issuers: list[NodeRecord] = []
         while True:
             # Sleep until the node has work or a write is due. An issuer that has others to notify polls instead,
             # because another process of this machine may change the ledger at any time.
             if not other_issuers:
-                wake_at = min(record_all_at, next_write_at) if self._unstored_contacts else record_all_at
+                wake_at = min(record_all_at, next_write_at) if self._contacts.unstored else record_all_at
                 with suppress(TimeoutError):
                     async with asyncio.timeout(wake_at - self._runtime.clock()):
                         await self._wakeup.wait()
@@ -264,16 +200,16 @@ class MeshInventory:
 
             if self._runtime.clock() >= record_all_at:
                 record_all_at = self._runtime.clock() + CONTACT_INTERVAL_S
-                self._record_all_contacts()
+                self._contacts.record_all()
             # The interval follows the current size of the mesh, so that a wave of joins postpones the write.
             next_write_at = last_write_at + STORE_INTERVAL_PER_NODE_S * self._registry.table.count()
-            if self._unstored_contacts and self._runtime.clock() >= next_write_at:
+            if self._contacts.unstored and self._runtime.clock() >= next_write_at:
                 last_write_at = self._runtime.clock()
-                await self.store()
+                await self._contacts.store()
 
             other_issuers = self._other_issuers() if self._is_issuer() else []
             if other_issuers:
-                announced_version = await self._announce_changes(other_issuers, announced_version)
+                await self._announce_changes(other_issuers)
                 await self._fetch_changes(other_issuers)
 
     # -- the other issuers ---------------------------------------------------------------------------------------------
@@ -301,16 +237,15 @@ class MeshInventory:
         }
         return [record for directory, record in found.items() if directory not in own_directories]
 
-    async def _announce_changes(self, issuers: list[NodeRecord], announced_version: object) -> object:
-        """Notify the issuers if the ledger or the list of issuers has changed. Returns the version that they know."""
+    async def _announce_changes(self, issuers: list[NodeRecord]) -> None:
+        """Notify the issuers if the ledger or the list of issuers has changed."""
         # The code that uses the ledger reports its errors.
         with suppress(KeystoreError):
             ledger_stamp = await in_thread(lambda: self._home.authority().stamp())
             version = ledger_stamp, [(issuer.node_id, issuer.incarnation) for issuer in issuers]
-            if version != announced_version:
-                announced_version = version
+            if version != self._announced_version:
+                self._announced_version = version
                 self._notify(issuers)
-        return announced_version
 
     async def _fetch_changes(self, issuers: list[NodeRecord]) -> None:
         """Fetch the entries that may have changed. An issuer that does not answer is asked again next time."""
@@ -348,7 +283,7 @@ class MeshInventory:
                     first = page.next
                     if not first:
                         break
-            inventory = await self._open()
+            inventory = await _open_inventory(self._home)
             await in_thread(inventory.add_pages, pages, self._runtime.wall_ms())
         except TimeoutError:
             return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
@@ -358,9 +293,85 @@ class MeshInventory:
             return Unreached(name, "refused", str(error))
         return None
 
-    # -- answering other nodes -----------------------------------------------------------------------------------------
 
-    def _handle_request(self, reply_to: Outbox, request: AskInventory) -> None:
+class _ContactRecorder:
+    """Collects in memory when each machine was last heard, and writes these contacts to the file in batches."""
+
+    def __init__(self, plane: DataPlane, registry: Registry, home: NodeHome) -> None:
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._home = home
+        # Each machine's latest contact since the last ``store``, as a node's record and the time in milliseconds.
+        self.unstored: dict[str, tuple[NodeRecord, int]] = {}
+        # The certificate that was last recorded for each running node.
+        self._certificates: dict[str, bytes] = {}
+        self._began_ms = plane.runtime.wall_ms()
+
+    def member_event(self, record: NodeRecord, kind: MemberEventKind) -> None:
+        """Record a contact when a node ends, and when it is first seen with a certificate."""
+        name = record.node_id
+        if not record.certificate:
+            return
+        if kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
+            self._certificates.pop(name, None)
+            self._record_contact(record, self._registry.table.last_heartbeat_of(name))
+        elif self._certificates.get(name) != record.certificate:
+            self._certificates[name] = record.certificate
+            self._record_contact(record, self._runtime.wall_ms())
+
+    def _record_contact(self, record: NodeRecord, at_ms: int) -> None:
+        machine = machine_of(record.node_id)
+        _, last_ms = self.unstored.get(machine, (record, 0))
+        # A time of 0 means that the node was never heard.
+        if at_ms > 0 and at_ms >= last_ms:
+            self.unstored[machine] = record, at_ms
+
+    def record_all(self) -> None:
+        for record in self._registry.table.present_records():
+            if record.node_id == self._runtime.node_id:
+                self._record_contact(record, self._runtime.wall_ms())
+            else:
+                self._record_contact(record, self._registry.table.last_heartbeat_of(record.node_id))
+
+    async def store(self, slack_ms: int = 0) -> None:
+        """Write the recorded contacts to the file, unless they would only advance its times by up to ``slack_ms``."""
+        heard = self.unstored
+        self.unstored = {}
+        contacts = [(record.node_id, record.certificate, record.software, at_ms) for record, at_ms in heard.values()]
+        if not any(certificate for _, certificate, _, _ in contacts):
+            return
+        own = self._runtime.node_id
+        try:
+            inventory = await in_thread(self._home.inventory)
+            if inventory is not None:
+                await in_thread(inventory.note_contacts, contacts, self._runtime.wall_ms(), slack_ms)
+                await self._prune(inventory)
+        except KeystoreError as error:
+            reason = (
+                "cannot save the machine inventory, so the last-seen times in 'zmesh machines' will be out of date: "
+                f"{error}"
+            )
+            self._runtime.incidents.begin(IncidentKind.INVENTORY_NOT_STORED, source=own, reason=reason)
+        else:
+            self._runtime.incidents.end(IncidentKind.INVENTORY_NOT_STORED, source=own)
+
+    async def _prune(self, inventory: Inventory) -> None:
+        """Forget the ephemeral machines that have gone. This needs no ruling: one that returns is listed again."""
+        now_ms = self._runtime.wall_ms()
+        present = {machine_of(record.node_id) for record in self._registry.table.present_records()}
+        absence_ms = KEEP_DEPARTED_MS if now_ms - self._began_ms >= KEEP_DEPARTED_MS else KEEP_DEPARTED_AT_START_MS
+        await in_thread(inventory.prune, present, now_ms - absence_ms, now_ms)
+
+
+class _InventoryServer:
+    """Sends this machine's entries, one page per request, to other issuers and to administrators."""
+
+    def __init__(self, plane: DataPlane, home: NodeHome) -> None:
+        self._runtime = plane.runtime
+        self._home = home
+        self._answering = 0  # This counts the requests that are in progress.
+
+    def handle_request(self, reply_to: Outbox, request: AskInventory) -> None:
         if self._answering >= MAX_ANSWERING:
             reply_to.append_control(
                 InventoryPage(request.ticket, refusal="it is busy with too many queries: try again")
@@ -372,7 +383,7 @@ class MeshInventory:
     async def _answer(self, reply_to: Outbox, request: AskInventory) -> None:
         asker = reply_to.origin.node_id
         try:
-            inventory = await self._open()
+            inventory = await _open_inventory(self._home)
             is_issuer = any(ruling.name == machine_of(asker) for ruling in ca_rulings(inventory.rulings))
             if is_issuer or self._runtime.access.may(asker, Act.ADMINISTER):
                 now_ms = self._runtime.wall_ms()
@@ -390,6 +401,13 @@ class MeshInventory:
             self._answering -= 1
         if reply_to.closed is None:
             reply_to.append_control(answer)
+
+
+async def _open_inventory(home: NodeHome) -> Inventory:
+    inventory = await in_thread(home.inventory)
+    if inventory is None:
+        raise UsageError("a simulated mesh has no machine inventory: use the registry to list its nodes")
+    return inventory
 
 
 def _has_departed(machine: Machine, inventory: Inventory) -> bool:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -62,7 +62,7 @@ REFUSAL_KINDS: Final = ("", REFUSES, ALLOWS)
 
 
 class _ParsedOrder(NamedTuple):
-    """The policies of an order, as far as this version understands them."""
+    """The policies of an order. Each is None if the order has none, or an error if this version cannot parse it."""
 
     enforced: Policy | PolicyError | None
     observed: Policy | PolicyError | None
@@ -120,7 +120,11 @@ class MeshPolicy:
             self.take(order)
 
     def take(self, order: PolicyOrder) -> None:
-        """Put a policy in force. A large one takes effect later, when it has been parsed."""
+        """Put a policy in force. A large one takes effect later, when it has been parsed.
+
+        Orders never overtake each other. If orders 8 and 9 arrive while a large order 7 is being parsed, each replaces
+        ``_pending_order``, however small it is. ``_parse_newest`` then discards 7, and installs only 9.
+        """
         if self._pending_order is not None:
             self._pending_order = order
         elif _is_large(order):
@@ -266,6 +270,42 @@ class MeshPolicy:
         except (TimeoutError, NetworkError):
             return None
 
+    # -- the history ---------------------------------------------------------------------------------------------------
+
+    async def history(self) -> list[PolicyOrder]:
+        """Return the past policies: those of this machine, completed with those that only other machines have."""
+        rulings = self._rulings
+        await in_thread(rulings.refresh)
+        orders = await in_thread(own_history, rulings)
+        for node_id, numbers in (await self._policy_numbers_by_node()).items():
+            for number in numbers[-MAX_VERSIONS:]:
+                if number not in orders:
+                    fetched = await self._request_report(node_id, partial(AskPolicy, wanted=number))
+                    if fetched is None:
+                        break
+                    order = await in_thread(_valid_order_in, rulings, fetched.wanted)
+                    if order is not None:
+                        orders[order.number] = order
+        newest = rulings.policy.order.number if rulings.policy is not None else 0
+        return await in_thread(changes_among, [order for order in orders.values() if order.number <= newest])
+
+    async def _policy_numbers_by_node(self) -> dict[str, Sequence[int]]:
+        """Ask the other machines which past policies they have. Nodes that do not answer are left out."""
+        own = self._runtime.node_id
+        records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
+        # The nodes of a machine share their history, so only one of them is asked.
+        nodes = {machine_of(record.node_id): record.node_id for record in records}
+        asked = [node_id for machine, node_id in nodes.items() if machine != machine_of(own)]
+        reports = await query_each(
+            lambda name: self._request_report(name, partial(AskPolicy, wants_history=True)),
+            asked,
+            self._runtime.with_min_wait(REPORT_TIMEOUT_S),
+            lambda _name: None,
+        )
+        return {node_id: report.history for node_id, report in zip(asked, reports, strict=True) if report is not None}
+
+    # -- answering other nodes -----------------------------------------------------------------------------------------
+
     def _handle_request(self, reply_to: Outbox, request: AskPolicy) -> None:
         order = self._order
         asker = reply_to.origin.node_id
@@ -282,46 +322,10 @@ class MeshPolicy:
                 PolicyReport(request.ticket, self.number, refused, would_refuse, would_allow, digest=self._digest)
             )
 
-    def _may_see_refusals(self, node_id: str, order: PolicyOrder) -> bool:
-        """Whether a node may see the refusals: it is an administrator, or on the machine that signed the policy."""
-        return machine_of(node_id) == machine_of(order.by) or self._access.is_granted(node_id, Act.ADMINISTER)
-
-    # -- the history ---------------------------------------------------------------------------------------------------
-
-    async def history(self) -> list[PolicyOrder]:
-        """Return the past policies: those of this machine, completed with those that only other machines have."""
-        rulings = await in_thread(self._refreshed_rulings)
-        own = self._runtime.node_id
-        orders = await in_thread(own_history, rulings)
-        records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
-        # The nodes of a machine share their history, so only one of them is asked.
-        nodes = {machine_of(record.node_id): record.node_id for record in records}
-        asked = [node_id for machine, node_id in nodes.items() if machine != machine_of(own)]
-        reports = await query_each(
-            lambda name: self._request_report(name, partial(AskPolicy, wants_history=True)),
-            asked,
-            self._runtime.with_min_wait(REPORT_TIMEOUT_S),
-            lambda _name: None,
-        )
-        for node_id, report in zip(asked, reports, strict=True):
-            if report is None:
-                continue
-            for number in report.history[-MAX_VERSIONS:]:
-                if number not in orders:
-                    fetched = await self._request_report(node_id, partial(AskPolicy, wanted=number))
-                    if fetched is None:
-                        break
-                    orders |= await in_thread(_valid_order_in, rulings, fetched.wanted)
-        newest = rulings.policy.order.number if rulings.policy is not None else 0
-        return await in_thread(changes_among, [order for order in orders.values() if order.number <= newest])
-
-    def _refreshed_rulings(self) -> Rulings:
-        self._rulings.refresh()
-        return self._rulings
-
     async def _send_history(self, reply_to: Outbox, request: AskPolicy) -> None:
         def read() -> tuple[list[int], bytes]:
-            history = self._refreshed_rulings().history
+            self._rulings.refresh()
+            history = self._rulings.history
             return history.numbers(), history.signed(request.wanted)
 
         # If the files cannot be read, the asker still gets the history from other machines.
@@ -330,22 +334,30 @@ class MeshPolicy:
             if reply_to.closed is None:
                 reply_to.append_control(PolicyReport(request.ticket, self.number, history=numbers, wanted=wanted))
 
+    def _may_see_refusals(self, node_id: str, order: PolicyOrder) -> bool:
+        """Whether a node may see the refusals: it is an administrator, or on the machine that signed the policy."""
+        return machine_of(node_id) == machine_of(order.by) or self._access.is_granted(node_id, Act.ADMINISTER)
+
     # -- refusals of programs that end ---------------------------------------------------------------------------------
 
     def leave(self) -> None:
-        """Hand this machine's refusals to a node that stays, so that those of short-lived programs are listed too.
-
-        The successor is the oldest node of this machine, or else the oldest node that may see refusals.
-        """
-        own = self._runtime.node_id
+        """Hand this machine's refusals to a node that stays, so that those of short-lived programs are listed too."""
         order = self._order
-        machine = machine_of(own)
+        machine = machine_of(self._runtime.node_id)
         refusals = [refusal for refusal in self._access.refusals() if refusal.node == machine]
         if order is None or not refusals:
             return
-        lists = (
-            [(_short_description(refusal), refusal.count) for refusal in of_kind] for of_kind in _by_kind(refusals)
-        )
+        refused, would_refuse, would_allow = map(_as_handed_over, _by_kind(refusals))
+        successor = self._choose_successor(order)
+        if successor is not None:
+            # The successor may be leaving too.
+            with suppress(NetworkError):
+                self._rpc.notify(successor, RefusalsLeft(order.number, refused, would_refuse, would_allow))
+
+    def _choose_successor(self, order: PolicyOrder) -> str | None:
+        """Return the oldest other node of this machine, or else the oldest node that may see refusals."""
+        own = self._runtime.node_id
+        machine = machine_of(own)
         successors = []
         for record in self._registry.records_up():
             if not record.has_policies or record.client or record.node_id == own:
@@ -353,17 +365,17 @@ class MeshPolicy:
             is_remote = machine_of(record.node_id) != machine
             if not is_remote or self._may_see_refusals(record.node_id, order):
                 successors.append((is_remote, record.incarnation, record.node_id))
-        if successors:
-            _, _, successor = min(successors)
-            # The successor may be leaving too.
-            with suppress(NetworkError):
-                self._rpc.notify(successor, RefusalsLeft(order.number, *lists))
+        if not successors:
+            return None
+        _, _, node_id = min(successors)
+        return node_id
 
     def _take_over_refusals(self, reply_to: Outbox, request: RefusalsLeft) -> None:
         """Take over the refusals of a node that is leaving."""
         if self._order is None or self._order.number != request.number:
             return
         sender = reply_to.origin.node_id
+        # A client has no audit log. Any other node logs its refusals itself.
         has_log = not any(record.node_id == sender and record.client for record in self._registry.records_up())
         for kind, listed in zip(
             REFUSAL_KINDS, (request.refusals, request.would_refuse, request.would_allow), strict=True
@@ -396,6 +408,11 @@ def _as_reported(refusals: list[Refusal]) -> list[tuple[str, str, int]]:
     return [(refusal.node, _short_description(refusal), refusal.count) for refusal in refusals]
 
 
+def _as_handed_over(refusals: list[Refusal]) -> list[tuple[str, int]]:
+    """Convert refusals to the entries of a ``RefusalsLeft``, which are all about the sender's machine."""
+    return [(_short_description(refusal), refusal.count) for refusal in refusals]
+
+
 def _short_description(refusal: Refusal) -> str:
     return refusal.what[:MAX_DETAIL_CHARS]
 
@@ -411,13 +428,13 @@ def own_history(rulings: Rulings) -> dict[int, PolicyOrder]:
     return {policy.order.number: policy.order for policy in kept}
 
 
-def _valid_order_in(rulings: Rulings, signed: bytes) -> dict[int, PolicyOrder]:
-    """Return ``{number: order}`` for a signed order from another node, or ``{}`` if the order is invalid. Blocks.
+def _valid_order_in(rulings: Rulings, signed: bytes) -> PolicyOrder | None:
+    """Decode a signed order from another node, or return None if the order is invalid. Blocks.
 
     The order must be valid now, and not merely at its own date, because a former delegate can sign with any date.
     """
     with suppress(ProtocolViolation):
         policy = rulings.read_policy(signed)
         if is_valid(policy, rulings.book()):
-            return {policy.order.number: policy.order}
-    return {}
+            return policy.order
+    return None

@@ -1,8 +1,9 @@
 """Nodes countersign each other's audit logs, and remember their signatures (docs/spec/03-data-plane.md).
 
-The signatures let other machines notice if somebody truncates or rewrites a log. A ``LogEnd`` names a log by its
-id, with the number and hash of its last entry. A *checkpoint* is such an end that another node has signed. A *reset* is
-an administrator's decision to replace a damaged log. A *proof* is the signed, serialized form of either.
+An audit log is a hash chain, so its last hash vouches for all entries. From time to time, a node's ``WitnessClient``
+sends that hash (a ``LogEnd``) to the ``Witness`` of two other nodes, which sign it. A log that is later truncated or
+rewritten contradicts these *checkpoints*, until an administrator signs a *reset* that starts a new log. A *proof* is a
+checkpoint or a reset as signed bytes.
 
 The nodes of a machine share one log. One has the machine's name, such as "web", and the names of the others begin with
 "web/". Nodes whose record lacks ``has_policies`` run an earlier version of zmesh, and cannot be witnesses.
@@ -66,46 +67,17 @@ EPHEMERAL: Final = "an ephemeral machine"
 WriteEntry = Callable[..., None]
 
 
-class Witness:
-    """Has this node's log countersigned, and countersigns those of others. Used on the event loop's thread.
-
-    An audit log is a hash chain, so its last hash vouches for all entries. From time to time a node sends that hash to
-    two *witnesses*, which sign it and record the signature in their own logs. A log that was truncated or rewritten
-    later contradicts these *checkpoints*. Only an administrator can clear the alarm, by signing a *reset* that starts a
-    new log. A node without a log signs nothing.
-    """
+class WitnessClient:
+    """Sends requests to the witnesses on other nodes. Used on the event loop's thread."""
 
     def __init__(
-        self,
-        plane: DataPlane,
-        registry: Registry,
-        home: NodeHome,
-        files: AuditFiles | None,
-        rpc: NodeRpc,
-        write_entry: WriteEntry,
-        reset_log: Callable[[SignedLogReset], Awaitable[None]],
+        self, plane: DataPlane, registry: Registry, home: NodeHome, rpc: NodeRpc, write_entry: WriteEntry
     ) -> None:
-        """Register the request handlers.
-
-        ``reset_log`` ends this machine's log if it is damaged, and raises ``NetworkError`` otherwise.
-        """
-        self._reset_log = reset_log
         self._runtime = plane.runtime
         self._registry = registry
         self._home = home
-        self._files = files
         self._rpc = rpc
         self._write_entry = write_entry
-        # The signatures that this node has made are read from its own log on first use.
-        self._signed_logs: SignedLogs | None = None
-        # This holds the time of the last signature for each node, for the rate limit.
-        self._signed_at: dict[str, float] = {}
-        self._signing = asyncio.Lock()
-        self._loading = asyncio.Lock()
-        plane.dispatcher.register_control(AskCountersignature, self._handle_sign_request)
-        plane.dispatcher.register_control(AskCheckpoints, self._handle_checkpoints_request)
-
-    # -- this node's log -----------------------------------------------------------------------------------------------
 
     async def have_countersigned(self, end: LogEnd) -> int:
         """Ask some nodes to countersign the present end of this node's log. Returns how many have done so."""
@@ -189,13 +161,6 @@ class Witness:
                     found.append(checkpoint)
         return found, [name for name, report in zip(names, reports, strict=True) if report is not None]
 
-    async def witnessed_logs_of(self, machine: str) -> list[str]:
-        """Return the ids of that machine's logs for which this node itself is a witness."""
-        if self._files is None:
-            return []
-        logs = await self._load_signed_logs(self._files)
-        return logs.logs_of(machine)
-
     async def send_reset(self, node_id: str, signed: SignedLogReset, timeout_s: float = ANSWER_S) -> Unreached | None:
         """Notify a node of the reset of a log. Returns None if it has accepted that.
 
@@ -256,7 +221,41 @@ class Witness:
         except (TimeoutError, NetworkError):
             return None
 
-    # -- other nodes' logs ---------------------------------------------------------------------------------------------
+
+class Witness:
+    """Countersigns the logs of other nodes. Used on the event loop's thread.
+
+    Each signature and each accepted reset is recorded in this node's own log, from which ``SignedLogs`` is rebuilt
+    after a restart. So a node without a log (``files`` is None) signs nothing.
+    """
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        home: NodeHome,
+        files: AuditFiles | None,
+        write_entry: WriteEntry,
+        reset_log: Callable[[SignedLogReset], Awaitable[None]],
+    ) -> None:
+        """Register the request handlers.
+
+        ``reset_log`` ends this machine's log if it is damaged, and raises ``NetworkError`` otherwise.
+        """
+        self._reset_log = reset_log
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._home = home
+        self._files = files
+        self._write_entry = write_entry
+        # The signatures that this node has made are read from its own log on first use.
+        self._signed_logs: SignedLogs | None = None
+        # This holds the time of the last signature for each node, for the rate limit.
+        self._signed_at: dict[str, float] = {}
+        self._signing = asyncio.Lock()
+        self._loading = asyncio.Lock()
+        plane.dispatcher.register_control(AskCountersignature, self._handle_sign_request)
+        plane.dispatcher.register_control(AskCheckpoints, self._handle_checkpoints_request)
 
     def _handle_sign_request(self, reply_to: Outbox, request: AskCountersignature) -> None:
         self._runtime.tasks.spawn(self._send_signature(reply_to, request))
@@ -276,6 +275,58 @@ class Witness:
                 proofs = self._countersign(logs, node_id, self._registry.table.fingerprint_of(node_id), end)
         if reply_to.closed is None:
             reply_to.append_control(CheckpointReport(request.ticket, proofs, refusal=None))
+
+    def _countersign(self, logs: SignedLogs, node_id: str, fingerprint: str, end: LogEnd) -> list[bytes]:
+        """Sign the end of another node's log, and return the proofs with which to answer.
+
+        The list has the new signature, or an earlier one that contradicts ``end``. It is empty if the node asks too
+        often.
+        """
+        contradiction = logs.contradiction(node_id, fingerprint, end)
+        if contradiction is not None:
+            checkpoint, proof = contradiction
+            self._report_contradiction(logs, node_id, fingerprint, end, checkpoint)
+            # A log that was truncated or rewritten is not signed. One that replaces another log is signed below.
+            if checkpoint.log == end.log:
+                return [proof]
+
+        if not self._claim_signing_turn(node_id):
+            return []
+
+        identity = self._home.identity
+        proof = countersign(identity, node_id, end, self._runtime.wall_ms())
+        is_ephemeral_machine = is_ephemeral(self._registry.certificate_of(node_id))
+        checkpoint = read_checkpoint(proof, identity.mesh_id, identity.authority_public)
+        logs.add(fingerprint, checkpoint, proof, is_ephemeral=is_ephemeral_machine)
+        detail = EPHEMERAL if is_ephemeral_machine else ""
+        self._write_entry(
+            AuditEvent.WITNESSED, node_id, f"entry {end.number}", key=fingerprint, proof=proof, detail=detail
+        )
+        return [proof]
+
+    def _claim_signing_turn(self, node_id: str) -> bool:
+        """Count a signature against the node's rate limit. Returns False if the last one is too recent."""
+        now = self._runtime.clock()
+        if now < self._signed_at.get(node_id, -MIN_INTERVAL_S) + MIN_INTERVAL_S:
+            return False
+        self._signed_at = {name: at for name, at in self._signed_at.items() if now < at + MIN_INTERVAL_S}
+        self._signed_at[node_id] = now
+        return True
+
+    def _report_contradiction(
+        self, logs: SignedLogs, node_id: str, fingerprint: str, end: LogEnd, checkpoint: Checkpoint
+    ) -> None:
+        """Report, once for each log, that its ``end`` does not continue from an earlier ``checkpoint``."""
+        reason = (
+            f"the audit log of {node_id} was truncated, modified or replaced: it ends with entry {end.number} of "
+            f"log {end.log[:8]}, and does not continue from entry {checkpoint.number} of log "
+            f"{checkpoint.log[:8]}, which this node has countersigned. Investigate the cause, then run 'zmesh "
+            "audit accept'"
+        )
+        is_new = logs.record_contradiction(node_id, fingerprint, end.log)
+        if is_new:
+            self._write_entry(AuditEvent.REWOUND, node_id, f"entry {end.number}", outcome="failed", detail=reason)
+            self._runtime.incidents.begin(IncidentKind.AUDIT_REWOUND, source=node_id, reason=reason)
 
     async def _send_checkpoints(self, reply_to: Outbox, request: AskCheckpoints) -> None:
         """Apply the request's reset, if it has one. Then answer with the signatures made for ``request.node_id``."""
@@ -349,52 +400,12 @@ class Witness:
             proof=entry.proof,
         )
 
-    def _countersign(self, logs: SignedLogs, node_id: str, fingerprint: str, end: LogEnd) -> list[bytes]:
-        """Sign the end of another node's log, and return the proofs with which to answer.
-
-        The list has the new signature, or an earlier one that contradicts ``end``. It is empty if the node asks too
-        often.
-        """
-        contradiction = logs.contradiction(node_id, fingerprint, end)
-        if contradiction is not None:
-            checkpoint, proof = contradiction
-            self._report_contradiction(logs, node_id, fingerprint, end, checkpoint)
-            # A log that was truncated or rewritten is not signed. One that replaces another log is signed below.
-            if checkpoint.log == end.log:
-                return [proof]
-
-        # Limit the rate of signatures for each node.
-        now = self._runtime.clock()
-        if now < self._signed_at.get(node_id, -MIN_INTERVAL_S) + MIN_INTERVAL_S:
+    async def witnessed_logs_of(self, machine: str) -> list[str]:
+        """Return the ids of that machine's logs for which this node itself is a witness."""
+        if self._files is None:
             return []
-        self._signed_at = {name: at for name, at in self._signed_at.items() if now < at + MIN_INTERVAL_S}
-        self._signed_at[node_id] = now
-
-        identity = self._home.identity
-        proof = countersign(identity, node_id, end, self._runtime.wall_ms())
-        is_ephemeral_machine = is_ephemeral(self._registry.certificate_of(node_id))
-        checkpoint = read_checkpoint(proof, identity.mesh_id, identity.authority_public)
-        logs.add(fingerprint, checkpoint, proof, is_ephemeral=is_ephemeral_machine)
-        detail = EPHEMERAL if is_ephemeral_machine else ""
-        self._write_entry(
-            AuditEvent.WITNESSED, node_id, f"entry {end.number}", key=fingerprint, proof=proof, detail=detail
-        )
-        return [proof]
-
-    def _report_contradiction(
-        self, logs: SignedLogs, node_id: str, fingerprint: str, end: LogEnd, checkpoint: Checkpoint
-    ) -> None:
-        """Report, once for each log, that its ``end`` does not continue from an earlier ``checkpoint``."""
-        reason = (
-            f"the audit log of {node_id} was truncated, modified or replaced: it ends with entry {end.number} of "
-            f"log {end.log[:8]}, and does not continue from entry {checkpoint.number} of log "
-            f"{checkpoint.log[:8]}, which this node has countersigned. Investigate the cause, then run 'zmesh "
-            "audit accept'"
-        )
-        is_new = logs.record_contradiction(node_id, fingerprint, end.log)
-        if is_new:
-            self._write_entry(AuditEvent.REWOUND, node_id, f"entry {end.number}", outcome="failed", detail=reason)
-            self._runtime.incidents.begin(IncidentKind.AUDIT_REWOUND, source=node_id, reason=reason)
+        logs = await self._load_signed_logs(self._files)
+        return logs.logs_of(machine)
 
     async def _load_signed_logs(self, files: AuditFiles) -> SignedLogs:
         identity = self._home.identity
@@ -449,18 +460,22 @@ class SignedLogs:
         """Remember a signature. The older the signatures are, the larger are the gaps between those that are kept."""
         name = _LogName(checkpoint.node, fingerprint, checkpoint.log)
         if is_ephemeral:
-            self._ephemeral.pop(name, None)
-            self._ephemeral[name] = None
-            if len(self._ephemeral) > MAX_EPHEMERAL_LOGS:
-                oldest = next(iter(self._ephemeral))
-                del self._ephemeral[oldest]
-                self._logs.pop(oldest, None)
+            self._track_ephemeral(name)
         if name not in self._logs and len(self._logs) >= MAX_LOGS:
             self._logs.pop(next(iter(self._logs)))
         signatures = self._logs.setdefault(name, [])
         signatures.append(_Countersignature(checkpoint, proof))
         if len(signatures) > MAX_SIGNED:
             del signatures[_least_useful(signatures)]
+
+    def _track_ephemeral(self, name: _LogName) -> None:
+        """Make this the most recently signed ephemeral log, and forget the oldest one beyond the limit."""
+        self._ephemeral.pop(name, None)
+        self._ephemeral[name] = None
+        if len(self._ephemeral) > MAX_EPHEMERAL_LOGS:
+            oldest = next(iter(self._ephemeral))
+            del self._ephemeral[oldest]
+            self._logs.pop(oldest, None)
 
     def logs_of(self, machine: str) -> list[str]:
         return [log for node_id, _, log in self._logs if machine_of(node_id) == machine]
