@@ -114,8 +114,10 @@ class Topic(Generic[T]):
         self._backend = backend
         self._is_pattern = is_pattern(name)
         # The header lists the classes of the topic's type (``class_names.py``). It is computed at the first
-        # publication, when the program has defined its classes. It is None until then, and "" if none is needed.
+        # publication, when the program has defined its classes.
         self._header: str | None = None
+        # Once the header is known to be empty, ``publish`` can use prebuilt options.
+        self._may_need_header = True
         try:
             self._reader = reader_of(kind)
         except Mismatch as error:
@@ -158,8 +160,7 @@ class Topic(Generic[T]):
             checked_key(key)
         options = RETAIN if retain else PLAIN
         has_other_options = durable or sealed or ttl_s is not None
-        may_need_header = self._header != ""
-        if has_other_options or may_need_header:
+        if has_other_options or self._may_need_header:
             options = self._options(value, retain, durable, sealed, ttl_s)
         # A publisher waits for slow subscribers. If the caller also reads this topic, it could wait for itself forever,
         # so tell the node which subscription is its own.
@@ -187,12 +188,16 @@ class Topic(Generic[T]):
         """Build the options for publishing ``value``, including the header that names its classes."""
         # ``header_of`` caches its results. An import may add a class that changes the header, so the number of loaded
         # modules is passed as part of the cache key.
-        header = self._header
         cls: type = type(value)
         if self._reader.type.annotation is Any:
+            # The topic has no type, so each event names its own class.
             header = "" if cls.__module__ == "builtins" else header_of(cls, len(sys.modules))
-        elif header is None:
+        elif self._header is not None:
+            header = self._header
+        else:
             header = self._header = header_of(self._reader.type, len(sys.modules))
+            self._may_need_header = header != ""
+
         has_several_classes = "," in header
         if has_several_classes:
             # In a union such as ``Cat | Dog``, both classes may be encoded alike. The header then marks the class of
@@ -316,8 +321,7 @@ class Subscription(Generic[T]):
         self._has_gap = False
         # The last returned event was durable, and the node does not know yet that it is finished.
         self._owes_acknowledgement = False
-        # A task or thread is inside ``_fetch``.
-        self._is_waiting = False
+        self._is_fetching = False
         self._is_closed = False
 
     async def receive(self, timeout_s: float | None = None) -> Event[T]:
@@ -361,14 +365,20 @@ class Subscription(Generic[T]):
     async def __aexit__(self, error_type: object, *_: object) -> None:
         try:
             if error_type is None and self._owes_acknowledgement:
-                # Three empty batches follow a durable event. Taking the first acknowledges the event, and the second
-                # confirms that the node knows. Taking the third would ask for another event, so leave that one.
-                self._ensure_stream().keep_empty_batches()
-                with suppress(TimeoutError, NetworkError):
-                    for _batch in range(ACKNOWLEDGEMENT_BATCHES - 1):
-                        await self._ensure_stream().receive(ACKNOWLEDGE_TIMEOUT_S)
+                await self._acknowledge_last_event()
         finally:
             await self.close()
+
+    async def _acknowledge_last_event(self) -> None:
+        """Acknowledge a durable event without asking for another one.
+
+        Three empty batches follow a durable event. Taking the first acknowledges the event, and the second confirms
+        that the node knows. Taking the third would ask for another event.
+        """
+        self._ensure_stream().keep_empty_batches()
+        with suppress(TimeoutError, NetworkError):
+            for _ in range(ACKNOWLEDGEMENT_BATCHES - 1):
+                await self._ensure_stream().receive(ACKNOWLEDGE_TIMEOUT_S)
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -382,6 +392,12 @@ class Subscription(Generic[T]):
             raise StopAsyncIteration
         return event
 
+    # -- reading -------------------------------------------------------------------------------------------------------
+    #
+    # The node sends events in batches. ``_fetch`` buffers one batch, and ``_take`` returns its events one by one. The
+    # node hears nothing meanwhile, and might take a slow reader for a stalled one. So every ``PROGRESS_INTERVAL_S``,
+    # ``_take`` returns None although events remain, and ``_wait`` reports progress before it takes the next one.
+
     def _take(self) -> Event[T] | None:
         """Return the next event that has arrived and can be decoded, unless a progress report must come first."""
         if self._stream is not None and self._stream.clock() >= self._report_at:
@@ -393,14 +409,7 @@ class Subscription(Generic[T]):
             try:
                 value = decode_event(payload, encoding, header, self._reader)
             except Exception as error:  # noqa: BLE001 - the validators of the user's type may raise anything
-                self.undecodable += 1
-                kind = name_of(self._reader.type.annotation)
-                if durable_id and self._agent_id:
-                    reason = f"cannot decode an event of {topic!r} as {kind}: {error}"
-                    self._rejection = EventRejection(self._agent_id, durable_id, reason)
-                # Logging at powers of two keeps a wrong publisher from flooding the log.
-                if durable_id or self.undecodable.bit_count() == 1:
-                    self._warn(f"cannot decode an event of {topic!r} as {kind} ({self.undecodable} skipped): {error}")
+                self._record_undecodable(topic, durable_id, error)
                 continue
             event = Event(topic, value, key, retained, durable_id, self._has_gap, node_id, at_ms)
             self._has_gap = False
@@ -410,7 +419,9 @@ class Subscription(Generic[T]):
 
     async def _wait(self, timeout_s: float | None) -> Event[T] | None:
         """Wait for the next event. Returns None if the subscription is closed. Raises ``TimeoutError``."""
-        deadline = inf if timeout_s is None or self._is_closed else self._ensure_stream().clock() + timeout_s
+        deadline = inf
+        if timeout_s is not None and not self._is_closed:
+            deadline = self._ensure_stream().clock() + timeout_s
         while not self._is_closed:
             if self._events:
                 await self._report_progress()
@@ -435,7 +446,7 @@ class Subscription(Generic[T]):
 
     async def _fetch(self, deadline: float) -> None:
         """Receive the next batch and buffer its events. Asking for it acknowledges the previous durable event."""
-        if self._is_waiting:
+        if self._is_fetching:
             raise UsageError(
                 f"another task or thread is reading this subscription to {self._options.topic!r}: give each its own "
                 "subscription, with the same queue= if they share the events"
@@ -443,7 +454,7 @@ class Subscription(Generic[T]):
         stream = self._ensure_stream()
         self._owes_acknowledgement = False
         try:
-            self._is_waiting = True
+            self._is_fetching = True
             if self._rejection is not None:
                 await self._backend.reject(self._rejection)
                 self._rejection = None
@@ -456,18 +467,29 @@ class Subscription(Generic[T]):
             self._stream = None
             return
         finally:
-            self._is_waiting = False
+            self._is_fetching = False
         if batch is None:
             self._is_closed = True
             return
         self._report_at = stream.clock() + PROGRESS_INTERVAL_S
-        self._buffer_events(batch)
+        self._accept_batch(batch)
+
+    def _accept_batch(self, batch: EventBatch) -> None:
+        """Queue each event of a batch with its source, and note what the batch says about the subscription."""
+        # A source describes a run of events, and begins with their count. Earlier versions send no sources.
+        sources = []
+        for source in batch.sources or [(len(batch.events), "", 0, "")]:
+            event_count, *_ = source
+            sources += [source] * event_count
+        self._events.extend(zip(batch.events, sources, strict=True))
+
         if batch.is_first:
             self._agent_id = batch.agent_id
             self._times_subscribed += 1
             if self._times_subscribed > 1:
                 self._has_gap = True
                 self._warn("has resumed after its node restarted or changed: events published meanwhile may be missing")
+        # See ``Topic.publish``. Publishers never wait for a ``newest`` subscriber, so that one cannot block itself.
         if batch.events and not self._options.newest:
             _READING.set(_Reading(self._options.topic, self._agent_id))
         if batch.missed:
@@ -483,14 +505,15 @@ class Subscription(Generic[T]):
         reason = FORBIDDEN_GAP if batch.was_forbidden else too_slow
         self._warn(f"has missed {batch.missed:,} events, {reason}")
 
-    def _buffer_events(self, batch: EventBatch) -> None:
-        """Queue each event of a batch together with its source."""
-        # A source describes a run of events, and begins with their count. Earlier versions send no sources.
-        sources = []
-        for source in batch.sources or [(len(batch.events), "", 0, "")]:
-            event_count, *_ = source
-            sources += [source] * event_count
-        self._events.extend(zip(batch.events, sources, strict=True))
+    def _record_undecodable(self, topic: str, durable_id: str, error: Exception) -> None:
+        self.undecodable += 1
+        kind = name_of(self._reader.type.annotation)
+        if durable_id and self._agent_id:
+            reason = f"cannot decode an event of {topic!r} as {kind}: {error}"
+            self._rejection = EventRejection(self._agent_id, durable_id, reason)
+        # Logging at powers of two keeps a wrong publisher from flooding the log.
+        if durable_id or self.undecodable.bit_count() == 1:
+            self._warn(f"cannot decode an event of {topic!r} as {kind} ({self.undecodable} skipped): {error}")
 
     def _warn(self, text: str) -> None:
         import logging  # Clients start faster without it.

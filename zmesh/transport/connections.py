@@ -61,6 +61,18 @@ class PeerTransport:
     ``open`` tries a direct (Unix or TLS) connection, and falls back to ZeroMQ if that fails or is slow to answer. While
     ZeroMQ is in use, the direct connection is retried with exponential backoff.
 
+    An open transport is in one of four states, each with at most one timer:
+
+    | state | ``_direct`` | ``_uses_direct`` | frames go over | the timer calls |
+    |---|---|---|---|---|
+    | trying | set | no | ZeroMQ, if it is open | ``_fall_back``, which opens ZeroMQ; the attempt continues |
+    | direct | set | yes | ``_direct`` | |
+    | backing off | None | no | ZeroMQ | ``_retry_direct`` |
+    | just broken | None | no | nothing | ``_reconnect`` |
+
+    ``_handle_welcome`` leads from trying to direct. ``_direct_ended`` leads from trying to backing off, and from direct
+    to just broken.
+
     ``self.send`` is set to the current connection's own ``send`` method. A wrapper would cost an extra call per frame.
     """
 
@@ -99,14 +111,12 @@ class PeerTransport:
         self._on_disconnected = disconnected
         self._address = PeerAddress("", b"")
         self._peer_fingerprint = ""
-        # ``_direct`` is set from the start of an attempt. It carries frames only once ``_uses_direct`` is true.
         self._direct: UnixConnection | TlsConnection | None = None
         self.send = self._dealer.send
         self._uses_direct = False
         self._direct_since = 0.0
         self._last_direct_attempt_failed = False
         self._retry_s = RETRY.first_s
-        # The timer triggers either the fallback to ZeroMQ or the next attempt at a direct connection.
         self._timer: asyncio.TimerHandle | None = None
         self.is_open = False
 
@@ -147,7 +157,7 @@ class PeerTransport:
         elif self._last_direct_attempt_failed:
             # The direct connection failed last time, perhaps because of a firewall. Open ZeroMQ now instead of waiting
             # for another failure.
-            self._open_dealer()
+            self._open_dealer_or_close()
 
     def close(self, linger_ms: int = 0) -> None:
         """Close the connection. Frames that are still unsent after ``linger_ms`` are left for the link to resend."""
@@ -163,34 +173,49 @@ class PeerTransport:
     def _try_direct(self) -> bool:
         """Start connecting over a Unix socket, or else over TLS. Returns False if neither attempt could be started."""
         self._stop_timer()
-        public_key = self._address.curve_public
-        tls = self._address.tls
-        path = self._address.path
-        # These run when the peer accepts the connection, when it has read the marker, and when the connection ends.
-        callbacks = (self._handle_welcome, self._dealer.close, self._direct_ended)
-        fallback_s = max(UNIX_FALLBACK_S, self._least_wait_s)
-        if self._may_use_unix:
-            # Connecting fails if the peer is on another machine, or belongs to another user.
-            with suppress(OSError):
-                self._direct = UnixConnection(self._loop, self._keys, public_key, *callbacks)
-        if self._direct is None and self._may_use_tls and tls is not None:
-            # This fails if no file descriptor is free. The fallback to ZeroMQ then reports that error.
-            with suppress(OSError):
-                self._direct = TlsConnection(
-                    self._loop,
-                    self._tasks,
-                    self._keys,
-                    public_key,
-                    tls,
-                    *callbacks,
-                    self._timeout_scale,
-                    path,
-                )
-                fallback_s = TLS_FALLBACK_S
+        self._direct = self._dial_unix() or self._dial_tls()
         if self._direct is None:
             return False
+        is_tls = self._direct.name == "tls"
+        fallback_s = TLS_FALLBACK_S if is_tls else max(UNIX_FALLBACK_S, self._least_wait_s)
         self._timer = self._loop.call_later(fallback_s, self._fall_back)
         return True
+
+    def _dial_unix(self) -> UnixConnection | None:
+        if not self._may_use_unix:
+            return None
+        try:
+            return UnixConnection(
+                self._loop,
+                self._keys,
+                self._address.curve_public,
+                welcomed=self._handle_welcome,
+                caught_up=self._dealer.close,
+                ended=self._direct_ended,
+            )
+        except OSError:
+            # The peer is on another machine, or belongs to another user.
+            return None
+
+    def _dial_tls(self) -> TlsConnection | None:
+        if not self._may_use_tls or self._address.tls is None:
+            return None
+        try:
+            return TlsConnection(
+                self._loop,
+                self._tasks,
+                self._keys,
+                self._address.curve_public,
+                self._address.tls,
+                self._handle_welcome,
+                self._dealer.close,
+                self._direct_ended,
+                self._timeout_scale,
+                self._address.path,
+            )
+        except OSError:
+            # No file descriptor is free. The fallback to ZeroMQ reports that error.
+            return None
 
     def _fall_back(self) -> None:
         """Use ZeroMQ until the direct connection is ready.
@@ -199,13 +224,13 @@ class PeerTransport:
         ZeroMQ would need a handshake of its own, which would not finish sooner.
         """
         if self._timeout_scale <= 1 or not isinstance(self._direct, TlsConnection):
-            self._open_dealer()
+            self._open_dealer_or_close()
         elif self._direct.is_about_to_dial:
             # The event loop has not even begun to connect, so decide later.
             self._timer = self._loop.call_later(TLS_FALLBACK_S, self._fall_back)
         elif not self._direct.is_accepted:
             # The TCP connection is not established, so a firewall may be dropping its packets.
-            self._open_dealer()
+            self._open_dealer_or_close()
 
     def _retry_direct(self) -> None:
         if not self.is_connected:
@@ -230,18 +255,23 @@ class PeerTransport:
             return
         self._stop_timer()
         self._last_direct_attempt_failed = False
-        if self._dealer.is_connected:
-            marker = random.getrandbits(63) | 1  # A marker must not be 0, which means "no marker".
-            if not (direct.wait_for(marker) and self._dealer.send_marker(marker)):
-                self._direct_ended()
-                return
-            # ``marker`` is the last frame sent over ZeroMQ. It tells the peer to start reading the direct connection.
-            # The DEALER stays open until the peer has received that frame.
-            self._use_direct(direct)
-        else:
+        if not self._dealer.is_connected:
             self._dealer.close()
             self._use_direct(direct)
             self._on_connected()
+            return
+
+        # Frames may still be on their way over ZeroMQ, and must not be overtaken:
+        #
+        #     ZeroMQ:  frame 1, frame 2, marker
+        #     direct:  "wait for the marker", frame 3, ...
+        #
+        # The peer answers "caught up" when it has read the marker, and only that answer closes the DEALER.
+        marker = random.getrandbits(63) | 1  # A marker must not be 0, which means "no marker".
+        if direct.wait_for(marker) and self._dealer.send_marker(marker):
+            self._use_direct(direct)
+        else:
+            self._direct_ended()
 
     def _use_direct(self, direct: UnixConnection | TlsConnection) -> None:
         self.send = direct.send
@@ -260,9 +290,7 @@ class PeerTransport:
             self._timer = self._loop.call_later(RECONNECT_DELAY_S, self._reconnect)
         else:
             self._last_direct_attempt_failed = True
-            self._open_dealer()
-            if self.is_open:
-                self._schedule_retry()
+            self._back_off()
 
     def _reconnect(self) -> None:
         """Reconnect after a direct connection has broken."""
@@ -275,7 +303,11 @@ class PeerTransport:
             self._retry_s = RETRY.first_s
             if self._try_direct():
                 return
-        self._open_dealer()
+        self._back_off()
+
+    def _back_off(self) -> None:
+        """Use ZeroMQ, and try the direct connection again later."""
+        self._open_dealer_or_close()
         if self.is_open:
             self._schedule_retry()
 
@@ -288,7 +320,7 @@ class PeerTransport:
 
     # -- ZeroMQ --------------------------------------------------------------------------------------------------------
 
-    def _open_dealer(self) -> None:
+    def _open_dealer_or_close(self) -> None:
         if not self._dealer.is_open:
             try:
                 self._dealer.open(self._address.endpoint, self._address.curve_public, self._address.path)
@@ -515,9 +547,15 @@ class PeerSubscribeSocket:
 
     def _try_unix(self) -> None:
         try:
-            key = self._address.curve_public
-            callbacks = (self._handle_welcome, _ignore, self._unix_ended)
-            self._unix = UnixConnection(self._loop, self._keys, key, *callbacks, sends_frames=False)
+            self._unix = UnixConnection(
+                self._loop,
+                self._keys,
+                self._address.curve_public,
+                welcomed=self._handle_welcome,
+                caught_up=_ignore,
+                ended=self._unix_ended,
+                sends_frames=False,
+            )
         except OSError:
             self._schedule_retry()
         else:

@@ -139,7 +139,13 @@ class TlsStream:
     """TLS over a non-blocking TCP socket.
 
     The coroutines are for the handshake. After it, ``fill`` reads received data from the socket, and ``read`` decrypts
-    it. ``write`` never waits, and keeps data for which the socket has no room.
+    it. ``write`` never waits, and keeps data for which the socket has no room:
+
+        in:   socket -> fill() -> received -> read()
+        out:  write() -> _unencrypted -> _outgoing (encrypted) -> socket, or else _encrypted_unsent
+
+    Nothing more is encrypted while ``_encrypted_unsent`` has data. When it has none, ``_unencrypted`` is empty too, so
+    a small write can skip that queue without overtaking anything.
     """
 
     def __init__(
@@ -241,18 +247,18 @@ class TlsStream:
 
         Raises ``OSError`` if the connection has ended.
         """
-        if more or self._encrypted_unsent:
-            for piece in (data, *more):
-                if len(piece) <= WRITE_BYTES:
-                    self._unencrypted.append(piece)
-                else:
-                    view = memoryview(piece)
-                    self._unencrypted.extend(view[at : at + WRITE_BYTES] for at in range(0, len(view), WRITE_BYTES))
-            # Write now. While a program sends in a loop, no callback runs, so the receiver would have to wait.
-            self._send_pending()
-        else:
+        if not more and not self._encrypted_unsent:
             self._encrypt(data)
             self._send(self._outgoing.read())
+            return
+        for piece in (data, *more):
+            if len(piece) <= WRITE_BYTES:
+                self._unencrypted.append(piece)
+            else:
+                view = memoryview(piece)
+                self._unencrypted.extend(view[at : at + WRITE_BYTES] for at in range(0, len(view), WRITE_BYTES))
+        # Write now. While a program sends in a loop, no callback runs, so the receiver would have to wait.
+        self._send_pending()
 
     def send_tls_replies(self) -> None:
         """Send TLS's own answers to received data, such as new keys."""
@@ -341,7 +347,9 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
             yield data, None, received.pending > 0
             continue
 
-        # Otherwise, read the data and then the attachment. Either may span many TLS records.
+        # Otherwise, read the data and then the attachment. Either may span many TLS records. For example, the
+        # first record of a 40 KiB part leaves about 16 KiB in ``unparsed``. They are copied to the start of ``whole``,
+        # and the rest is decrypted in behind them. If the socket runs dry, the generator pauses until after ``fill``.
         _check_sizes(data_bytes, attachment_bytes)
         unparsed = unparsed[_LENGTHS_BYTES:]
         parts = []
@@ -526,6 +534,19 @@ def machine_at(address: str) -> str:
     return str(IPv6Network((address.partition("%")[0], 64), strict=False))
 
 
+class _AcceptBudget:
+    """Allows ``HANDSHAKES_PER_S`` connections until ``renews_at``, when a new second can begin."""
+
+    def __init__(self) -> None:
+        self.remaining = HANDSHAKES_PER_S
+        self.renews_at = 1.0
+
+    def renew_if_due(self, now: float) -> None:
+        if now >= self.renews_at:
+            self.remaining = HANDSHAKES_PER_S
+            self.renews_at = now + 1
+
+
 class TlsListener:
     """Accepts connections from other machines, does the handshake, and passes on those of admitted nodes.
 
@@ -548,8 +569,7 @@ class TlsListener:
         self._context_task: asyncio.Task[None] | None = None
         self._handshakes: dict[asyncio.Task[None], None] = {}
         self._handshakes_by_machine: Counter[str] = Counter()
-        self._accepted_this_second = 0
-        self._second_began_at = 0.0
+        self._budget = _AcceptBudget()
         self._resume_timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
@@ -573,22 +593,6 @@ class TlsListener:
         self._loop.remove_reader(self._listener.fileno())
         self._context_task = self._context_task or self._tasks.supervise("tls listener", self._make_context)
 
-    def adopt(self, connection: socket.socket, address: str) -> None:
-        """Take a connection that has come through the relay at this address. Safe on any thread."""
-        try:
-            self._loop.call_soon_threadsafe(self._adopt, connection, address)
-        except RuntimeError:
-            # The event loop is closed.
-            close_direct(connection)
-
-    def _adopt(self, connection: socket.socket, address: str) -> None:
-        if self._listener.fileno() < 0:
-            close_direct(connection)
-            return
-        if self._context_task is None:
-            self._start_making_context()
-        self._start_handshake(connection, address, is_relayed=True)
-
     async def _make_context(self) -> None:
         try:
             # Use a thread, because importing the certificate library would block the event loop.
@@ -607,10 +611,7 @@ class TlsListener:
         self._loop.add_reader(self._listener.fileno(), self._accept)
 
     def _accept(self) -> None:
-        now = self._loop.time()
-        if now >= self._second_began_at + 1:
-            self._second_began_at = now
-            self._accepted_this_second = 0
+        self._budget.renew_if_due(self._loop.time())
         try:
             connection, address = self._listener.accept()
         except BlockingIOError:
@@ -618,13 +619,29 @@ class TlsListener:
         except OSError:
             # Pause accepting. With too many open files, the connection stays pending, and the event loop would call
             # this method endlessly.
-            self._accepted_this_second = HANDSHAKES_PER_S
+            self._budget.remaining = 0
         else:
-            self._accepted_this_second += 1
+            self._budget.remaining -= 1
             self._start_handshake(connection, str(address[0]).removeprefix("::ffff:"))
-        if self._accepted_this_second >= HANDSHAKES_PER_S:
+        if self._budget.remaining <= 0:
             self._loop.remove_reader(self._listener.fileno())
-            self._resume_timer = self._loop.call_at(self._second_began_at + 1, self._resume_accepting)
+            self._resume_timer = self._loop.call_at(self._budget.renews_at, self._resume_accepting)
+
+    def adopt(self, connection: socket.socket, address: str) -> None:
+        """Take a connection that has come through the relay at this address. Safe on any thread."""
+        try:
+            self._loop.call_soon_threadsafe(self._adopt, connection, address)
+        except RuntimeError:
+            # The event loop is closed.
+            close_direct(connection)
+
+    def _adopt(self, connection: socket.socket, address: str) -> None:
+        if self._listener.fileno() < 0:
+            close_direct(connection)
+            return
+        if self._context_task is None:
+            self._start_making_context()
+        self._start_handshake(connection, address, is_relayed=True)
 
     def _start_handshake(self, connection: socket.socket, address: str, *, is_relayed: bool = False) -> None:
         machine = machine_at(address)
@@ -648,15 +665,7 @@ class TlsListener:
 
     async def _handshake(self, connection: socket.socket, address: str, is_relayed: bool) -> None:
         """Do the handshake, and identify the node. No data of frames is read before the node is admitted."""
-        # A relayed connection can arrive while the certificate is still being created.
-        try:
-            if self._context is None and self._context_task is not None:
-                await asyncio.wait([self._context_task])
-        finally:
-            # There is no context if creating it has failed, or if this task was cancelled during the wait.
-            context = self._context
-            if context is None:
-                close_direct(connection)
+        context = await self._context_or_close(connection)
         if context is None:
             return
         connection.setblocking(False)
@@ -664,11 +673,7 @@ class TlsListener:
         is_admitted = False
         try:
             async with asyncio.timeout(HANDSHAKE_S * self._timeout_scale):
-                await stream.shake_hands()
-                hello = await stream.receive_packet(hello_bytes(PROTOCOL))
-                proof = ListenerProof(PROTOCOL, self._keys, hello, context.fingerprint)
-                await stream.send_packet(proof.answer)
-                public_key = proof.dialler(await stream.receive_packet(PROOF_BYTES))
+                public_key = await _authenticate_as_listener(stream, self._keys, context.fingerprint)
                 node_id = await self._connections.zap.answer(public_key, address)
                 if node_id:
                     # Register the connection first, because the node may send a marker over ZeroMQ right after the
@@ -685,6 +690,26 @@ class TlsListener:
         finally:
             if not is_admitted:
                 stream.close()
+
+    async def _context_or_close(self, connection: socket.socket) -> ListenerContext | None:
+        """Wait for the context, before which a relayed connection can arrive. Without one, close the connection."""
+        try:
+            if self._context is None and self._context_task is not None:
+                await asyncio.wait([self._context_task])
+        finally:
+            # There is no context if creating it has failed, or if this task was cancelled during the wait.
+            if self._context is None:
+                close_direct(connection)
+        return self._context
+
+
+async def _authenticate_as_listener(stream: TlsStream, keys: CurveKeys, fingerprint: bytes) -> bytes:
+    """Start TLS, exchange proofs of identity, and return the dialler's key. Raises ``OSError`` or ``ValueError``."""
+    await stream.shake_hands()
+    hello = await stream.receive_packet(hello_bytes(PROTOCOL))
+    proof = ListenerProof(PROTOCOL, keys, hello, fingerprint)
+    await stream.send_packet(proof.answer)
+    return proof.dialler(await stream.receive_packet(PROOF_BYTES))
 
 
 # -- connecting --------------------------------------------------------------------------------------------------------
@@ -727,7 +752,9 @@ class TlsConnection:
         self._proxy = path.proxy
         self._is_behind_nat = path.is_hidden or path.proxy is not None
         self._stream: TlsStream | None = None
-        self._is_broken = self._is_closed = False
+        # A broken connection refuses frames at once, and is closed in the next iteration of the loop.
+        self._is_broken = False
+        self._is_closed = False
         is_ipv6 = ":" in address[0]
         self._socket = socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET)
         self._socket.setblocking(False)
@@ -783,14 +810,14 @@ class TlsConnection:
     def _read_control(self) -> None:
         """Read the listener's control messages, and detect the end of the connection."""
         stream = self._stream
+        if stream is None:
+            return
         try:
-            if stream is not None:
-                stream.fill()
-                # Read everything, because unread data would accumulate.
-                while True:
-                    if stream.read(len(CAUGHT_UP)) != CAUGHT_UP:
-                        raise ConnectionAbortedError("unknown control message, or end of stream")
-                    self._on_caught_up()
+            stream.fill()
+            # Read everything, because unread data would accumulate. Normally, ``SSLWantReadError`` ends this loop.
+            while stream.read(len(CAUGHT_UP)) == CAUGHT_UP:
+                self._on_caught_up()
+            raise ConnectionAbortedError("unknown control message, or end of stream")
         except (BlockingIOError, ssl.SSLWantReadError):
             pass
         except OSError:

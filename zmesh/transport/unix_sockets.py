@@ -125,8 +125,11 @@ def _control_header(kind: int, marker: int = 0) -> bytes:
 class PacketReader:
     """Reads packets from a connection, and reassembles the frames.
 
-    It is the counterpart of ``PacketWriter``: a frame is one packet, a slot of the shared memory, or a series of
-    chunks.
+    It is the counterpart of ``PacketWriter``. The first rule that fits says what a packet is:
+
+    1. While ``_missing_bytes`` is not 0, it is the next chunk of a large frame, whatever it begins with.
+    2. If it does not begin with a zero byte, it is a whole frame.
+    3. Otherwise it has a ``_HEADER``. It names a frame in shared memory, announces chunks, or is a control packet.
     """
 
     __slots__ = (
@@ -151,7 +154,7 @@ class PacketReader:
         refuse: Callable[[ProtocolViolation], None],
         ended: Callable[[], None],
     ) -> None:
-        """``on_control`` gets the kind, the number and the rest of packets that are not frames.
+        """``on_control`` gets the kind, the marker and the rest of packets that are not frames.
 
         ``on_frame`` returns True if it expects another frame. Both callbacks may raise ``ProtocolViolation``. These,
         and violations found here, are passed to ``refuse``.
@@ -210,26 +213,25 @@ class PacketReader:
             self._on_end()
             return False
         try:
-            # A packet that is no chunk, and does not begin with a zero byte, is a whole frame.
-            if data[0] and not self._missing_bytes:
+            if self._missing_bytes:
+                self._handle_chunk(data)
+            elif data[0] != 0:
                 expects_more = self._on_frame(data, None)
                 # A small packet is usually alone, and looking for the next one would delay the answer.
-                return (expects_more or to_the_end or len(data) > STREAMING_PACKET_BYTES) and not self._is_paused
-            self._handle_chunk_or_header(data)
+                if not expects_more and not to_the_end and len(data) <= STREAMING_PACKET_BYTES:
+                    return False
+            else:
+                self._handle_header(data)
         except ProtocolViolation as violation:
             self._refuse(violation)
         return not self._is_paused
 
-    def _handle_chunk_or_header(self, packet: bytes) -> None:
-        """Handle a packet that is not a whole frame: a chunk, the header of a large frame, or a control packet."""
-        if self._missing_bytes:
-            self._handle_chunk(packet)
-            return
+    def _handle_header(self, packet: bytes) -> None:
         if len(packet) < _HEADER.size:
             raise ProtocolViolation("malformed_frame", "a packet is not a valid frame")
-        _, kind, data_bytes, attachment_bytes, number = _HEADER.unpack_from(packet)
+        _, kind, data_bytes, attachment_bytes, slot_or_marker = _HEADER.unpack_from(packet)
         if kind not in (IN_CHUNKS, IN_MEMORY):
-            self._on_control(kind, number, packet[_HEADER.size :])
+            self._on_control(kind, slot_or_marker, packet[_HEADER.size :])
             return
         if not 0 < data_bytes <= MAX_PART_BYTES or attachment_bytes > MAX_PART_BYTES:
             raise ProtocolViolation(
@@ -240,7 +242,7 @@ class PacketReader:
             self._missing_bytes = data_bytes + attachment_bytes
             self._attachment_bytes = attachment_bytes
         elif self._memory is not None:
-            self._read_from_memory(self._memory, number, data_bytes, attachment_bytes)
+            self._read_from_memory(self._memory, slot_or_marker, data_bytes, attachment_bytes)
         else:
             raise ProtocolViolation("malformed_frame", "a frame refers to shared memory that the peer never sent")
 
@@ -320,7 +322,7 @@ class PacketWriter:
         return self.send_packet(data)
 
     def send_packet(self, packet: bytes | memoryview) -> bool:
-        """Send a packet of at most ``PACKET_BYTES``."""
+        """Send or queue one packet. Returns False if sending has failed."""
         if self._waiting:
             self._waiting.append(packet)
             return True
@@ -465,7 +467,6 @@ class _IncomingUnix(IncomingConnection):
         "_keys",
         "_loop",
         "_pid",
-        "_proof",
         "_reader",
         "_subscribers",
         "_timer",
@@ -491,7 +492,6 @@ class _IncomingUnix(IncomingConnection):
         # The writer is created when the first published message is sent to this peer.
         self._writer: PacketWriter | None = None
         self._has_subscribed = False
-        self._proof: ListenerProof | None = None
         self._loop.add_reader(connection.fileno(), self._read_hello)
         self._timer = self._loop.call_later(HANDSHAKE_TIMEOUT_S, self.end)
 
@@ -506,25 +506,22 @@ class _IncomingUnix(IncomingConnection):
             self.end()
             return
         try:
-            self._proof = ListenerProof(MAGIC, self._keys, hello, _binding(self._pid, os.getpid()))
+            verifier = ListenerProof(MAGIC, self._keys, hello, _binding(self._pid, os.getpid()))
         except ValueError as error:
             self._refuse_process(str(error))
             return
-        if self._send_packet(self._proof.answer):
-            self._loop.add_reader(self._connection.fileno(), self._read_proof)
+        if self._send_packet(verifier.answer):
+            self._loop.add_reader(self._connection.fileno(), self._read_proof, verifier)
 
-    def _read_proof(self) -> None:
+    def _read_proof(self, verifier: ListenerProof) -> None:
         """Read the second packet, with the proof and the shared memory."""
-        descriptors: list[int] = []
-        verifier = self._proof
-        if verifier is None:
-            return
         try:
             proof, descriptors, _, _ = socket.recv_fds(self._connection, PROOF_BYTES + 1, 1)
         except BlockingIOError:
             return
         except OSError:
-            proof = b""
+            self.end()
+            return
         try:
             if not proof:
                 self.end()
@@ -537,6 +534,7 @@ class _IncomingUnix(IncomingConnection):
             self._refuse_process(str(error))
             return
         finally:
+            # A descriptor is left here unless ``SharedMemoryReader`` has taken it over.
             for descriptor in descriptors:
                 os.close(descriptor)
         self._loop.remove_reader(self._connection.fileno())
@@ -587,12 +585,14 @@ class _IncomingUnix(IncomingConnection):
         """Read all packets that have arrived."""
         self._reader.read_all()
 
-    def _on_control(self, kind: int, number: int, topic: bytes) -> None:
+    def _on_control(self, kind: int, marker: int, topic: bytes) -> None:
         if kind == WAIT:
-            self._pause_until_marker(number)
-        elif kind in (SUBSCRIBE, UNSUBSCRIBE):
+            self._pause_until_marker(marker)
+        elif kind == SUBSCRIBE:
             self._has_subscribed = True
-            self._subscribers.take(self, topic, wants=kind == SUBSCRIBE)
+            self._subscribers.subscribe(self, topic)
+        elif kind == UNSUBSCRIBE:
+            self._subscribers.unsubscribe(self, topic)
         else:
             raise ProtocolViolation("malformed_frame", f"received a packet of the unknown kind {kind} on a Unix socket")
 
@@ -624,7 +624,11 @@ class _IncomingUnix(IncomingConnection):
 
 
 class UnixConnection:
-    """A connection to another node of this machine. Frames of all sizes are sent in order."""
+    """A connection to another node of this machine. Frames of all sizes are sent in order.
+
+    Each stage replaces the socket's reader in the event loop with the next: first ``_send_proof``, then
+    ``_read_control``. A subscriber continues with ``_read_first_published``, and then a ``PacketReader``.
+    """
 
     name: Final = "unix"
 
@@ -742,18 +746,18 @@ class UnixConnection:
         except BlockingIOError:
             return
         except (ProtocolViolation, OSError):
-            packet = b""
-            memory = None
+            self._writer.give_up()
+            return
         if not packet:
             self._writer.give_up()
             return
         reader = PacketReader(
             self._connection,
             memory,
-            self._on_frame,
-            self._on_control,
-            lambda _: self._notify_ended(),
-            self._notify_ended,
+            on_frame=self._on_frame,
+            on_control=self._on_control,
+            refuse=lambda _violation: self._notify_ended(),
+            ended=self._notify_ended,
         )
         self._loop.add_reader(self._connection.fileno(), reader.read)
 
@@ -761,7 +765,7 @@ class UnixConnection:
         if self._on_published is not None:
             self._on_published(data)
 
-    def _on_control(self, kind: int, _number: int, _rest: bytes) -> None:
+    def _on_control(self, kind: int, _marker: int, _rest: bytes) -> None:
         raise ProtocolViolation("malformed_frame", f"received a packet of the unknown kind {kind} on a Unix socket")
 
 
@@ -783,15 +787,16 @@ class UnixSubscribers:
         """Stop accepting subscriptions."""
         self._receiver = None
 
-    def take(self, connection: _IncomingUnix, topic: bytes, *, wants: bool) -> None:
-        """Start or end a node's subscription to a topic."""
-        if not wants:
-            self._by_topic.get(topic, {}).pop(connection, None)
-        elif self._receiver is None:
+    def subscribe(self, connection: _IncomingUnix, topic: bytes) -> None:
+        """Start a node's subscription to a topic, if the receiver allows it."""
+        if self._receiver is None:
             # This node is not publishing now. The subscriber will ask again.
             connection.end()
         elif topic[-1:] == b"\0" and self._receiver.subscribed(connection.node_id, topic):
             self._by_topic.setdefault(topic, {})[connection] = None
+
+    def unsubscribe(self, connection: _IncomingUnix, topic: bytes) -> None:
+        self._by_topic.get(topic, {}).pop(connection, None)
 
     def publish(self, data: bytes) -> None:
         """Send to all subscribers of the topic that ``data`` begins with."""

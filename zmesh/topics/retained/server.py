@@ -1,16 +1,11 @@
 """``RetainedServer``: reads and writes retained values in the weak store, for any node that the policy allows.
 
-A *register* holds the last retained value of one topic and key. The weak store has one key for each topic, and divides
-its keys into numbered *shards*. Under that key, each write of a register is an *item*, identified by its *dot*. After
-concurrent writes, a register has several items, of which the newest wins. A value without a payload is a *tombstone*.
+A *register* holds the last retained value of one topic and key. For example, an event on the topic "temperature" with
+the key "hall" is stored as an item named "hall", under the ``store_key`` "~retained/temperature". Concurrent writes
+leave several items with that name, of which the newest wins. A cleared value is a tombstone: it has no payload.
 
-Three clocks are involved. A value's ``published_at_ms`` is by its publisher's clock. Its ``ordered_at_us``, and every
-``now_ms`` and ``now_us`` in this file, are by the clock that all servers share (``clock.py``). ``store_now_ms`` is by
-the clock with which this node's weak store counts ttls.
-
-There are two kinds of keys. ``value.key`` is the key that the publisher has given to an event, and becomes the *name*
-of an item. A variable ``key`` is a key of the weak store. For example, an event on the topic "temperature" with the key
-"hall" is stored as an item named "hall", under the store's key "~retained/temperature".
+Times are by the clock that all servers share (``clock.py``), with two exceptions. ``published_at_ms`` is by the
+publisher's clock, and ``store_now_ms`` by the clock with which this node's weak store counts ttls.
 """
 
 from __future__ import annotations
@@ -76,51 +71,57 @@ def _plausible_time_us(value: RetainedValue, now_us: int) -> int:
     return by_publisher_us if by_publisher_us <= latest_us else 0
 
 
+def _was_expiry_postponed(item: CrdtItem, value: RetainedValue) -> bool:
+    """Whether the store has moved the expiry of the value's item since the write, as it does after a clock jump."""
+    written_at_ms = milliseconds_of(item.stamp)
+    return item.expires_ms > written_at_ms + value.ttl_ms + TOMBSTONE_MS
+
+
 class ShardIndex:
     """The decoded registers of one shard, in the order of their last changes.
 
-    A *register* holds the last value of one topic and key. Each change gives it a new, higher *position*. A subscriber
-    remembers the last position that it has read, its cursor, and asks only for later ones.
+    Each change gives a register a new, higher *position*. A subscriber remembers the last position that it has read,
+    its cursor, and asks only for later ones.
     """
 
     def __init__(self, shard: Shard, positions: Iterator[int]) -> None:
         self.shard = shard
         self.size = 0
         # These keys of the store have changed since they were indexed.
-        self.changed = {key: None for key in shard.all_keys() if key.startswith(KEY_PREFIX)}
+        self.changed = {store_key: None for store_key in shard.all_keys() if store_key.startswith(KEY_PREFIX)}
         self.registers: dict[RegisterId, tuple[int, RetainedValue]] = {}
-        # These are the items of each store key when it was last indexed. ``update`` compares them to find changes.
+        # These are the items of each store key when it was last indexed. A comparison shows what has changed.
         self._items: dict[str, dict[Dot, CrdtItem]] = {}
         self._positions = positions
 
-    def update(self) -> list[RetainedValue]:
-        """Index the changed keys. Returns the superseded values that it has removed."""
+    def update_and_prune(self) -> list[RetainedValue]:
+        """Index the changed keys, and remove superseded values from the shard. Returns those values."""
         pruned: list[RetainedValue] = []
-        for key in self.changed:
-            before = self._items.pop(key, {})
-            items = self.shard.items(key)
+        for store_key in self.changed:
+            before = self._items.pop(store_key, {})
+            items = self.shard.items(store_key)
             written = [item for dot, item in items.items() if before.get(dot) is not item]
             removed = [item for dot, item in before.items() if dot not in items]
             # Within a topic, an item's name identifies its register.
             for name in dict.fromkeys(item.name for item in (*written, *removed)):
-                superseded = self._update_register(key, name)
+                superseded = self._update_register(store_key, name)
                 if superseded:
                     # Otherwise a concurrent, older value would reappear when the newest one expires.
-                    self.shard.remove(key, list(superseded))
+                    self.shard.remove(store_key, list(superseded))
                     pruned += superseded.values()
-            items = self.shard.items(key)
+            items = self.shard.items(store_key)
             if items:
-                self._items[key] = dict(items)
+                self._items[store_key] = dict(items)
         self.changed = {}
         return pruned
 
-    def _update_register(self, key: str, name: bytes) -> dict[Dot, RetainedValue]:
+    def _update_register(self, store_key: str, name: bytes) -> dict[Dot, RetainedValue]:
         """Index the newest value of a register. Returns the items that have lost against a concurrent write."""
         values = {}
-        for dot, item in sorted(self.shard.part(key, ItemKind.REGISTER, name).items()):
+        for dot, item in sorted(self.shard.part(store_key, ItemKind.REGISTER, name).items()):
             with suppress(msgspec.MsgspecError, TypeError):
                 values[dot] = decode_value(item.value)  # type: ignore[arg-type]  # Only counters have a number.
-        register = key.removeprefix(KEY_PREFIX), name.decode(errors="replace")
+        register = store_key.removeprefix(KEY_PREFIX), name.decode(errors="replace")
         if not values:
             self.set(register, None)
             return {}
@@ -224,15 +225,15 @@ class RetainedServer:
                 self._indexes[use.number] = ShardIndex(shard, self._positions)
 
         # Pass the changed keys to their indexes, but update only the indexes that are needed now.
-        for key in self._changed:
-            index = self._indexes.get(shard_of(key))
+        for store_key in self._changed:
+            index = self._indexes.get(shard_of(store_key))
             if index is not None:
-                index.changed[key] = None
+                index.changed[store_key] = None
         self._changed.clear()
         for use in uses:
             if self._indexes[use.number].changed:
-                # ``update`` removes items from the shard, and ``wrote`` makes the store commit those removals.
-                superseded = self._indexes[use.number].update()
+                superseded = self._indexes[use.number].update_and_prune()
+                # The store commits the removals only if it is told of them.
                 for value in superseded:
                     store.wrote(use, KEY_PREFIX + value.topic)
                 self._notify_publishers(superseded)
@@ -278,12 +279,8 @@ class RetainedServer:
         ttl_ms = value.ttl_ms
         for item in items.values():
             left_ms = self._store.ttls.left_ms(shard_number, item.dot)
-            # ``left_ms`` is None if the store has no countdown for the item, as after a restart. But if the store
-            # noticed a jump before that, it has postponed the item's stored expiry. Detect this by comparing with the
-            # expiry that follows from the time of the write, ``item.stamp``.
-            original_expires_ms = milliseconds_of(item.stamp) + value.ttl_ms + TOMBSTONE_MS
-            was_postponed = item.expires_ms > original_expires_ms
-            if left_ms is None and was_postponed:
+            # A restart loses the store's countdown. A jump before the restart still shows in the item's stored expiry.
+            if left_ms is None and _was_expiry_postponed(item, value):
                 left_ms = item.expires_ms - max(store_now_ms, now_ms)
             if left_ms is not None:
                 # The value expires ``TOMBSTONE_MS`` before its item. A ttl counts from the time of publication.
@@ -305,26 +302,28 @@ class RetainedServer:
         if None in verdicts.values():
             return self._refusal(request)
         shards = {topic: shard_of_topic(topic) for topic in topics if verdicts[topic]}
-        unstored = []
-        if shards:
-            shard_numbers = dict.fromkeys(shards.values())
-            await self._update_indexes(shard_numbers)
-            values = [value for value in request.values if value.topic in shards and value.node_id == node_id]
-            superseded = []
-            for value in values:
-                loser = self._store_if_newest(shards[value.topic], value)
-                if loser is not None:
-                    superseded.append(loser)
+        if not shards:
+            return ServerReply(request.ticket, self._clock.now_us() // 1000, values=[])
 
-            # A publisher must keep a value in its own memory if the store has no payload for it.
-            for value in values:
-                stored = self._indexes[shards[value.topic]].get((value.topic, value.key))
-                if stored is None or not stored.payload:
-                    unstored.append(replace(value, payload=b""))
-            for shard_number in shard_numbers:
-                self._report_size(shard_number)
-            await self._store.flushed()
-            self._notify_publishers(superseded)
+        shard_numbers = dict.fromkeys(shards.values())
+        await self._update_indexes(shard_numbers)
+        values = [value for value in request.values if value.topic in shards and value.node_id == node_id]
+        superseded = []
+        for value in values:
+            loser = self._store_if_newest(shards[value.topic], value)
+            if loser is not None:
+                superseded.append(loser)
+
+        # A publisher must keep a value in its own memory if the store has no payload for it.
+        unstored = []
+        for value in values:
+            stored = self._indexes[shards[value.topic]].get((value.topic, value.key))
+            if stored is None or not stored.payload:
+                unstored.append(replace(value, payload=b""))
+        for shard_number in shard_numbers:
+            self._report_size(shard_number)
+        await self._store.flushed()
+        self._notify_publishers(superseded)
         return ServerReply(request.ticket, self._clock.now_us() // 1000, values=unstored)
 
     def _store_if_newest(self, shard_number: int, value: RetainedValue) -> RetainedValue | None:
@@ -333,49 +332,53 @@ class RetainedServer:
         If the two values are from different publishers, return the older one, whose publisher must be told to drop it.
         """
         index = self._indexes[shard_number]
-        register = value.topic, value.key
-        stored = index.get(register)
+        stored = index.get((value.topic, value.key))
         now_us = self._clock.now_us()
-        ordered_at_us = min(value.ordered_at_us, now_us)
+        published_us = min(value.ordered_at_us, now_us)
 
-        # Values of one publisher are ordered by their numbers, and those of different publishers by their times.
-        superseded = None
-        if stored is not None and value.has_publisher_of(stored):
-            if not value.supersedes(stored):
-                return None
-            ordered_at_us = max(ordered_at_us, stored.ordered_at_us)
-        elif stored is not None:
-            if ordered_at_us < _plausible_time_us(stored, now_us):
-                return value
-            # The new value wins. Give it a strictly later time, so that it also wins on the other replicas.
-            ordered_at_us = max(ordered_at_us, stored.ordered_at_us + 1)
-            superseded = stored
-
-        # A full shard takes no new registers. At twice its limit, it stores only tombstones.
-        if stored is None and index.size >= MAX_SHARD_BYTES:
+        if stored is None:
+            if index.size < MAX_SHARD_BYTES:
+                self._write_register(shard_number, value, published_us, now_us)
             return None
-        payload = value.payload if index.size < 2 * MAX_SHARD_BYTES else b""
-        value = replace(value, ordered_at_us=ordered_at_us, payload=payload)
-        self._write_register(shard_number, value, now_us // 1000)
-        index.set(register, value)
-        return superseded
 
-    def _write_register(self, shard_number: int, value: RetainedValue, now_ms: int) -> None:
-        """Write the store's item, which expires ``TOMBSTONE_MS`` after the value. ``now_ms`` is the shared time."""
-        store = self._store
+        # Values of one publisher are ordered by their numbers. The register's time must not go back.
+        if value.has_publisher_of(stored):
+            if value.supersedes(stored):
+                self._write_register(shard_number, value, max(published_us, stored.ordered_at_us), now_us)
+            return None
+
+        # Values of different publishers are ordered by their times.
+        if published_us < _plausible_time_us(stored, now_us):
+            return value
+        # The new value wins. Give it a strictly later time, so that it also wins on the other replicas.
+        self._write_register(shard_number, value, max(published_us, stored.ordered_at_us + 1), now_us)
+        return stored
+
+    def _write_register(self, shard_number: int, received: RetainedValue, ordered_at_us: int, now_us: int) -> None:
+        """Write a value to the store and the index. The store's item expires ``TOMBSTONE_MS`` after the value."""
+        index = self._indexes[shard_number]
+        # At twice its limit, a shard stores only tombstones.
+        payload = received.payload if index.size < 2 * MAX_SHARD_BYTES else b""
+        value = replace(received, ordered_at_us=ordered_at_us, payload=payload)
+
+        now_ms = now_us // 1000
         expires_ms = 0  # By default, the item never expires.
         if not value.payload:
             expires_ms = now_ms + value.ttl_ms + TOMBSTONE_MS
         elif value.ttl_ms:
             expires_ms = min(value.ordered_at_us // 1000, now_ms) + value.ttl_ms + TOMBSTONE_MS
-        key = KEY_PREFIX + value.topic
-        shard = self._indexes[shard_number].shard
+
+        store = self._store
+        store_key = KEY_PREFIX + value.topic
         store_now_ms = store.ttls.follow_clock()
-        item = shard.put(key, ItemKind.REGISTER, value.key.encode(), encode(value), store.stamp(), expires_ms)
+        item = index.shard.put(
+            store_key, ItemKind.REGISTER, value.key.encode(), encode(value), store.stamp(), expires_ms
+        )
         if expires_ms:
             # Start the store's countdown, with the expiry converted from the shared clock to the store's.
-            store.ttls.start(shard_number, key, item, store_now_ms + expires_ms - now_ms)
-        store.wrote(store.uses[shard_number], key)
+            store.ttls.start(shard_number, store_key, item, store_now_ms + expires_ms - now_ms)
+        store.wrote(store.uses[shard_number], store_key)
+        index.set((value.topic, value.key), value)
 
     def _notify_publishers(self, superseded: Iterable[RetainedValue]) -> None:
         """Have publishers drop these values, which they would otherwise keep offering to late subscribers."""
