@@ -4,19 +4,17 @@ The nodes agree on a *view*, the list of members. Each node observes some *neigh
 Joins, leaves and accusations are signed *statements*, which are proposed to a few *view leaders*. A leader combines
 them into the next view. A view is *small* if every member is a neighbour of all others, and otherwise *wide*.
 
-Further terms:
+For example, this is how a node X comes and goes:
 
-- A view has one ``Alive`` statement per member. Of two statements of a node, the one with the higher ``order`` is
-  newer. Each has the hash of the node's *record*, the full description with its agents, which is fetched separately.
-- A view's *digest* is the sum of its statements' hashes (``token``). Nodes compare views by their digests.
-- A *departure* is a node's own ``Left``, or its ``Removal`` after accusations. A removed node that is still running
-  returns by incrementing the *life* in its statement. That statement then *outlives* the departure.
-- ``state.gone`` has the known departures by name. One is *proved* if the node itself or enough accusers have signed it.
-- A node's *observers* are those that have it as a neighbour. A neighbour is *monitored* while its silence counts as a
-  sign of failure. Not all are, because only some neighbours exchange heartbeats.
-- Regular heartbeats are numbered from 0. A *poll* is an extra one, with the number -1, that asks for an answer.
-- A node that is still alone asks the nodes that it has met, its *seeds*, to admit it.
-- *Rulings* are the signed decisions of the certificate authority, such as revocations.
+1. X is alone, and sends a ``Hello`` with its ``Alive`` statement to the nodes that it has met, its *seeds*. They
+   propose the statement, and a leader puts it into the next view. Members then fetch X's *record*, with its agents.
+2. X sends heartbeats with the *digest* of its view, the sum of the statements' hashes (``token``). A neighbour that
+   does not know the digest requests that view. Of two statements of X, the one with the higher ``order`` wins.
+3. X falls silent. The neighbours that *monitor* it, and so expect its heartbeats, *poll* it with extra heartbeats that
+   ask for an answer. Then they accuse it, and a leader drops it with a ``Removal``, which their signatures *prove*. All
+   nodes keep this *departure* in ``state.gone``, as they would X's own ``Left``.
+4. X was only cut off, and learns of its removal. It increments the ``life`` in its statement, which now *outlives* the
+   departure, and is admitted again.
 
 ``Membership`` takes messages and events, each with the time, which must never go back, and returns effects. The driver
 must carry them out in order. Most messages are heartbeats that report no change: ``receive`` handles them first, and
@@ -122,111 +120,22 @@ class Membership:
         self._rulings = self.rulings_type(self.state, self._detector, rulings, self._remove_revoked)
         self._heartbeats = HeartbeatSender(self.state, self._detector, self._self_state, lambda: self._rulings.digest)
         self.greetings = RateLimit(GREET_INTERVAL_S)
+        # ``_due`` is the earliest of three deadlines: the heartbeats', the failure detector's, and ``_rare_due``, which
+        # covers all other parts. It is ``-FOREVER`` before the first input and after ``leave``.
         self._due = -FOREVER
-        # The next deadline of all parts except the heartbeats and the failure detector.
         self._rare_due = -FOREVER
         # When a pause of this process was last detected, and deducted from the silence of the neighbours.
         self.own_pause_detected_at = -FOREVER
         self.has_left = False
 
-    # -- queries -------------------------------------------------------------------------------------------------------
-
-    @property
-    def view(self) -> View:
-        return self.state.view
-
-    @property
-    def views_installed(self) -> int:
-        return self.state.views_installed
-
-    @property
-    def own(self) -> Alive:
-        """This node's latest statement about itself."""
-        return self.state.own
-
-    @property
-    def is_out(self) -> bool:
-        """Whether this node knows that the others have removed it."""
-        return self._self_state.is_out
-
-    def seed_names(self) -> list[str]:
-        """Return the names of the seeds, which may admit this node while it is alone. Safe on any thread."""
-        seeds = list(self._self_state.seeds) if len(self.state.view) == 1 else []
-        return [name for name in seeds if name not in self.state.gone]
-
-    def suspects(self) -> list[str]:
-        """The neighbours that are silent."""
-        return [neighbour.alive.node_id for neighbour in self._detector if neighbour.is_suspect]
-
-    def silent_for(self, silence_s: float) -> list[Contact]:
-        """Return the monitored neighbours that have been silent for ``silence_s``, so that their paths need a test.
-
-        The silence is measured up to the last input. Testing a network path is expensive: it opens six connections.
-        So in a wide view, a neighbour that has answered before is listed later. It is more likely dead or overloaded
-        than unreachable, and will probably be removed or answer in the meantime.
-        """
-        before = self.state.now - silence_s
-        extra_s = 0.0 if self.view.is_small_mesh else self._detector.timings.accuse_after_s
-        return [
-            neighbour.alive.contact
-            for neighbour in self._detector
-            if neighbour.is_monitored
-            and neighbour.silent_since < (before - extra_s if neighbour.has_answered else before)
-        ]
-
-    def silent_since(self, node_id: str) -> float | None:
-        """From when a node's silence counts; None if this node relies on other observers. Safe on any thread."""
-        neighbour = self._detector.get(node_id)
-        return neighbour.silent_since if neighbour is not None and neighbour.is_monitored else None
-
-    def may_be_busy(self, node_id: str) -> bool:
-        """Whether a member has a busy limit, and only silence suggests that it has failed. Safe on any thread.
-
-        A served function can hold the GIL, and so stop the heartbeats. The *busy limit* is how long that is tolerated.
-        """
-        neighbour = self._detector.get(node_id)
-        if neighbour is not None and (neighbour.seems_gone or neighbour.probe_outcome is ProbeOutcome.SILENT):
-            return False
-        may_have_limit = self.record_of(node_id) is None or self.records.busy_limit_of(node_id) > 0
-        return node_id in self.view.members and may_have_limit
-
-    def needs_connection(self, node_id: str) -> bool:
-        """Whether to keep an idle connection to a node open, so that its closing reveals an exit of that node."""
-        neighbour = self._detector.get(node_id)
-        return neighbour is not None and neighbour.keeps_connection
-
-    @property
-    def interval_s(self) -> float:
-        """The interval between two heartbeats, at the present size of the mesh."""
-        return self._detector.timings.interval_s
-
-    def has_asked_above(self, incarnation: int) -> bool:
-        """Whether this node has asked its driver for a higher incarnation than this."""
-        return self._self_state.bumper.has_asked_above(incarnation)
-
-    def refuses(self, contact: Contact) -> str:
-        """Why a node with this contact must not be introduced: "self", "duplicate_name", "superseded"; else ""."""
-        return self.state.refuses(contact)
-
-    def ended_in(self, contact: Contact) -> int:
-        """The incarnation in which a node of this name left or was removed; 0 for a member or an unknown name."""
-        return self.state.ended_in(contact)
-
-    def record_of(self, node_id: str) -> bytes | None:
-        """The member's current record, if this node has it."""
-        return self.records.get(node_id)
-
-    def next_deadline(self) -> float | None:
-        """When to call ``handle_timeout``; None after ``leave``."""
-        return None if self.has_left else self._due
-
-    # -- inputs --------------------------------------------------------------------------------------------------------
+    # -- the main inputs -----------------------------------------------------------------------------------------------
 
     def receive(self, now: float, sender: str, message: MembershipMessage) -> Sequence[MembershipEffect]:
         """Process a message. ``sender`` is the name that the connection has authenticated."""
         if sender in self.state.revoked:
             return ()
-        # Nearly all messages are heartbeats that change nothing, so those get a fast path.
+        # Nearly all messages are heartbeats that change nothing, so those get a fast path. It inlines what
+        # ``_record_sign_of_life`` does for a healthy neighbour, when ``on_heartbeat`` would have nothing to do.
         if type(message) is Heartbeat:
             neighbour = self._detector.get(sender)
             if (
@@ -261,175 +170,96 @@ class Membership:
     def handle_timeout(self, now: float) -> Sequence[MembershipEffect]:
         """Do everything that is due. The first call starts the protocol."""
         self.begin(now)
-        is_first_call = self._heartbeats.due == FOREVER
-        if is_first_call and not self.has_left:
-            self._heartbeats.due = now
-            self._self_state.start()
         if not self.has_left:
+            is_first_call = self._heartbeats.due == FOREVER
+            if is_first_call:
+                self._heartbeats.due = now
+                self._self_state.start()
             self._run_due_timers()
         return self._end()
 
-    def meet(self, now: float, contact: Contact, *, is_in_burst: bool = False) -> Sequence[MembershipEffect]:
-        """Add a node that was introduced: it can be written to, and its certificate is valid."""
-        self.begin(now)
-        self._rulings.admitted(contact.node_id)
-        if not self.has_left:
-            self._self_state.meet(contact, is_in_burst=is_in_burst)
-        return self._end()
+    # -- before and after every input ----------------------------------------------------------------------------------
 
-    def expect(self, now: float, alive: Alive) -> Sequence[MembershipEffect]:
-        """Prefetch the record of a newcomer whose join is held back, because the members will request it from here."""
-        self.begin(now)
-        if not self.has_left and self.state.is_new(alive) and self.state.verifies(alive):
-            self.state.meet(alive.contact)
-            # This node admits the newcomer, so it must not ask the newcomer for admission in turn.
-            self._self_state.seeds.pop(alive.node_id, None)
-            self.records.expect(alive, alive.node_id)
-        return self._end()
-
-    def admit(self, now: float, requests: Mapping[str, MembershipMessage]) -> Sequence[MembershipEffect]:
-        """Process the held requests to join, which are keyed by sender, so that they all go into one proposal."""
-        self.begin(now)
-        for sender, request in requests.items():
-            if not self.has_left and sender not in self.state.revoked:
-                self.HANDLERS[type(request)](self, sender, request)
-        return self._end()
-
-    def port_probed(self, now: float, node_id: str, outcome: ProbeOutcome) -> Sequence[MembershipEffect]:
-        """Process the outcome of a ``ProbePort``."""
-        self.begin(now)
-        self._detector.port_probed(node_id, outcome)
-        return self._end()
-
-    def disconnected(self, now: float, node_id: str, *, is_incoming: bool = False) -> Sequence[MembershipEffect]:
-        """Process a closed connection with that node. The node may be gone, so it is asked at once."""
-        self.begin(now)
-        if not self.has_left:
-            self._detector.connection_closed(node_id, is_incoming=is_incoming)
-        return self._end()
-
-    def check(self, now: float, node_id: str) -> Sequence[MembershipEffect]:
-        """Poll a neighbour that is not monitored, until it is heard."""
-        self.begin(now)
-        neighbour = self._detector.get(node_id)
-        if neighbour is not None and not self.has_left:
-            self._detector.monitor_until_heard(neighbour)
-        return self._end()
-
-    def heard(self, now: float, node_ids: Iterable[str]) -> Sequence[MembershipEffect]:
-        """Process data-plane traffic from these nodes, which shows that they live."""
-        self.begin(now)
-        if not self.has_left:
-            for node_id in node_ids:
-                self._detector.heard_on_data_plane(node_id)
-        return self._end()
-
-    def refused(self, now: float, above: int) -> Sequence[MembershipEffect]:
-        """Process a refused handshake: a node of this name has departed in the incarnation ``above``."""
-        self.begin(now)
-        if not self.has_left:
-            self._self_state.bumper.refused(above)
-        return self._end()
-
-    def ruled(self, now: float, rulings: tuple[bytes, ...]) -> Sequence[MembershipEffect]:
-        """Spread rulings that were made on this machine, or that reached it other than by this protocol."""
-        self.begin(now)
-        if not self.has_left:
-            self._rulings.spread(rulings)
-        return self._end()
-
-    def rulings_of(self, node_id: str) -> int:
-        """The digest of rulings in a neighbour's last heartbeat; 0 if there was none."""
-        return self._rulings.digests.get(node_id, 0)
-
-    def expel(self, node_id: str, certificate: bytes) -> None:
-        """Stop sending to an introduced node that is now revoked. Call it after ``RulingsChanged``."""
-        self._rulings.exclude(node_id, certificate)
-
-    def restate(
-        self,
-        now: float,
-        *,
-        contact: Contact | None = None,
-        record: bytes | None = None,
-        certificate: bytes | None = None,
-    ) -> Sequence[MembershipEffect]:
-        """Change this node's addresses, record, certificate or incarnation."""
-        self.begin(now)
-        own = self.state.own
-        if record is not None:
-            self.records.put_own(record)
-        check(
-            contact is None or contact.incarnation >= own.incarnation,
-            "a node's incarnation number (restart counter) must not decrease",
-        )
-        self._self_state.restate(
-            version=own.version + 1,
-            contact=own.contact if contact is None else contact,
-            record_hash=own.record_hash if record is None else record_hash_of(record),
-            certificate=own.certificate if certificate is None else certificate,
-        )
-        return self._end()
-
-    def propose_through(self, now: float, node_id: str) -> Sequence[MembershipEffect]:
-        """Ask a member to propose this node's latest statement, because this node may not reach the view leaders."""
-        self.begin(now)
+    def begin(self, now: float) -> None:
+        """Start processing an input. If this process was paused, do not count the pause as the neighbours' silence."""
         state = self.state
-        if not self.has_left and len(state.view) > 1 and state.is_new(state.own):
-            state.send(node_id, Hello(state.own, state.view.digest, size=WANTS_TO_JOIN))
-        return self._end()
+        # The test is outside ``check``, because formatting two floats costs more than most inputs.
+        if now < state.now:
+            check(False, f"the monotonic time went back from {state.now} to {now}")
+        state.now = now
+        state.effects = []
+        # An input long after the deadline reveals a pause. If the deadline was 10 and a message is processed at 14,
+        # 4 s are excused. The deadline may still be overdue at the next message, so that one is measured from 14. The
+        # first input has no deadline to miss, and its ``late_s`` is infinite.
+        late_s = now - max(self._due, self.own_pause_detected_at)
+        if late_s > self._detector.timings.interval_s and late_s != FOREVER:
+            self.own_pause_detected_at = now
+            self._detector.ignore_silence(late_s)
+            self._leader.restart()
+            self._heartbeats.due = now
 
-    def report(self, loads: tuple[tuple[int, int], ...]) -> None:
-        """Set the load of this node's agents, for the next heartbeats."""
-        self._heartbeats.loads = loads
+    def _end(self) -> Sequence[MembershipEffect]:
+        """Finish an input: send what the parts have collected, update the deadline, and return the effects."""
+        self._proposals.flush()
+        self.records.flush()
+        self._rare_due = min(self._proposals.due, self._leader.due, self._self_state.due, self.records.due)
+        self._due = -FOREVER if self.has_left else min(self._heartbeats.due, self._detector.due, self._rare_due)
+        return self.state.effects
 
-    def hurry(self, now: float) -> Sequence[MembershipEffect]:
-        """Send the next heartbeat within the short interval: this node was idle, and now has loads to report."""
-        self.begin(now)
-        self._heartbeats.hurry()
-        return self._end()
+    def _run_due_timers(self) -> None:
+        now = self.state.now
+        if self._detector.due <= now:
+            self._detector.handle_timeout()
+        if self._rare_due <= now:
+            self._run_rare_timers()
+        if self._heartbeats.due <= now:
+            self._heartbeats.beat()
 
-    def set_slowdown(self, now: float, slowdown: float) -> Sequence[MembershipEffect]:
-        """From now on, a second of the driver's clock lasts ``slowdown`` real seconds.
+    def _run_rare_timers(self) -> None:
+        """Run the timers that are rarely due: those of proposals, decisions, joining and missing records."""
+        now = self.state.now
+        if self._proposals.due <= now:
+            self._proposals.handle_timeout()
+        self._proposals.flush()
+        if self._leader.due <= now:
+            put, drop = self._leader.decide()
+            if put or drop:
+                self._install(put, drop, source="")
+        if self._self_state.due <= now:
+            self._self_state.handle_timeout()
+        if self.records.due <= now:
+            self.records.handle_timeout()
 
-        All timeouts grow by that factor. Heartbeats keep their real rate, because the neighbours have other clocks.
+    # -- installing a view ---------------------------------------------------------------------------------------------
+
+    def _remove_revoked(self, revoked: list[Departure]) -> None:
+        self._install(put=[], drop=revoked, source="")
+
+    def _install(
+        self, put: list[Alive], drop: list[Departure], source: str, received_update: ViewUpdate | None = None
+    ) -> None:
+        """Switch to the next view, which adds or updates the members ``put`` and removes ``drop``, and spread it.
+
+        ``source`` is the node that sent ``received_update``, or "" if this node made the view.
         """
-        self.begin(now)
-        self._heartbeats.set_slowdown(slowdown)
-        return self._end()
-
-    def leave(self, now: float) -> Sequence[MembershipEffect]:
-        """Announce that this node leaves. No effects follow."""
-        self.begin(now)
-        if not self.has_left:
-            self._announce_leave()
-        self.has_left = True
-        return self._end()
-
-    def _announce_leave(self) -> None:
-        """Send a signed ``Left`` to the view leaders, and to the other nodes that expect to hear from this one."""
         state = self.state
-        left = signed(Left(state.own.node_id, state.own.incarnation), state.signer)
-        leaders = [name for name in state.leaders() if name != state.own.node_id]
-        # A proposal's *rank* says how many other leaders get the chance to act on it first.
-        for rank, leader in enumerate(leaders):
-            state.send(leader, Proposal(rank, (left,)))
-        # The neighbours must not mistake the silence for a failure. They act only if no leader does.
-        for neighbour in self._detector:
-            if neighbour.alive.node_id not in leaders and (neighbour.keeps_connection or neighbour.is_monitored):
-                state.send_to(neighbour.alive.contact, Proposal(LAST_RANK, (left,)))
-        # A node that is alone tells its seeds, which may be about to admit it.
-        if len(state.view) == 1:
-            for contact in self._self_state.seeds.values():
-                state.send_to(contact, Proposal(0, (left,)))
-
-    def start_in(self, view: View) -> None:
-        """For simulations: begin as a member of this view, which must contain this node's own statement."""
-        check(view.members[self.own.node_id] == self.own, "the membership list does not include this node itself")
-        self.state.view = view
+        before = self.state.view
+        update = state.install(put, drop, received_update)
+        self.records.follow(put, drop, source)
+        self._leader.view_changed()
+        for alive in put:
+            # The member's certificate has been verified.
+            self._rulings.admitted(alive.node_id)
         self._detector.view_changed()
         self._heartbeats.hurry()
-        self._due = min(self._due, self._detector.due)
+        self._proposals.view_changed()
+        self.exchange.announce(update, before, source)
+        own = state.member(state.own.node_id)
+        if own is not None:
+            self._self_state.seen_in_view(own)
+        # If a large share of the members was removed, there may be a partition, whose other side has removed this node.
+        removed = sum(1 for gone in drop if isinstance(gone, Removal))
+        self._self_state.renew_life_if_many_removed(removed, len(before))
 
     # -- messages: docs/spec/06-membership.md, section 3 ---------------------------------------------------------------
 
@@ -579,10 +409,10 @@ class Membership:
         if message.digest == state.view.digest:
             return
         # ``put`` has the members to add or update, and ``drop`` the departures to apply.
-        put, refuted = self._merger.select_alive(message)
-        drop = self._merger.select_departures(sender, message, put)
-        if refuted:
-            state.send(sender, departure_notice(*refuted))
+        put, missed_departures = self._merger.select_alive(message)
+        drop = self._merger.process_departures(sender, message, put)
+        if missed_departures:
+            state.send(sender, departure_notice(*missed_departures))
         if put or drop:
             self._install(put, drop, sender, message)
         else:
@@ -591,13 +421,15 @@ class Membership:
     def _on_join_refusal(self, sender: str, message: JoinRefusal) -> None:
         state = self.state
         name = state.own.node_id
-        kind = IncidentKind.SUPERSEDED if message.code == "superseded" else IncidentKind.DUPLICATE_NAME
-        reason = f"{sender} refused this node: a running node is already named {name}; choose another name"
-        if kind is IncidentKind.SUPERSEDED:
+        if message.code == "superseded":
+            kind = IncidentKind.SUPERSEDED
             reason = (
                 f"{sender} remembers a more recent run of the node {name}: the clock may have been set back, or "
                 "another node uses the same name"
             )
+        else:
+            kind = IncidentKind.DUPLICATE_NAME
+            reason = f"{sender} refused this node: a running node is already named {name}; choose another name"
         state.report(kind, source=sender, reason=reason)
 
     def _on_record_request(self, sender: str, message: RecordRequest) -> None:
@@ -629,106 +461,260 @@ class Membership:
         SuspicionNotice: _on_suspicion_notice,
     }
 
-    # -- before and after every input ----------------------------------------------------------------------------------
+    # -- other inputs --------------------------------------------------------------------------------------------------
 
-    def begin(self, now: float) -> None:
-        """Start processing an input. If this process was paused, do not count the pause as the neighbours' silence."""
+    def meet(self, now: float, contact: Contact, *, is_in_burst: bool = False) -> Sequence[MembershipEffect]:
+        """Add a node that was introduced: it can be written to, and its certificate is valid."""
+        self.begin(now)
+        self._rulings.admitted(contact.node_id)
+        if not self.has_left:
+            self._self_state.meet(contact, is_in_burst=is_in_burst)
+        return self._end()
+
+    def expect(self, now: float, alive: Alive) -> Sequence[MembershipEffect]:
+        """Prefetch the record of a newcomer whose join is held back, because the members will request it from here."""
+        self.begin(now)
+        if not self.has_left and self.state.is_new(alive) and self.state.verifies(alive):
+            self.state.meet(alive.contact)
+            # This node admits the newcomer, so it must not ask the newcomer for admission in turn.
+            self._self_state.seeds.pop(alive.node_id, None)
+            self.records.expect(alive, alive.node_id)
+        return self._end()
+
+    def admit(self, now: float, requests: Mapping[str, MembershipMessage]) -> Sequence[MembershipEffect]:
+        """Process the held requests to join, which are keyed by sender, so that they all go into one proposal."""
+        self.begin(now)
+        for sender, request in requests.items():
+            if not self.has_left and sender not in self.state.revoked:
+                self.HANDLERS[type(request)](self, sender, request)
+        return self._end()
+
+    def port_probed(self, now: float, node_id: str, outcome: ProbeOutcome) -> Sequence[MembershipEffect]:
+        """Process the outcome of a ``ProbePort``."""
+        self.begin(now)
+        self._detector.port_probed(node_id, outcome)
+        return self._end()
+
+    def disconnected(self, now: float, node_id: str, *, is_incoming: bool = False) -> Sequence[MembershipEffect]:
+        """Process a closed connection with that node. The node may be gone, so it is asked at once."""
+        self.begin(now)
+        if not self.has_left:
+            self._detector.connection_closed(node_id, is_incoming=is_incoming)
+        return self._end()
+
+    def check(self, now: float, node_id: str) -> Sequence[MembershipEffect]:
+        """Poll a neighbour that is not monitored, until it is heard."""
+        self.begin(now)
+        neighbour = self._detector.get(node_id)
+        if neighbour is not None and not self.has_left:
+            self._detector.monitor_until_heard(neighbour)
+        return self._end()
+
+    def heard(self, now: float, node_ids: Iterable[str]) -> Sequence[MembershipEffect]:
+        """Process data-plane traffic from these nodes, which shows that they live."""
+        self.begin(now)
+        if not self.has_left:
+            for node_id in node_ids:
+                self._detector.heard_on_data_plane(node_id)
+        return self._end()
+
+    def refused(self, now: float, above: int) -> Sequence[MembershipEffect]:
+        """Process a refused handshake: a node of this name has departed in the incarnation ``above``."""
+        self.begin(now)
+        if not self.has_left:
+            self._self_state.bumper.refused(above)
+        return self._end()
+
+    def ruled(self, now: float, rulings: tuple[bytes, ...]) -> Sequence[MembershipEffect]:
+        """Spread rulings that were made on this machine, or that reached it other than by this protocol."""
+        self.begin(now)
+        if not self.has_left:
+            self._rulings.spread(rulings)
+        return self._end()
+
+    def expel(self, node_id: str, certificate: bytes) -> None:
+        """Stop sending to an introduced node that is now revoked. Call it after ``RulingsChanged``."""
+        self._rulings.exclude(node_id, certificate)
+
+    def restate(
+        self,
+        now: float,
+        *,
+        contact: Contact | None = None,
+        record: bytes | None = None,
+        certificate: bytes | None = None,
+    ) -> Sequence[MembershipEffect]:
+        """Change this node's addresses, record, certificate or incarnation."""
+        self.begin(now)
+        own = self.state.own
+        if record is not None:
+            self.records.put_own(record)
+        check(
+            contact is None or contact.incarnation >= own.incarnation,
+            "a node's incarnation number (restart counter) must not decrease",
+        )
+        self._self_state.restate(
+            version=own.version + 1,
+            contact=own.contact if contact is None else contact,
+            record_hash=own.record_hash if record is None else record_hash_of(record),
+            certificate=own.certificate if certificate is None else certificate,
+        )
+        return self._end()
+
+    def propose_through(self, now: float, node_id: str) -> Sequence[MembershipEffect]:
+        """Ask a member to propose this node's latest statement, because this node may not reach the view leaders."""
+        self.begin(now)
         state = self.state
-        # The test is outside ``check``, because formatting two floats costs more than most inputs.
-        if now < state.now:
-            check(False, f"the monotonic time went back from {state.now} to {now}")
-        state.now = now
-        state.effects = []
-        # A delay is excused only once, however many messages follow it.
-        late_s = now - max(self._due, self.own_pause_detected_at)
-        if late_s > self._detector.timings.interval_s and late_s != FOREVER:
-            self.own_pause_detected_at = now
-            self._detector.ignore_silence(late_s)
-            self._leader.restart()
-            self._heartbeats.due = now
+        if not self.has_left and len(state.view) > 1 and state.is_new(state.own):
+            state.send(node_id, Hello(state.own, state.view.digest, size=WANTS_TO_JOIN))
+        return self._end()
 
-    def _end(self) -> Sequence[MembershipEffect]:
-        """Finish an input: send what the parts have collected, update the deadline, and return the effects."""
-        self._proposals.flush()
-        self.records.flush()
-        self._rare_due = min(self._proposals.due, self._leader.due, self._self_state.due, self.records.due)
-        self._due = -FOREVER if self.has_left else min(self._heartbeats.due, self._detector.due, self._rare_due)
-        return self.state.effects
+    def report(self, loads: tuple[tuple[int, int], ...]) -> None:
+        """Set the load of this node's agents, for the next heartbeats."""
+        self._heartbeats.loads = loads
 
-    def _run_due_timers(self) -> None:
-        now = self.state.now
-        if self._detector.due <= now:
-            self._detector.handle_timeout()
-        if self._rare_due <= now:
-            self._run_rare_timers()
-        if self._heartbeats.due <= now:
-            self._heartbeats.beat()
+    def hurry(self, now: float) -> Sequence[MembershipEffect]:
+        """Send the next heartbeat within the short interval: this node was idle, and now has loads to report."""
+        self.begin(now)
+        self._heartbeats.hurry()
+        return self._end()
 
-    def _run_rare_timers(self) -> None:
-        """Run the timers that are rarely due: those of proposals, decisions, joining and missing records."""
-        now = self.state.now
-        if self._proposals.due <= now:
-            self._proposals.handle_timeout()
-        self._proposals.flush()
-        if self._leader.due <= now:
-            put, drop = self._leader.decide()
-            if put or drop:
-                self._install(put, drop, source="")
-        if self._self_state.due <= now:
-            self._self_state.handle_timeout()
-        if self.records.due <= now:
-            self.records.handle_timeout()
+    def set_slowdown(self, now: float, slowdown: float) -> Sequence[MembershipEffect]:
+        """From now on, a second of the driver's clock lasts ``slowdown`` real seconds.
 
-    # -- installing a view ---------------------------------------------------------------------------------------------
-
-    def _remove_revoked(self, revoked: list[Departure]) -> None:
-        self._install(put=[], drop=revoked, source="")
-
-    def _install(
-        self, put: list[Alive], drop: list[Departure], source: str, received_update: ViewUpdate | None = None
-    ) -> None:
-        """Switch to the next view, which adds or updates the members ``put`` and removes ``drop``, and spread it.
-
-        ``source`` is the node that sent ``received_update``, or "" if this node made the view.
+        All timeouts grow by that factor. Heartbeats keep their real rate, because the neighbours have other clocks.
         """
+        self.begin(now)
+        self._heartbeats.set_slowdown(slowdown)
+        return self._end()
+
+    def leave(self, now: float) -> Sequence[MembershipEffect]:
+        """Announce that this node leaves. No effects follow."""
+        self.begin(now)
+        if not self.has_left:
+            self._announce_leave()
+        self.has_left = True
+        return self._end()
+
+    def _announce_leave(self) -> None:
+        """Send a signed ``Left`` to the view leaders, and to the other nodes that expect to hear from this one."""
         state = self.state
-        before = self.state.view
-        update = state.install(put, drop, received_update)
-        self.records.follow(put, drop, source)
-        self._leader.view_changed()
-        for alive in put:
-            # The member's certificate has been verified.
-            self._rulings.admitted(alive.node_id)
+        left = signed(Left(state.own.node_id, state.own.incarnation), state.signer)
+        leaders = [name for name in state.leaders() if name != state.own.node_id]
+        # A proposal's *rank* says how many other leaders get the chance to act on it first.
+        for rank, leader in enumerate(leaders):
+            state.send(leader, Proposal(rank, (left,)))
+        # The neighbours must not mistake the silence for a failure. They act only if no leader does.
+        for neighbour in self._detector:
+            if neighbour.alive.node_id not in leaders and (neighbour.keeps_connection or neighbour.is_monitored):
+                state.send_to(neighbour.alive.contact, Proposal(LAST_RANK, (left,)))
+        # A node that is alone tells its seeds, which may be about to admit it.
+        if len(state.view) == 1:
+            for contact in self._self_state.seeds.values():
+                state.send_to(contact, Proposal(0, (left,)))
+
+    def start_in(self, view: View) -> None:
+        """For simulations: begin as a member of this view, which must contain this node's own statement."""
+        check(view.members[self.own.node_id] == self.own, "the membership list does not include this node itself")
+        self.state.view = view
         self._detector.view_changed()
         self._heartbeats.hurry()
-        self._proposals.view_changed()
-        self.exchange.announce(update, before, source)
-        own = state.member(state.own.node_id)
-        if own is not None:
-            self._self_state.seen_in_view(own)
-        # If a large share of the members was removed, there may be a partition, whose other side has removed this node.
-        removed = sum(1 for gone in drop if isinstance(gone, Removal))
-        self._self_state.renew_life_if_many_removed(removed, len(before))
+        self._due = min(self._due, self._detector.due)
 
+    # -- queries -------------------------------------------------------------------------------------------------------
 
-MAX_TRACKED: Final = 1024
+    @property
+    def view(self) -> View:
+        return self.state.view
 
+    @property
+    def views_installed(self) -> int:
+        return self.state.views_installed
 
-class RateLimit:
-    """Limits how often a node is sent the same information, so that two nodes do not answer each other endlessly."""
+    @property
+    def own(self) -> Alive:
+        """This node's latest statement about itself."""
+        return self.state.own
 
-    def __init__(self, interval_s: float) -> None:
-        self._interval_s = interval_s
-        self._sent_at: dict[str, float] = {}
+    @property
+    def is_out(self) -> bool:
+        """Whether this node knows that the others have removed it."""
+        return self._self_state.is_out
 
-    def allows(self, node_id: str, now: float) -> bool:
-        """Return whether a message may be sent to the node now, and if so, record it as sent."""
-        if now - self._sent_at.get(node_id, -FOREVER) < self._interval_s:
+    def seed_names(self) -> list[str]:
+        """Return the names of the seeds, which may admit this node while it is alone. Safe on any thread."""
+        seeds = list(self._self_state.seeds) if len(self.state.view) == 1 else []
+        return [name for name in seeds if name not in self.state.gone]
+
+    def suspects(self) -> list[str]:
+        """The neighbours that are silent."""
+        return [neighbour.alive.node_id for neighbour in self._detector if neighbour.is_suspect]
+
+    def silent_for(self, silence_s: float) -> list[Contact]:
+        """Return the monitored neighbours that have been silent for ``silence_s``, so that their paths need a test.
+
+        The silence is measured up to the last input. Testing a network path is expensive: it opens six connections.
+        So in a wide view, a neighbour that has answered before is listed later. It is more likely dead or overloaded
+        than unreachable, and will probably be removed or answer in the meantime.
+        """
+        before = self.state.now - silence_s
+        extra_s = 0.0 if self.view.is_small_mesh else self._detector.timings.accuse_after_s
+        return [
+            neighbour.alive.contact
+            for neighbour in self._detector
+            if neighbour.is_monitored
+            and neighbour.silent_since < (before - extra_s if neighbour.has_answered else before)
+        ]
+
+    def silent_since(self, node_id: str) -> float | None:
+        """From when a node's silence counts; None if this node relies on other observers. Safe on any thread."""
+        neighbour = self._detector.get(node_id)
+        return neighbour.silent_since if neighbour is not None and neighbour.is_monitored else None
+
+    def may_be_busy(self, node_id: str) -> bool:
+        """Whether a member has a busy limit, and only silence suggests that it has failed. Safe on any thread.
+
+        A served function can hold the GIL, and so stop the heartbeats. The *busy limit* is how long that is tolerated.
+        """
+        neighbour = self._detector.get(node_id)
+        if neighbour is not None and (neighbour.seems_gone or neighbour.probe_outcome is ProbeOutcome.SILENT):
             return False
-        if len(self._sent_at) >= MAX_TRACKED:
-            self._sent_at.clear()
-        self._sent_at[node_id] = now
-        return True
+        may_have_limit = self.record_of(node_id) is None or self.records.busy_limit_of(node_id) > 0
+        return node_id in self.view.members and may_have_limit
+
+    def needs_connection(self, node_id: str) -> bool:
+        """Whether to keep an idle connection to a node open, so that its closing reveals an exit of that node."""
+        neighbour = self._detector.get(node_id)
+        return neighbour is not None and neighbour.keeps_connection
+
+    @property
+    def interval_s(self) -> float:
+        """The interval between two heartbeats, at the present size of the mesh."""
+        return self._detector.timings.interval_s
+
+    def has_asked_above(self, incarnation: int) -> bool:
+        """Whether this node has asked its driver for a higher incarnation than this."""
+        return self._self_state.bumper.has_asked_above(incarnation)
+
+    def refuses(self, contact: Contact) -> str:
+        """Why a node with this contact must not be introduced: "self", "duplicate_name", "superseded"; else ""."""
+        return self.state.refuses(contact)
+
+    def ended_in(self, contact: Contact) -> int:
+        """The incarnation in which a node of this name left or was removed; 0 for a member or an unknown name."""
+        return self.state.ended_in(contact)
+
+    def record_of(self, node_id: str) -> bytes | None:
+        """The member's current record, if this node has it."""
+        return self.records.get(node_id)
+
+    def next_deadline(self) -> float | None:
+        """When to call ``handle_timeout``; None after ``leave``."""
+        return None if self.has_left else self._due
+
+    def rulings_of(self, node_id: str) -> int:
+        """The digest of rulings in a neighbour's last heartbeat; 0 if there was none."""
+        return self._rulings.digests.get(node_id, 0)
 
 
 REMOVAL_NOTICE_INTERVAL_S: Final = 1.0
@@ -754,7 +740,7 @@ class ViewMerger:
         gone = state.gone
         own_id = state.own.node_id
         put: list[Alive] = []
-        refuted: list[Departure] = []
+        missed_departures: list[Departure] = []
         for alive in received_update.alive:
             node_id = alive.node_id
             known = members.get(node_id)
@@ -762,40 +748,44 @@ class ViewMerger:
                 continue
             departure = gone.get(node_id)
             if departure is not None and not outlives(alive, departure):
-                refuted.append(departure)
+                missed_departures.append(departure)
             elif node_id == own_id and alive.order > state.own.order:
                 self.handle_duplicate_name(alive)
             elif state.verifies(alive):
                 put.append(alive)
-        return put, refuted
+        return put, missed_departures
 
-    def select_departures(self, sender: str, received_update: ViewUpdate, put: list[Alive]) -> list[Departure]:
-        """The new and proved departures. An unproved one is sent to the node that it names, which may refute it."""
+    def process_departures(self, sender: str, received_update: ViewUpdate, put: list[Alive]) -> list[Departure]:
+        """React to each departure in an update, and return those that remove a member from this node's view."""
         returning = {alive.node_id: alive for alive in put}
         state = self.state
-        is_notice = received_update.digest == 0  # See ``departure_notice``.
+        is_notice = received_update.digest == 0  # A ``departure_notice`` describes no view.
         drop: list[Departure] = []
         for gone in received_update.gone:
-            node_id = gone.node_id
-            if node_id == state.own.node_id:
+            member = state.member(gone.node_id)
+            if gone.node_id == state.own.node_id:
                 self._self_state.removed(gone, sender)
-                continue
-            member = state.member(node_id)
-            if member is None:
-                if node_id not in state.gone:
-                    self._record_unknown_departure(gone, is_notice=is_notice)
+            elif member is None:
+                self._handle_non_member_departure(gone, is_notice=is_notice)
             elif outlives(member, gone):
+                # The member has returned since.
                 continue
-            elif self._believes(gone):
-                if not self._has_returned(returning, gone):
-                    drop.append(gone)
+            elif self._is_doubtful(gone):
+                state.send(gone.node_id, departure_notice(gone))
+            elif (neighbour := self._neighbour_to_poll(gone)) is not None:
+                self._detector.monitor_until_heard(neighbour)
+                state.send(gone.node_id, departure_notice(gone))
+            elif gone.node_id in returning and outlives(returning[gone.node_id], gone):
+                # The member returns in this same update.
+                continue
             else:
-                state.send(node_id, departure_notice(gone))
+                drop.append(gone)
         return drop
 
-    def _record_unknown_departure(self, gone: Departure, *, is_notice: bool) -> None:
-        """Process the departure of a node that is unknown here."""
+    def _handle_non_member_departure(self, gone: Departure, *, is_notice: bool) -> None:
         state = self.state
+        if gone.node_id in state.gone:
+            return
         if len(state.view) == 1:
             # A joining node cannot check the departure, and trusts the member that admits it.
             state.record_unverified(gone)
@@ -804,38 +794,29 @@ class ViewMerger:
             # why it is not admitted.
             state.send(gone.node_id, departure_notice(gone))
 
-    @staticmethod
-    def _has_returned(returning: dict[str, Alive], gone: Departure) -> bool:
-        alive = returning.get(gone.node_id)
-        return alive is not None and outlives(alive, gone)
+    def _may_have_one_accuser(self, gone: Departure) -> bool:
+        return isinstance(gone, Removal) and self.state.view.is_small_mesh
 
-    def _believes(self, gone: Departure) -> bool:
-        """Whether a departure counts. In a small view, where one accuser suffices, this node's own observation wins."""
+    def _is_doubtful(self, gone: Departure) -> bool:
+        """Whether a departure lacks proof, or may rest on a single accuser while this node still hears the member."""
         if not self.state.is_proved(gone):
-            return False
-        may_have_one_accuser = isinstance(gone, Removal) and self.state.view.is_small_mesh
-        if not may_have_one_accuser:
             return True
-        if self._detector.has_heard_from(gone.node_id):
-            return False
-        is_polling = self._poll_if_unwatched(gone.node_id)
-        return not is_polling
+        return self._may_have_one_accuser(gone) and self._detector.has_heard_from(gone.node_id)
 
-    def _poll_if_unwatched(self, node_id: str) -> bool:
-        """Return whether to poll a node before believing its removal, and if so, start the poll.
+    def _neighbour_to_poll(self, gone: Departure) -> Neighbour | None:
+        """Return the departed neighbour if it must be polled before its removal is believed.
 
         A node that returns from a partition has removed all other members, and those must not believe its removals. If
         the removed node sends no heartbeats here, only a poll can show that it is alive. A client does not poll, and
         relies on its observer.
         """
-        neighbour = self._detector.get(node_id)
-        if neighbour is None or self.state.own_kind is NodeKind.CLIENT:
-            return False
+        if not self._may_have_one_accuser(gone) or self.state.own_kind is NodeKind.CLIENT:
+            return None
+        neighbour = self._detector.get(gone.node_id)
         # No poll is needed if its heartbeats should arrive here, or if this node has its own signs of a failure.
-        if neighbour.watch in WATCHES_WITH_HEARTBEATS or neighbour.has_sign_of_failure:
-            return False
-        self._detector.monitor_until_heard(neighbour)
-        return True
+        if neighbour is None or neighbour.watch in WATCHES_WITH_HEARTBEATS or neighbour.has_sign_of_failure:
+            return None
+        return neighbour
 
     def notify_removed(self, sender: str) -> None:
         """Tell a node that it was removed."""
@@ -852,3 +833,23 @@ class ViewMerger:
             state.send_to(alive.contact, JoinRefusal("duplicate_name", own.incarnation))
             reason = f"another running node is also named {own.node_id}: rename one of them"
             state.report(IncidentKind.DUPLICATE_NAME, source=own.node_id, reason=reason)
+
+
+MAX_TRACKED: Final = 1024
+
+
+class RateLimit:
+    """Limits how often a node is sent the same information, so that two nodes do not answer each other endlessly."""
+
+    def __init__(self, interval_s: float) -> None:
+        self._interval_s = interval_s
+        self._sent_at: dict[str, float] = {}
+
+    def allows(self, node_id: str, now: float) -> bool:
+        """Return whether a message may be sent to the node now, and if so, record it as sent."""
+        if now - self._sent_at.get(node_id, -FOREVER) < self._interval_s:
+            return False
+        if len(self._sent_at) >= MAX_TRACKED:
+            self._sent_at.clear()
+        self._sent_at[node_id] = now
+        return True

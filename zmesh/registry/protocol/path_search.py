@@ -107,12 +107,22 @@ class Connectivity(Protocol):
 
 
 class _Step(enum.Enum):
-    # The search waits for its next check.
-    WAITING = enum.auto()
+    """Where a search stands. Each pass through the loop is one *round*::
+
+        SUSPECTED -> CHECKING -- fails --> REDIALLING -- report --> BACKING_OFF
+                        ^                                                |
+                        +------------------------------------------------+
+
+    A check that does not fail, or a handshake through a relay, leads out of the loop to ``COOLDOWN``.
+    """
+
+    # The search waits for its first check.
+    SUSPECTED = enum.auto()
     CHECKING = enum.auto()
     # The check has failed. A report follows unless the member answers through a relay.
     REDIALLING = enum.auto()
-    # A path works, so symptoms are ignored.
+    BACKING_OFF = enum.auto()
+    # A path works, so symptoms are ignored. Afterwards, the search is deleted.
     COOLDOWN = enum.auto()
 
 
@@ -122,7 +132,7 @@ class _MemberSearch(Struct):
     began_at: float
     last_symptom_at: float
     due: float
-    step: _Step = _Step.WAITING
+    step: _Step = _Step.SUSPECTED
     # This says why the latest check failed. It is empty if no check has failed, or a path has been found since.
     failure: str = ""
     first_failed_at: float = 0.0
@@ -159,9 +169,11 @@ class PathSearch:
         """When ``handle_timeout`` is due."""
         if not self._searches:
             return None
-        # A running check has no deadline here, and a waiting search has none while no further check may start.
-        idle = (_Step.CHECKING,) if self._may_check() else (_Step.CHECKING, _Step.WAITING)
-        return min((search.due for search in self._searches.values() if search.step not in idle), default=None)
+        # A running check waits for ``checked``. At ``MAX_CHECKING``, so do the searches that would start another.
+        timed_steps = [_Step.REDIALLING, _Step.COOLDOWN]
+        if self._may_check():
+            timed_steps += [_Step.SUSPECTED, _Step.BACKING_OFF]
+        return min((search.due for search in self._searches.values() if search.step in timed_steps), default=None)
 
     def suspect(self, now: float, contact: Contact, symptom: Symptom) -> None:
         """Process a sign that this node may have no path to a member."""
@@ -169,8 +181,11 @@ class PathSearch:
         if search is not None and search.contact.incarnation >= contact.incarnation:
             search.last_symptom_at = now
         elif search is not None or len(self._searches) < MAX_SEARCHES:
+            # Begin a search, which replaces any for an earlier incarnation.
             due = now + symptom.wait_s * self._scale
-            self._searches[contact.node_id] = _MemberSearch(contact, symptom, now, now, due)
+            self._searches[contact.node_id] = _MemberSearch(
+                contact, symptom, began_at=now, last_symptom_at=now, due=due
+            )
 
     def answered(self, now: float, node_id: str, *, is_relayed: bool) -> None:
         """Process a completed handshake.
@@ -181,7 +196,7 @@ class PathSearch:
         search = self._searches.get(node_id)
         if search is None or search.step is _Step.COOLDOWN:
             return
-        if search.step is _Step.WAITING and not search.failure:
+        if search.step is _Step.SUSPECTED:
             # No check has run yet, and none is needed if the handshake disproves the symptom.
             if is_relayed or search.symptom is Symptom.NO_ROUTE:
                 del self._searches[node_id]
@@ -191,7 +206,7 @@ class PathSearch:
     def relay_added(self, now: float) -> None:
         """Process a new member that offers to relay: searches that are backing off begin their next round now."""
         for search in self._searches.values():
-            if search.failure and search.step is _Step.WAITING:
+            if search.step is _Step.BACKING_OFF:
                 search.due = min(search.due, now)
 
     def forget(self, node_id: str) -> None:
@@ -211,30 +226,39 @@ class PathSearch:
             search.first_failed_at = now
         search.failure = failure
         search.step = _Step.REDIALLING
-        search.due = now
         if not relays_of(search.contact):
+            # There is no relay to try, so the report is due at once.
+            search.due = now
             return []
-        search.due += REDIAL_S * self._scale
+        search.due = now + REDIAL_S * self._scale
         return [Redial(search.contact)]
 
     def handle_timeout(self, now: float) -> list[PathEffect]:
         effects: list[PathEffect] = []
         due = [search for search in self._searches.values() if search.due <= now and search.step is not _Step.CHECKING]
         for search in sorted(due, key=lambda search: search.due):
-            node_id = search.contact.node_id
-            member = self._peers.member(node_id)
-            search.contact = member or search.contact
-            if self._is_over(now, search, is_member=member is not None):
-                del self._searches[node_id]
-            elif search.postponed < MAX_POSTPONED and self._peers.is_connecting(node_id):
-                search.postponed += 1
-                search.due = now + POLL_S * self._scale
-            elif search.step is _Step.REDIALLING:
-                effects += self._report(now, search)
-            elif self._may_check():
-                search.step = _Step.CHECKING
-                effects.append(CheckPath(search.contact, search.symptom.timeout_s * self._scale))
+            effects += self._advance(now, search)
         return effects
+
+    def _advance(self, now: float, search: _MemberSearch) -> list[PathEffect]:
+        """Take the next step of a search that is due."""
+        node_id = search.contact.node_id
+        member = self._peers.member(node_id)
+        search.contact = member or search.contact
+        if self._is_over(now, search, is_member=member is not None):
+            del self._searches[node_id]
+            return []
+        if search.postponed < MAX_POSTPONED and self._peers.is_connecting(node_id):
+            search.postponed += 1
+            search.due = now + POLL_S * self._scale
+            return []
+        if search.step is _Step.REDIALLING:
+            return self._report_and_back_off(now, search)
+        if not self._may_check():
+            # The search stays due until another check ends.
+            return []
+        search.step = _Step.CHECKING
+        return [CheckPath(search.contact, search.symptom.timeout_s * self._scale)]
 
     def _is_over(self, now: float, search: _MemberSearch, *, is_member: bool) -> bool:
         """Whether a search can end: its cooldown is over, nobody needs the path, or the member responds again."""
@@ -255,26 +279,31 @@ class PathSearch:
         search.is_lasting = False
         search.due = now + COOLDOWN_S * self._scale
 
-    def _report(self, now: float, search: _MemberSearch) -> list[PathEffect]:
-        """End a round by reporting the failure to the member, and schedule the next round.
+    def _report_and_back_off(self, now: float, search: _MemberSearch) -> list[PathEffect]:
+        """End a round by reporting the failure to the member, and schedule the next round."""
+        node_id = search.contact.node_id
+        intermediaries = self._choose_intermediaries(search)
+        has_failed_for_long = search.rounds > 0 and now - search.first_failed_at >= LASTING_AFTER_S * self._scale
+        if has_failed_for_long and self._peers.member(node_id) is not None:
+            search.is_lasting = True
+        effects: list[PathEffect] = [
+            SendReport(contact, node_id, search.failure, search.is_lasting) for contact in intermediaries
+        ]
+        if intermediaries and search.is_lasting:
+            effects.append(OfferPath(search.contact))
+        search.rounds += 1
+        search.step = _Step.BACKING_OFF
+        search.due = now + RETRY.pause_s(search.rounds) * self._scale
+        return effects
 
-        Not every intermediary reaches the member. So the report goes through the best one, and through a second one
-        that rotates with each round.
-        """
+    def _choose_intermediaries(self, search: _MemberSearch) -> list[Contact]:
+        """Return the best intermediary, and a second one that rotates with each round: not all reach the member."""
         node_id = search.contact.node_id
         candidates = [
             contact for contact in self._peers.intermediaries(node_id) if not self.is_failing(contact.node_id)
         ]
         chosen = list(candidates[:1])
-        if len(candidates) > 1:
-            chosen.append(candidates[1 + search.rounds % (len(candidates) - 1)])
-        if search.rounds and now - search.first_failed_at >= LASTING_AFTER_S * self._scale:
-            search.is_lasting |= self._peers.member(node_id) is not None
-        is_lasting = search.is_lasting
-        effects: list[PathEffect] = [SendReport(contact, node_id, search.failure, is_lasting) for contact in chosen]
-        if chosen and is_lasting:
-            effects.append(OfferPath(search.contact))
-        search.rounds += 1
-        search.step = _Step.WAITING
-        search.due = now + RETRY.pause_s(search.rounds) * self._scale
-        return effects
+        others = candidates[1:]
+        if others:
+            chosen.append(others[search.rounds % len(others)])
+        return chosen

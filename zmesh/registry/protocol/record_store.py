@@ -44,6 +44,8 @@ REQUEST_TIMEOUT: Final = Backoff(2.0, 32.0)
 # In a wide view, records are forwarded in batches at this interval while more are expected. A leader gets each changed
 # record separately, and each would otherwise reach every member in a message of its own.
 FORWARD_INTERVAL_S: Final = 0.2
+# This many refusals or wrong answers are retried at once. Later attempts wait for the growing timeout.
+IMMEDIATE_RETRIES: Final = 2
 # Unused records are deleted only once there are this many more records than known nodes.
 PRUNE_SLACK: Final = 64
 # The records of at most this many joining nodes are fetched before those nodes are members.
@@ -55,6 +57,15 @@ EXPECTED_ATTEMPTS: Final = 2
 def record_hash_of(record: bytes) -> bytes:
     """The hash of a record, as in its node's statement; empty for an empty record."""
     return hashlib.blake2b(record, digest_size=HASH_BYTES).digest() if record else b""
+
+
+class _StoredRecord(Struct, frozen=True):
+    record_hash: bytes
+    encoded: bytes
+
+
+# A node without a record states the empty hash, so this matches its statement, and no other.
+_EMPTY_RECORD: Final = _StoredRecord(b"", b"")
 
 
 class MissingRecord(Struct):
@@ -77,43 +88,43 @@ class RecordStore:
     Views contain only hashes. A node that learns a new hash asks the node that sent it, then the record's own node,
     then neighbours. The hash is signed, so any member may answer, and none needs to be trusted. A member that is itself
     waiting for the record forwards it on arrival. So a change crosses each link once, like the view that announced it.
+
+    For example, A's new hash spreads from A to B to C. B asks A for the record, and C asks B, which does not have it
+    yet. So B notes C in ``MissingRecord.waiting``, and forwards the record to C when A has answered.
     """
 
     def __init__(self, state: MembershipState, record: bytes) -> None:
         self.state = state
-        # This maps each node's name to a (hash, record) pair.
-        self.records: dict[str, tuple[bytes, bytes]] = {}
-        # These records are missing. Each first waits in ``_queue``, and is in ``_asked`` while its request is open.
+        self._sender = _RecordSender(state)
+        # All of these are keyed by the name of the record's own node. A stored record may be outdated.
+        self._stored: dict[str, _StoredRecord] = {}
         self.wants: dict[str, MissingRecord] = {}
+        # A wanted record moves from ``_queue`` to ``_asked`` when it is requested, and back if the request fails. Every
+        # name in ``_asked`` is in ``wants``. ``_queue`` may also have obsolete names, which ``flush`` skips.
         self._queue: dict[str, None] = {}
         self._asked: dict[str, None] = {}
         # These nodes are joining, so their records are fetched in advance.
         self.expected: dict[str, None] = {}
-        # This maps each waiting member to the (name, record) pairs that have arrived for it.
-        self._to_forward: dict[str, list[tuple[str, bytes]]] = {}
-        self._forward_at = -FOREVER
         self.due = FOREVER  # ``handle_timeout`` must be called at this time.
         self.put_own(record)
 
     def get(self, node_id: str) -> bytes | None:
         """The member's current record, if it is here."""
         member = self.state.member(node_id)
-        found = self.records.get(node_id)
+        found = self._stored.get(node_id)
         if found is None or member is None:
             return None
-        record_hash, record = found
-        return record if record_hash == member.record_hash else None
+        return found.encoded if found.record_hash == member.record_hash else None
 
     def kind_of(self, alive: Alive) -> NodeKind | None:
         """The kind of a present or lost member, or None until its record has arrived."""
-        record_hash, record = self.records.get(alive.node_id, (b"", b""))
-        return kind_in(record) if record_hash == alive.record_hash else None
+        stored = self._stored.get(alive.node_id, _EMPTY_RECORD)
+        return kind_in(stored.encoded) if stored.record_hash == alive.record_hash else None
 
     def accepts_pauses(self, node_id: str) -> bool:
         """Whether a node understands ``Heartbeat.pause``. Ask only once ``kind_of`` has found its present record."""
         try:
-            _, encoded = self.records[node_id]
-            return known_record(encoded).is_revision_7
+            return known_record(self._stored[node_id].encoded).is_revision_7
         except (KeyError, ProtocolViolation):
             return False
 
@@ -123,8 +134,7 @@ class RecordStore:
         A node whose latest record is missing may serve some: its first job can take the GIL before that is fetched.
         """
         try:
-            _, encoded = self.records[node_id]
-            record = known_record(encoded)
+            record = known_record(self._stored[node_id].encoded)
         except (KeyError, ProtocolViolation):
             return 0.0
         return record.busy_limit_s if record.serves_functions or node_id in self.wants else 0.0
@@ -133,7 +143,7 @@ class RecordStore:
         """Set this node's own record. Raises ``InternalError`` if it is too large for the other nodes."""
         check(len(record) <= MAX_RECORD_BYTES, f"a record of {len(record)} bytes exceeds {MAX_RECORD_BYTES} bytes")
         if record:
-            self.records[self.state.own.node_id] = (record_hash_of(record), record)
+            self._stored[self.state.own.node_id] = _StoredRecord(record_hash_of(record), record)
 
     # -- the view changed ----------------------------------------------------------------------------------------------
 
@@ -142,53 +152,59 @@ class RecordStore:
         for alive in put:
             self.expected.pop(alive.node_id, None)
         for gone in drop:
-            self.wants.pop(gone.node_id, None)
-            self._asked.pop(gone.node_id, None)
+            self._end_fetch(gone.node_id)
             if isinstance(gone, Left):
-                self.records.pop(gone.node_id, None)
+                self._stored.pop(gone.node_id, None)
         for alive in put:
-            self._require_record(alive, source)
+            self._notify_or_fetch(alive, source)
         self._prune()
 
     def expect(self, alive: Alive, source: str) -> None:
         """Fetch the record of a joining node, reported by ``source``: all members will request it from this node."""
         node_id = alive.node_id
-        if node_id not in self.state.view.members and node_id not in self.wants and alive.record_hash:
-            while len(self.expected) >= MAX_EXPECTED:
-                self._abandon(next(iter(self.expected)))
-            self.expected[node_id] = None
-            stored_hash, _ = self.records.get(node_id, (b"", b""))
-            if stored_hash != alive.record_hash:
-                self.wants[node_id] = MissingRecord(alive.record_hash, source)
-                self._queue[node_id] = None
+        if node_id in self.state.view.members or node_id in self.wants or not alive.record_hash:
+            return
+        while len(self.expected) >= MAX_EXPECTED:
+            self._stop_expecting(next(iter(self.expected)))
+        self.expected[node_id] = None
+        if self._stored.get(node_id, _EMPTY_RECORD).record_hash != alive.record_hash:
+            self._start_fetch(alive, source)
 
-    def _abandon(self, node_id: str) -> None:
-        for known in (self.expected, self.wants, self._asked, self._queue):
-            known.pop(node_id, None)
+    def _stop_expecting(self, node_id: str) -> None:
+        self.expected.pop(node_id, None)
+        self._end_fetch(node_id)
+        self._queue.pop(node_id, None)
 
-    def _require_record(self, alive: Alive, source: str) -> None:
+    def _notify_or_fetch(self, alive: Alive, source: str) -> None:
         """Report the record that a new statement names, or queue a request for it. Drop an outdated request."""
         node_id = alive.node_id
-        want = self.wants.get(alive.node_id)
-        if want is not None and want.record_hash != alive.record_hash:
-            del self.wants[node_id]
-            self._asked.pop(node_id, None)
-            want = None
-        if node_id == self.state.own.node_id or not alive.record_hash or want is not None:
+        want = self.wants.get(node_id)
+        if want is not None:
+            if want.record_hash == alive.record_hash:
+                return
+            self._end_fetch(node_id)
+        if node_id == self.state.own.node_id or not alive.record_hash:
             return
-        stored_hash, record = self.records.get(node_id, (b"", b""))
-        if stored_hash == alive.record_hash:
-            self.state.effects.append(NotifyRecord(alive, record))
-            return
-        self.wants[node_id] = MissingRecord(alive.record_hash, source)
-        self._queue[node_id] = None
+        stored = self._stored.get(node_id, _EMPTY_RECORD)
+        if stored.record_hash == alive.record_hash:
+            self.state.effects.append(NotifyRecord(alive, stored.encoded))
+        else:
+            self._start_fetch(alive, source)
+
+    def _start_fetch(self, alive: Alive, source: str) -> None:
+        self.wants[alive.node_id] = MissingRecord(alive.record_hash, source)
+        self._queue[alive.node_id] = None
+
+    def _end_fetch(self, node_id: str) -> None:
+        self.wants.pop(node_id, None)
+        self._asked.pop(node_id, None)
 
     def _prune(self) -> None:
         """Delete the records of nodes that are neither members, lost nor joining, once there are many of them."""
         known = (self.state.view.members, self.state.presumed_dead, self.expected)
-        if len(self.records) > sum(map(len, known)) + PRUNE_SLACK:
-            self.records = {
-                name: entry for name, entry in self.records.items() if any(name in group for group in known)
+        if len(self._stored) > sum(map(len, known)) + PRUNE_SLACK:
+            self._stored = {
+                name: entry for name, entry in self._stored.items() if any(name in group for group in known)
             }
 
     # -- asking --------------------------------------------------------------------------------------------------------
@@ -197,7 +213,7 @@ class RecordStore:
         """Request wanted records, up to ``MAX_ASKED`` at once, with one message to each node that is asked."""
         if not self._queue:
             return
-        asked: dict[str, list[tuple[str, bytes]]] = {}
+        requests: dict[str, list[tuple[str, bytes]]] = {}
         while self._queue and len(self._asked) < MAX_ASKED:
             node_id = next(iter(self._queue))
             del self._queue[node_id]
@@ -211,22 +227,19 @@ class RecordStore:
             )
             self.due = min(self.due, want.deadline)
             want.asked = self.choose_source(node_id, want)
-            asked.setdefault(want.asked, []).append((node_id, want.record_hash))
-        for target, requested in asked.items():
+            requests.setdefault(want.asked, []).append((node_id, want.record_hash))
+        for target, requested in requests.items():
             self.state.send(target, RecordRequest(tuple(requested)))
 
     def choose_source(self, node_id: str, want: MissingRecord) -> str:
         """Choose whom to ask for a record: first the node that reported it, then its owner or a random neighbour."""
         state = self.state
-        if want.attempt == 0 and want.source in state.view.members and want.source != state.own.node_id:
-            return want.source
         if want.attempt == 0:
-            asks_owner = True
-        elif want.attempt == 1:
-            # In a wide view a neighbour is asked before the owner, to which everybody would have to connect.
-            asks_owner = state.view.is_small_mesh
-        else:
-            asks_owner = want.attempt % 2 == 1
+            can_ask_source = want.source in state.view.members and want.source != state.own.node_id
+            return want.source if can_ask_source else node_id
+        # The owner gets the odd attempts. In a wide view its first is skipped: everybody would have to connect to it.
+        skips_owner = want.attempt == 1 and not state.view.is_small_mesh
+        asks_owner = want.attempt % 2 == 1 and not skips_owner
         return node_id if asks_owner else state.random.choice(state.view.neighbours(state.own.node_id))
 
     def handle_timeout(self) -> None:
@@ -241,14 +254,13 @@ class RecordStore:
         del self._asked[node_id]
         self.wants[node_id].attempt += 1
         if node_id in self.expected and self.wants[node_id].attempt >= EXPECTED_ATTEMPTS:
-            self._abandon(node_id)
+            self._stop_expecting(node_id)
         else:
             self._queue[node_id] = None
 
     def _update_due(self) -> None:
         self.due = min((self.wants[node_id].deadline for node_id in self._asked), default=FOREVER)
-        if self._to_forward:
-            self.due = min(self.due, self._forward_at)
+        self.due = min(self.due, self._sender.next_deadline())
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -257,27 +269,14 @@ class RecordStore:
         answer: list[tuple[str, bytes]] = []
         for node_id, record_hash in request.requested:
             want = self.wants.get(node_id)
-            found_hash, found = self.records.get(node_id, (b"", b""))
-            if found_hash == record_hash:
-                answer.append((node_id, found))
+            stored = self._stored.get(node_id, _EMPTY_RECORD)
+            if stored.record_hash == record_hash:
+                answer.append((node_id, stored.encoded))
             elif want is not None and want.record_hash == record_hash and self.may_wait(sender, want):
                 want.waiting[sender] = None
             else:
                 answer.append((node_id, b""))  # An empty record means "missing".
-        self._send(sender, answer)
-
-    def _send(self, to: str, records: list[tuple[str, bytes]]) -> None:
-        answer: list[tuple[str, bytes]] = []
-        size = 0
-        for node_id, record in records:
-            answer.append((node_id, record))
-            size += len(record)
-            if size >= ANSWER_BYTES or len(answer) >= MAX_ASKED:
-                self.state.send(to, Records(tuple(answer)))
-                answer = []
-                size = 0
-        if answer:
-            self.state.send(to, Records(tuple(answer)))
+        self._sender.send(sender, answer)
 
     @staticmethod
     def may_wait(sender: str, want: MissingRecord) -> bool:
@@ -293,39 +292,67 @@ class RecordStore:
             if self.is_sound(want.record_hash, record):
                 self._store_fetched(node_id, want, record)
                 for waiting in want.waiting:
-                    self._to_forward.setdefault(waiting, []).append((node_id, record))
-            elif node_id in self._asked and want.attempt < 2:
-                # Only the first two failures are retried at once. Later attempts wait for the growing timeout.
+                    self._sender.add_to_batch(waiting, node_id, record)
+            elif node_id in self._asked and want.attempt < IMMEDIATE_RETRIES:
                 self._ask_another(node_id)
         self._forward()
         self._update_due()
 
     def _forward(self) -> None:
-        """Forward fetched records to the members that wait for them.
-
-        In a wide view, a member that waits for further records gets a batch only once per ``FORWARD_INTERVAL_S``.
-        """
-        if not self._to_forward:
-            return
-        state = self.state
-        ready = list(self._to_forward)
-        if state.now >= self._forward_at or state.view.is_small_mesh:
-            self._forward_at = state.now + FORWARD_INTERVAL_S * state.settings.timeout_scale
-        else:
-            waiting_for_more = {member for node_id in self._asked for member in self.wants[node_id].waiting}
-            ready = [member for member in ready if member not in waiting_for_more]
-        for member in ready:
-            self._send(member, self._to_forward.pop(member))
+        self._sender.send_batches(open_requests=(self.wants[node_id] for node_id in self._asked))
 
     def is_sound(self, record_hash: bytes, record: bytes) -> bool:
         """Whether the record has the hash that its node signed."""
         return record_hash_of(record) == record_hash
 
     def _store_fetched(self, node_id: str, want: MissingRecord, record: bytes) -> None:
-        del self.wants[node_id]
-        self._asked.pop(node_id, None)
-        self.records[node_id] = (want.record_hash, record)
+        self._end_fetch(node_id)
+        self._stored[node_id] = _StoredRecord(want.record_hash, record)
         member = self.state.member(node_id)
         # The record of a joining node is reported later, when that node becomes a member.
         if member is not None and node_id not in self.expected:
             self.state.effects.append(NotifyRecord(member, record))
+
+
+class _RecordSender:
+    """Sends records to the members that have requested them: at once, or in batches if they had to be fetched."""
+
+    def __init__(self, state: MembershipState) -> None:
+        self.state = state
+        # This maps each waiting member to the (name, record) pairs that have arrived for it.
+        self._batches: dict[str, list[tuple[str, bytes]]] = {}
+        self._send_all_at = -FOREVER
+
+    def send(self, to: str, records: list[tuple[str, bytes]]) -> None:
+        """Send (name, record) pairs now, in messages of limited size."""
+        answer: list[tuple[str, bytes]] = []
+        size = 0
+        for node_id, record in records:
+            answer.append((node_id, record))
+            size += len(record)
+            if size >= ANSWER_BYTES or len(answer) >= MAX_ASKED:
+                self.state.send(to, Records(tuple(answer)))
+                answer = []
+                size = 0
+        if answer:
+            self.state.send(to, Records(tuple(answer)))
+
+    def add_to_batch(self, to: str, node_id: str, record: bytes) -> None:
+        self._batches.setdefault(to, []).append((node_id, record))
+
+    def next_deadline(self) -> float:
+        return self._send_all_at if self._batches else FOREVER
+
+    def send_batches(self, open_requests: Iterable[MissingRecord]) -> None:
+        """Send the batches. In a wide view, those that may still grow are sent only once per ``FORWARD_INTERVAL_S``."""
+        if not self._batches:
+            return
+        state = self.state
+        if state.now >= self._send_all_at or state.view.is_small_mesh:
+            self._send_all_at = state.now + FORWARD_INTERVAL_S * state.settings.timeout_scale
+            ready = list(self._batches)
+        else:
+            waiting_for_more = {member for want in open_requests for member in want.waiting}
+            ready = [member for member in self._batches if member not in waiting_for_more]
+        for member in ready:
+            self.send(member, self._batches.pop(member))

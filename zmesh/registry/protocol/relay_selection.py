@@ -118,15 +118,46 @@ class _FailedDialBack(Struct, frozen=True):
     contact: Contact
     answer: DialBack
     at: float
-    # A forwarded answer came through a third member, so this node may be unable to dial the peer.
-    is_forwarded: bool = False
+    # A report came through a third member, so this node may be unable to dial the peer.
+    is_report: bool = False
 
     @property
     def relays(self) -> tuple[Contact, ...]:
         """The relays that the peer can reach, in the order in which to try them."""
         if not self.answer.offers_relay:
             return self.answer.relays
-        return (*self.answer.relays, self.contact) if self.is_forwarded else (self.contact, *self.answer.relays)
+        return (*self.answer.relays, self.contact) if self.is_report else (self.contact, *self.answer.relays)
+
+
+class _NextAsk(Struct, frozen=True):
+    allowed_at: float
+    times_asked: int
+
+
+class _QuestionBackoffs:
+    """When each peer may be asked each question again. At ``MAX_REMEMBERED`` entries, the oldest is forgotten."""
+
+    def __init__(self, timeout_scale: float) -> None:
+        self._timeout_scale = timeout_scale
+        self._next: dict[tuple[str, RelayQuestion], _NextAsk] = {}
+
+    def allows(self, now: float, node_id: str, question: RelayQuestion) -> bool:
+        entry = self._next.get((node_id, question))
+        return entry is None or entry.allowed_at <= now
+
+    def record_asked(self, now: float, node_id: str, question: RelayQuestion, backoff: Backoff) -> None:
+        """Start the next pause. The backoff restarts if the question has not been needed for a long time."""
+        entry = self._next.get((node_id, question))
+        times_asked = 1
+        if entry is not None and now <= entry.allowed_at + ASK_AGAIN.longest_s:
+            times_asked = entry.times_asked + 1
+        if len(self._next) >= MAX_REMEMBERED:
+            del self._next[next(iter(self._next))]
+        allowed_at = now + backoff.pause_s(times_asked) * self._timeout_scale
+        self._next[node_id, question] = _NextAsk(allowed_at, times_asked)
+
+    def clear(self) -> None:
+        self._next.clear()
 
 
 class RelaySelector:
@@ -134,6 +165,12 @@ class RelaySelector:
 
     Inputs take the time, and return effects in order. ``NatTraversal`` carries them out. The relays whose tunnels are
     up are announced in the node's record, and given up when no peer needs them any more.
+
+    The selector pursues three goals, one step at a time:
+
+    1. Each peer with a recent entry in ``_failures`` is served by one of ``_relays`` (``_find_relays_for_peers``).
+    2. If there is any relay, tunnels to two machines are up (``_retry_broken_tunnels`` and ``_seek_reserve``).
+    3. Once all tunnels are idle and no failure remains, there is no relay (``_drop_unused``).
     """
 
     def __init__(self, node_id: str, timeout_scale: float = 1.0) -> None:
@@ -143,11 +180,12 @@ class RelaySelector:
         self.via: tuple[RelayAddress, ...] = ()
         self._relays: dict[str, _Relay] = {}
         self._failures: dict[str, _FailedDialBack] = {}
+        # At most one question is open to each peer.
         self._open_questions: dict[str, AskDialBack] = {}
-        # For each question and peer, this holds when it may be asked again, and how often it has been asked.
-        self._backoffs: dict[str, tuple[float, int]] = {}
+        self._backoffs = _QuestionBackoffs(timeout_scale)
         # These peers have dialled back successfully, so they are not candidates for a reserve relay.
         self._dialled_back: set[str] = set()
+        # This counts how often a tunnel has come up.
         self._serial = 0
         # ``share`` sets this, so that the connections are not replaced again when the first tunnel comes up.
         self._has_reconnected = False
@@ -178,7 +216,7 @@ class RelaySelector:
     def _is_report_resolved(self, now: float, node_id: str) -> bool:
         """Whether the peer has recently reported that it cannot dial this node, and a tunnel serves it already."""
         failed = self._failures.get(node_id)
-        if failed is None or not failed.is_forwarded:
+        if failed is None or not failed.is_report:
             return False
         return now - failed.at < FAILURE_LIFETIME_S * self._timeout_scale and self._is_served(failed)
 
@@ -196,15 +234,20 @@ class RelaySelector:
 
         The connections are replaced while the tunnel opens, so that they are ready to announce it.
         """
-        if not self._serial and relay.node_id not in self._relays:
-            self._handle_offer(now, relay, offset)
+        has_had_tunnel = self._serial > 0
+        if not has_had_tunnel and relay.node_id not in self._relays:
+            if offset:
+                self._open_tunnel(now, relay, offset)
             if not self._has_reconnected:
                 self._has_reconnected = True
                 self._effects.append(Reconnect(restarts_handshakes=False))
         return self._take_effects()
 
     def answered(self, now: float, contact: Contact, answer: DialBack | None, *, is_direct: bool) -> list[RelayEffect]:
-        """Process the answer to an ``AskDialBack``. ``is_direct`` is false if it came through a relay."""
+        """Process the answer to an ``AskDialBack``.
+
+        ``is_direct`` is false if it came through a relay. Such a peer cannot be a relay itself, whatever it offers.
+        """
         node_id = contact.node_id
         asked = self._open_questions.pop(contact.node_id, None)
         if asked is None:
@@ -214,33 +257,23 @@ class RelaySelector:
             self._drop(node_id)
             self._effects.append(PeerCannotDial(node_id, None))
         elif asked.question is RelayQuestion.RELAY:
-            self._handle_offer(now, contact, answer.offset if is_direct else 0)
-        elif answer.failure:
-            # The dial-back has failed. ``failure`` is the reason, or "" after a success, or None if it was not tried.
-            if not is_direct:
-                # A peer that is reached only through a relay cannot be one, so drop its offer.
-                answer = DialBack(answer.failure, answer.relays)
-            if node_id in self._failures or len(self._failures) < MAX_REMEMBERED:
-                self._failures[node_id] = _FailedDialBack(contact, answer, now)
-            if answer.offers_relay and self._is_useful_reserve(contact):
-                self._ask_to_relay(now, contact)
-        elif answer.failure is not None:
-            # The failure is "", so the dial-back has succeeded.
-            self._failures.pop(node_id, None)
-            if self._relays and len(self._dialled_back) < MAX_DIALLED_BACK:
-                self._dialled_back.add(node_id)
+            self._on_relay_answer(now, contact, answer, is_direct=is_direct)
+        else:
+            self._on_dial_back_answer(now, contact, answer, is_direct=is_direct)
         self._find_relays_for_peers(now)
         return self._take_effects()
+
+    def unanswered(self, node_id: str) -> None:
+        self._open_questions.pop(node_id, None)
 
     def reported(self, now: float, contact: Contact, answer: DialBack) -> list[RelayEffect]:
         """Process a peer's ``PathReport``, which counts as a failed dial-back."""
         node_id = contact.node_id
         known = self._failures.get(node_id)
         # The peer's own recent answer takes precedence over a report.
-        if known is not None and not known.is_forwarded and now - known.at < TUNNEL_TIMEOUT_S * self._timeout_scale:
+        if known is not None and not known.is_report and now - known.at < TUNNEL_TIMEOUT_S * self._timeout_scale:
             return []
-        if known is not None or len(self._failures) < MAX_REMEMBERED:
-            self._failures[node_id] = _FailedDialBack(contact, answer, now, is_forwarded=True)
+        self._remember_failure(_FailedDialBack(contact, answer, now, is_report=True))
         self._find_relays_for_peers(now)
         return self._take_effects()
 
@@ -249,9 +282,6 @@ class RelaySelector:
         if contact.node_id in self._failures or not relays:
             return []
         return self.reported(now, contact, DialBack("no connection in either direction", relays))
-
-    def unanswered(self, node_id: str) -> None:
-        self._open_questions.pop(node_id, None)
 
     def tunnel_changed(
         self, now: float, node_id: str, *, is_up: bool, is_busy: bool, failure: str
@@ -314,6 +344,64 @@ class RelaySelector:
         self._find_relays_for_peers(now)
         return self._take_effects()
 
+    def _take_effects(self) -> list[RelayEffect]:
+        effects = self._effects
+        self._effects = []
+        return effects
+
+    # -- serving the peers that cannot dial this node ------------------------------------------------------------------
+
+    def _find_relays_for_peers(self, now: float) -> None:
+        """Find a relay for each recently failed dial-back that has none, or report why there is none."""
+        for failed in self._failures.values():
+            if not self._is_served(failed) and now - failed.at <= FAILURE_LIFETIME_S * self._timeout_scale:
+                self._find_relay_for(now, failed)
+
+    def _find_relay_for(self, now: float, failed: _FailedDialBack) -> None:
+        """Take the next step for one peer: wait for an attempt in progress, ask another relay, or report failure.
+
+        For ``TUNNEL_TIMEOUT_S`` after the failure, an open question is reason enough to wait. Later, relays are still
+        asked, but only a tunnel that is opening holds back ``PeerCannotDial``.
+        """
+        timeout_s = TUNNEL_TIMEOUT_S * self._timeout_scale
+        is_failure_fresh = now - failed.at < timeout_s
+        tried = [self._relays[contact.node_id] for contact in failed.relays if contact.node_id in self._relays]
+        is_tunnel_opening = any(now - relay.since < timeout_s for relay in tried)
+        if is_tunnel_opening or (is_failure_fresh and self._awaits_answer_for(failed)):
+            return
+
+        # This stops at the first relay that can be asked.
+        has_asked = any(self._ask_to_relay(now, contact) for contact in failed.relays)
+        if has_asked and is_failure_fresh:
+            return
+
+        if failed.is_report:
+            # The peer that sent the report decides when its failure counts as lasting.
+            return
+        peer = failed.contact.node_id
+        if tried:
+            address = RelayAddress(tried[0].contact.node_id, tried[0].offset, 0)
+            self._effects.append(PeerCannotDial(peer, failed.answer, tried[0].failure, address))
+        elif not failed.relays or not is_failure_fresh:
+            self._effects.append(PeerCannotDial(peer, failed.answer))
+
+    def _awaits_answer_for(self, failed: _FailedDialBack) -> bool:
+        """Whether a question is open to a member that could become a relay for this peer."""
+        candidates = [contact.node_id for contact in failed.relays if contact.node_id not in self._relays]
+        questions = [self._open_questions[name].question for name in candidates if name in self._open_questions]
+        if failed.is_report:
+            # A dial-back of the peer that has sent a report will probably stay unanswered, so it does not count.
+            return RelayQuestion.RELAY in questions
+        return bool(questions)
+
+    def _is_served(self, failed: _FailedDialBack) -> bool:
+        up = self._relays_up()
+        return any(contact.node_id in up for contact in failed.relays)
+
+    def _could_serve_unserved_peer(self, node_id: str) -> bool:
+        unserved = [failed for failed in self._failures.values() if not self._is_served(failed)]
+        return any(contact.node_id == node_id for failed in unserved for contact in failed.relays)
+
     # -- keeping enough tunnels ----------------------------------------------------------------------------------------
 
     def _retry_broken_tunnels(self, now: float) -> None:
@@ -321,7 +409,7 @@ class RelaySelector:
         for node_id, relay in list(self._relays.items()):
             if relay.is_up:
                 continue
-            if not self._is_useful_reserve(relay.contact) and not self._is_needed(node_id):
+            if not self._is_useful_reserve(relay.contact) and not self._could_serve_unserved_peer(node_id):
                 self._drop(node_id)
             elif relay.ask_at <= now and node_id not in self._open_questions:
                 relay.ask_at = now + ASK_WHILE_DOWN_S * self._timeout_scale
@@ -346,17 +434,6 @@ class RelaySelector:
             if was_asked:
                 return
 
-    def _take_effects(self) -> list[RelayEffect]:
-        effects = self._effects
-        self._effects = []
-        return effects
-
-    def _relays_up(self) -> list[str]:
-        return [node_id for node_id, relay in self._relays.items() if relay.is_up]
-
-    def _machines_up(self) -> set[str]:
-        return {relay.contact.machine or node_id for node_id, relay in self._relays.items() if relay.is_up}
-
     def _is_useful_reserve(self, contact: Contact) -> bool:
         """Whether this node needs a reserve relay, and the given member would help as one.
 
@@ -365,26 +442,41 @@ class RelaySelector:
         is_elsewhere = contact.machine not in self._machines_up()
         return self.wants_reserve and (is_elsewhere or len(self._relays_up()) < TARGET_TUNNELS)
 
-    # -- questions and offers ------------------------------------------------------------------------------------------
+    def _drop_unused(self, now: float, members: Collection[str]) -> None:
+        """Drop the relays once all are idle, and no peer still fails to dial back.
+
+        Callers stop using a relay by themselves when they find a direct path.
+        """
+        relays: Sequence[_Relay] = list(self._relays.values())
+        wait_s = (IDLE_S if self._relays_up() else STALE_S) * self._timeout_scale
+        if any(relay.is_busy or now - relay.since < wait_s for relay in relays):
+            return
+        for node_id, failed in list(self._failures.items()):
+            if node_id not in members and now - failed.at > wait_s:
+                del self._failures[node_id]
+            elif relays:
+                self._ask(now, failed.contact, RelayQuestion.DIAL_BACK)
+        if not self._failures:
+            for relay in relays:
+                self._drop(relay.contact.node_id)
+
+    # -- questions and answers -----------------------------------------------------------------------------------------
 
     def _ask(self, now: float, contact: Contact, question: RelayQuestion) -> bool:
         """Ask a peer a question, unless its backoff or a limit prevents that. Returns whether it was asked."""
-        key = f"{question.value} {contact.node_id}"
-        ask_at, times = self._backoffs.get(key, (now, 0))
+        node_id = contact.node_id
+        if node_id in self._open_questions or not self._backoffs.allows(now, node_id, question):
+            return False
         # Unreachable peers leave their questions open. So that they cannot block everything, each kind of question has
         # its own limit, and questions to the current relays, which may be frozen, do not count.
         questions = sum(
             1 for name, ask in self._open_questions.items() if ask.question is question and name not in self._relays
         )
-        if ask_at > now or contact.node_id in self._open_questions or questions >= MAX_QUESTIONS:
+        if questions >= MAX_QUESTIONS:
             return False
 
-        if len(self._backoffs) >= MAX_REMEMBERED:
-            del self._backoffs[next(iter(self._backoffs))]
-        has_backoff_expired = now > ask_at + ASK_AGAIN.longest_s
-        times = 1 if has_backoff_expired else times + 1
-        backoff = ASK_UNSERVED if contact.node_id in self._failures and not self._relays_up() else ASK_AGAIN
-        self._backoffs[key] = now + backoff.pause_s(times) * self._timeout_scale, times
+        backoff = ASK_UNSERVED if node_id in self._failures and not self._relays_up() else ASK_AGAIN
+        self._backoffs.record_asked(now, node_id, question, backoff)
         self._send_question(contact, question)
         return True
 
@@ -397,28 +489,58 @@ class RelaySelector:
         has_room = len(self._relays_up()) < MAX_RELAYS and contact.node_id not in (self._node_id, *self._relays)
         return has_room and self._ask(now, contact, RelayQuestion.RELAY)
 
-    def _handle_offer(self, now: float, contact: Contact, offset: int) -> None:
-        """Process a member's offer to relay at the port ``offset``, where 0 means that it does not relay.
+    def _on_dial_back_answer(self, now: float, contact: Contact, answer: DialBack, *, is_direct: bool) -> None:
+        if answer.failure is None:
+            # The peer has not tried.
+            return
+        if answer.failure == "":
+            # The peer has reached this node.
+            self._failures.pop(contact.node_id, None)
+            if self._relays and len(self._dialled_back) < MAX_DIALLED_BACK:
+                self._dialled_back.add(contact.node_id)
+            return
+        usable = answer if is_direct else DialBack(answer.failure, answer.relays, offers_relay=False)
+        self._remember_failure(_FailedDialBack(contact, usable, now))
+        if usable.offers_relay and self._is_useful_reserve(contact):
+            self._ask_to_relay(now, contact)
 
-        A new or changed offer opens a tunnel. At the limit of relays, it replaces one whose tunnel is down.
-        """
-        node_id = contact.node_id
+    def _remember_failure(self, failed: _FailedDialBack) -> None:
+        node_id = failed.contact.node_id
+        if node_id in self._failures or len(self._failures) < MAX_REMEMBERED:
+            self._failures[node_id] = failed
+
+    def _on_relay_answer(self, now: float, contact: Contact, answer: DialBack, *, is_direct: bool) -> None:
+        if not is_direct or not answer.offset:
+            # The peer cannot relay for this node, or has no port open for that.
+            self._drop(contact.node_id)
+            return
         relay = self._relays.get(contact.node_id)
-        if not offset:
-            self._drop(node_id)
-        elif relay is not None and relay.offset == offset:
-            # The offer is unchanged. If the relay has restarted, its tunnel gets the full time to come up again.
-            if relay.contact.incarnation != contact.incarnation and not relay.is_up:
-                relay.since = now
-            relay.contact = contact
-        else:
-            down = [name for name, other in self._relays.items() if not other.is_up]
-            if len(self._relays) >= MAX_RELAYS and relay is None:
-                if not down:
-                    return
-                self._drop(down[0])
-            self._relays[node_id] = _Relay(contact, offset, now, ask_at=now + ASK_WHILE_DOWN_S * self._timeout_scale)
-            self._effects.append(OpenTunnel(node_id, offset))
+        if relay is None or relay.offset != answer.offset:
+            self._open_tunnel(now, contact, answer.offset)
+            return
+        # The port is unchanged. If the relay has restarted, its tunnel gets the full time to come up again.
+        if relay.contact.incarnation != contact.incarnation and not relay.is_up:
+            relay.since = now
+        relay.contact = contact
+
+    # -- the tunnels ---------------------------------------------------------------------------------------------------
+
+    def _relays_up(self) -> list[str]:
+        return [node_id for node_id, relay in self._relays.items() if relay.is_up]
+
+    def _machines_up(self) -> set[str]:
+        return {relay.contact.machine or node_id for node_id, relay in self._relays.items() if relay.is_up}
+
+    def _open_tunnel(self, now: float, contact: Contact, offset: int) -> None:
+        """Open a tunnel to a relay. At ``MAX_RELAYS``, a new relay can only replace one whose tunnel is down."""
+        node_id = contact.node_id
+        if node_id not in self._relays and len(self._relays) >= MAX_RELAYS:
+            down = [name for name, relay in self._relays.items() if not relay.is_up]
+            if not down:
+                return
+            self._drop(down[0])
+        self._relays[node_id] = _Relay(contact, offset, since=now, ask_at=now + ASK_WHILE_DOWN_S * self._timeout_scale)
+        self._effects.append(OpenTunnel(node_id, offset))
 
     def _drop(self, node_id: str) -> None:
         if self._relays.pop(node_id, None) is not None:
@@ -440,71 +562,3 @@ class RelaySelector:
         if via != self.via:
             self.via = via
             self._effects.append(AnnounceRelays(via))
-
-    # -- serving the peers that cannot dial this node ------------------------------------------------------------------
-
-    def _is_served(self, failed: _FailedDialBack) -> bool:
-        up = self._relays_up()
-        return any(contact.node_id in up for contact in failed.relays)
-
-    def _is_needed(self, node_id: str) -> bool:
-        """Whether this relay could serve a peer that has no working relay yet."""
-        unserved = [failed for failed in self._failures.values() if not self._is_served(failed)]
-        return any(contact.node_id == node_id for failed in unserved for contact in failed.relays)
-
-    def _find_relays_for_peers(self, now: float) -> None:
-        """Find a relay for each recently failed dial-back that has none, or report why there is none."""
-        for failed in self._failures.values():
-            if not self._is_served(failed) and now - failed.at <= FAILURE_LIFETIME_S * self._timeout_scale:
-                self._find_relay_for(now, failed)
-
-    def _find_relay_for(self, now: float, failed: _FailedDialBack) -> None:
-        """Take the next step for one peer: wait for an attempt in progress, ask another relay, or report failure."""
-        timeout_s = TUNNEL_TIMEOUT_S * self._timeout_scale
-        has_time_left = now - failed.at < timeout_s
-        tried = [self._relays[contact.node_id] for contact in failed.relays if contact.node_id in self._relays]
-        is_tunnel_opening = any(now - relay.since < timeout_s for relay in tried)
-        if is_tunnel_opening or (has_time_left and self._awaits_answer_for(failed)):
-            return
-
-        # This stops at the first relay that can be asked.
-        has_asked = any(self._ask_to_relay(now, contact) for contact in failed.relays)
-        if has_asked and has_time_left:
-            return
-
-        if failed.is_forwarded:
-            # The peer that sent the report decides when its failure counts as lasting.
-            return
-        peer = failed.contact.node_id
-        if tried:
-            address = RelayAddress(tried[0].contact.node_id, tried[0].offset, 0)
-            self._effects.append(PeerCannotDial(peer, failed.answer, tried[0].failure, address))
-        elif not failed.relays or not has_time_left:
-            self._effects.append(PeerCannotDial(peer, failed.answer))
-
-    def _awaits_answer_for(self, failed: _FailedDialBack) -> bool:
-        """Whether a question is open to a member that could become a relay for this peer."""
-        candidates = [contact.node_id for contact in failed.relays if contact.node_id not in self._relays]
-        questions = [self._open_questions[name].question for name in candidates if name in self._open_questions]
-        if failed.is_forwarded:
-            # A dial-back of the peer that has sent a report will probably stay unanswered, so it does not count.
-            return RelayQuestion.RELAY in questions
-        return bool(questions)
-
-    def _drop_unused(self, now: float, members: Collection[str]) -> None:
-        """Drop the relays once all are idle, and no peer still fails to dial back.
-
-        Callers stop using a relay by themselves when they find a direct path.
-        """
-        relays: Sequence[_Relay] = list(self._relays.values())
-        wait_s = (IDLE_S if self._relays_up() else STALE_S) * self._timeout_scale
-        if any(relay.is_busy or now - relay.since < wait_s for relay in relays):
-            return
-        for node_id, failed in list(self._failures.items()):
-            if node_id not in members and now - failed.at > wait_s:
-                del self._failures[node_id]
-            elif relays:
-                self._ask(now, failed.contact, RelayQuestion.DIAL_BACK)
-        if not self._failures:
-            for relay in relays:
-                self._drop(relay.contact.node_id)

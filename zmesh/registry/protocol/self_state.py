@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import ClassVar, Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.backoff import Backoff
@@ -117,13 +118,31 @@ PARTITION_MEMORY_S: Final = 60.0
 MAX_WAIT_FACTOR: Final = 4
 
 
+class _Absence(Struct):
+    """The state of a node that is out: from the report of its removal, until a view contains it again."""
+
+    removal: Removal
+    # This names the node that last reported the removal.
+    informer: str
+    # The node must stay in contact for this long before it returns.
+    wait_s: float
+    # The wait ends at this time, which is ``FOREVER`` once the node has stated its new life.
+    return_at: float
+
+
 class SelfState:
     """This node's own standing in the mesh: it joins, refutes its removal, and returns after it.
 
-    A node that is alone sends ``Hello`` to its *seeds*, the nodes that it has met, until a view contains it. A node
-    that learns of its own removal is *out*. It waits for a time that grows with each removal, and then increments the
-    ``life`` counter in its statement, which voids the accusations against it. From time to time a node also greets a
-    member that was removed, so that the sides of a partition merge again.
+    A node that is alone sends ``Hello`` to its *seeds*, the nodes that it has met, until a view contains it. From time
+    to time a node also greets a member that was removed, so that the sides of a partition merge again.
+
+    A node that learns of its own removal is *out*. For example, if it was removed in its life 3:
+
+    1. ``removed`` starts a wait, which is longer for a node with an unreliable network.
+    2. The node keeps sending ``Hello`` with life 3, and members answer by reporting the removal again. These reports
+       show that it is *in contact*. A gap between them restarts the wait.
+    3. After the wait, ``_try_to_return`` states life 4, which voids the accusations. The next ``Hello`` is accepted.
+    4. ``seen_in_view`` finds life 4 in a view, and the node is no longer out.
     """
 
     bumper_type: ClassVar[type[IncarnationBumper]] = IncarnationBumper
@@ -133,28 +152,23 @@ class SelfState:
         self._proposals = proposals
         self._detector = detector
         self.seeds: dict[str, Contact] = {}
-        # This names the node that reported this node's removal.
-        self._informer: str = ""
+        self._absence: _Absence | None = None
+        self._removal_reported_at = -FOREVER
         # This counts the recent returns after a removal.
         self._returns = 0
         self._returned_at = -FOREVER
-        # After a removal, this node must stay in contact for ``_wait_s``. The last contact was at ``_contact_at``.
-        self._wait_s = 0.0
-        self._contact_at = -FOREVER
-        self._removal: Removal | None = None
         self.bumper = self.bumper_type(state)
 
-        # Each timer is ``FOREVER`` while it is off, and ``due`` is the earliest of them.
-        self._return_at = FOREVER  # Return after a removal.
+        # Each timer is ``FOREVER`` while it is off. ``due`` is the earliest of them and ``_Absence.return_at``.
         self._hello_at = FOREVER  # Ask for admission.
         self._reunion_at = FOREVER  # Greet a removed member, which may be on the other side of a partition.
-        self._new_life_at = FOREVER  # Increment ``life``, in case the other side has removed this node.
+        self._precautionary_life_at = FOREVER  # Increment ``life``, in case the other side has removed this node.
         self.due = FOREVER
 
     @property
     def is_out(self) -> bool:
         """Whether this node knows that the others have removed it."""
-        return self._removal is not None
+        return self._absence is not None
 
     def meet(self, contact: Contact, *, is_in_burst: bool = False) -> None:
         """Ask an introduced node for admission or, if this node has a view already, to merge the two views.
@@ -192,11 +206,11 @@ class SelfState:
             # This node has already returned from that removal, so tell the informer.
             state.send(informer, Hello(own, state.view.digest, size=WANTS_TO_JOIN))
             return
-        if self._removal is None or gone.life > self._removal.life:
-            self._removal = gone
-            self._wait_s = self.return_delay_s(gone)
-            self._return_at = state.now + self._wait_s
-        self._informer = informer
+        if self._absence is None or gone.life > self._absence.removal.life:
+            wait_s = self.return_delay_s(gone)
+            self._absence = _Absence(gone, informer, wait_s, return_at=state.now + wait_s)
+        else:
+            self._absence.informer = informer
         self._update_due()
 
     def seen_in_view(self, alive: Alive) -> None:
@@ -206,18 +220,18 @@ class SelfState:
         A current statement that is newer than this node's removal means that the node is back.
         """
         state = self.state
-        if alive.order < state.own.order and len(state.view) > 1 and not self.is_out:
-            self._proposals.put(state.own)
-        if alive.order >= self.state.own.order and outlives(alive, self._removal):
-            self._removal = None
-            self._return_at = FOREVER
+        if alive.order < state.own.order:
+            if len(state.view) > 1 and not self.is_out:
+                self._proposals.put(state.own)
+        elif self._absence is None or outlives(alive, self._absence.removal):
+            self._absence = None
             self._update_due()
 
     def renew_life_if_many_removed(self, removed: int, size: int) -> None:
         """After many removals at once, plan to state a new life: the others may have removed this node too."""
-        if removed >= max(2, PARTITION_SHARE * size) and self._new_life_at == FOREVER:
+        if removed >= max(2, PARTITION_SHARE * size) and self._precautionary_life_at == FOREVER:
             wait_s = self._detector.timings.accuse_after_s
-            self._new_life_at = self.state.now + wait_s * self.state.random.uniform(1.5, 2.5)
+            self._precautionary_life_at = self.state.now + wait_s * self.state.random.uniform(1.5, 2.5)
             self._update_due()
 
     def restate(self, **changes: object) -> None:
@@ -227,7 +241,10 @@ class SelfState:
         changed: Alive = replace(state.own, **changes)
         state.own = signed(changed, state.signer)
         if state.own.incarnation != before:
-            self._reset()
+            # A removal of the last incarnation is void, and the new one must ask for admission.
+            self._absence = None
+            self._hello_at = state.now
+            self._update_due()
         if len(state.view) > 1 and not self.is_out:
             self._proposals.put(state.own)
         elif len(state.view) == 1 and self._hello_at < FOREVER:
@@ -235,12 +252,7 @@ class SelfState:
             self._hello_at = state.now
             self._update_due()
 
-    def _reset(self) -> None:
-        """Reset the state after a new incarnation: events of the last one are void."""
-        self._removal = None
-        self._return_at = FOREVER
-        self._hello_at = self.state.now
-        self._update_due()
+    # -- returning after a removal -------------------------------------------------------------------------------------
 
     def return_delay_s(self, gone: Removal) -> float:
         """How long to wait before returning: long if this node loses messages, or is removed repeatedly.
@@ -257,12 +269,12 @@ class SelfState:
         if any(accusation.reason is AccusationReason.LOSSY for accusation in gone.accusations):
             return self._long_delay_s()
         had_good_contact = state.now - self._detector.steady_since >= MIN_STEADY_S
-        if had_good_contact and not self._returns:
-            return 0.0
-        is_flapping = not had_good_contact and self._returns >= len(FIRST_WAITS_S)
-        if is_flapping and not self.has_seen_partition:
-            return self._long_delay_s()
-        return FIRST_WAITS_S[min(self._returns, 1)]
+        if had_good_contact:
+            return 0.0 if self._returns == 0 else FIRST_WAITS_S[-1]
+        if self._returns < len(FIRST_WAITS_S):
+            return FIRST_WAITS_S[self._returns]
+        # This node keeps losing contact.
+        return FIRST_WAITS_S[-1] if self.has_seen_partition else self._long_delay_s()
 
     def _long_delay_s(self) -> float:
         """Return the delay for a node with an unreliable network. It grows with each return after the first few."""
@@ -280,10 +292,25 @@ class SelfState:
     def _record_contact(self) -> None:
         """Note that a member has just reported the removal, which shows that this node is in contact with the mesh."""
         now = self.state.now
-        if now - self._contact_at > CONTACT_GAP_S and self._removal is not None and self._return_at < FOREVER:
+        absence = self._absence
+        had_lost_contact = now - self._removal_reported_at > CONTACT_GAP_S
+        if had_lost_contact and absence is not None and absence.return_at < FOREVER:
             # Restart the wait, because contact must last for all of it.
-            self._return_at = now + self._wait_s
-        self._contact_at = now
+            absence.return_at = now + absence.wait_s
+        self._removal_reported_at = now
+
+    def _try_to_return(self, absence: _Absence) -> None:
+        """State a new life after the wait, or wait again if contact with the mesh was lost in the meantime."""
+        state = self.state
+        if state.now - self._removal_reported_at > CONTACT_GAP_S:
+            absence.return_at = state.now + absence.wait_s
+            return
+        absence.return_at = FOREVER
+        self._returns += 1
+        self._returned_at = state.now
+        life = max(absence.removal.life, state.own.life) + 1
+        state.own = signed(replace(state.own, life=life), state.signer)
+        self._hello_at = state.now
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
@@ -296,11 +323,11 @@ class SelfState:
     def handle_timeout(self) -> None:
         now = self.state.now
         settings = self.state.settings
-        if self._new_life_at <= now:
-            self._new_life_at = FOREVER
+        if self._precautionary_life_at <= now:
+            self._precautionary_life_at = FOREVER
             self.restate(life=self.state.own.life + 1)
-        if self._return_at <= now:
-            self._rejoin()
+        if self._absence is not None and self._absence.return_at <= now:
+            self._try_to_return(self._absence)
         if self._hello_at <= now:
             should_repeat = self._request_admission()
             self._hello_at = now + settings.hello_interval_s if should_repeat else FOREVER
@@ -308,29 +335,16 @@ class SelfState:
             # Probe more often in a wide mesh, where the merged view also needs time to spread.
             factor = 1.0 if self.state.view.is_small_mesh else 0.5
             self._reunion_at = now + settings.reunion_interval_s * factor * self.state.random.uniform(0.75, 1.25)
-            self._probe_lost_member()
+            self._greet_removed_member()
         self._update_due()
-
-    def _rejoin(self) -> None:
-        """Announce a new life after a removal, or wait again if contact with the mesh was lost in the meantime."""
-        removal = self._removal
-        self._return_at = FOREVER
-        if self.state.now - self._contact_at > CONTACT_GAP_S:
-            self._return_at = self.state.now + self._wait_s
-        elif removal is not None:
-            self._returns += 1
-            self._returned_at = self.state.now
-            state = self.state
-            state.own = signed(replace(state.own, life=max(removal.life, state.own.life) + 1), state.signer)
-            self._hello_at = state.now
 
     def _request_admission(self) -> bool:
         """Send a hello to nodes that may admit this one. Returns whether to repeat it."""
         state = self.state
         hello = Hello(state.own, state.view.digest, size=WANTS_TO_JOIN)
         is_alone = len(state.view) == 1
-        if self._removal is not None:
-            state.send(self._informer, hello)
+        if self._absence is not None:
+            state.send(self._absence.informer, hello)
             others = [name for name in (*state.view.members, *state.presumed_dead) if name != state.own.node_id]
             # Also ask a random node. If there is none, ``send`` ignores the empty name.
             state.send(state.random.choice(others or [""]), hello)
@@ -339,9 +353,9 @@ class SelfState:
             self.seeds = {name: contact for name, contact in self.seeds.items() if not state.refuses(contact)}
             for contact in self.seeds.values():
                 state.send_to(contact, hello)
-        return self._removal is not None or (is_alone and bool(self.seeds))
+        return self._absence is not None or (is_alone and bool(self.seeds))
 
-    def _probe_lost_member(self) -> None:
+    def _greet_removed_member(self) -> None:
         """Sometimes greet a random removed member. Each node does so rarely, but the mesh as a whole often enough."""
         state = self.state
         state.forget_gone()
@@ -357,9 +371,12 @@ class SelfState:
         state.send(lost.node_id, Hello(state.own, state.view.digest, len(state.view)))
 
     def _update_due(self) -> None:
-        if self._removal is not None:
+        """Set ``due``. While this node is out, also keep its hellos going, since their answers show contact."""
+        return_at = FOREVER
+        if self._absence is not None:
+            return_at = self._absence.return_at
             self._hello_at = min(self._hello_at, self.state.now + self.state.settings.hello_interval_s)
-        self.due = min(self._return_at, self._hello_at, self._reunion_at, self._new_life_at)
+        self.due = min(return_at, self._hello_at, self._reunion_at, self._precautionary_life_at)
 
 
 # For ``ACCUSED_S`` after an accusation, a node sends heartbeats at ``ACCUSED_RATE`` times the normal rate.
@@ -398,8 +415,7 @@ class HeartbeatSender:
         self._detector = detector
         self._self_state = self_state
         self._rulings = rulings
-        # The first counter numbers all heartbeats, and the second only the slow ones.
-        self._number = 0
+        self._beats = 0
         self._slow_beats = 0
         self._slowdown = 1.0
         self._accused_until = -FOREVER
@@ -412,6 +428,72 @@ class HeartbeatSender:
         # Each pair has the id and the load of one of this node's busiest agents.
         self.loads: tuple[tuple[int, int], ...] = ()
         self.due = FOREVER
+
+    def beat(self) -> None:
+        """Send one round of heartbeats, and schedule the next."""
+        state = self.state
+        detector = self._detector
+        self._beats += 1
+        is_accused = self._accused_until > state.now
+        for pause, contacts in self._advance_audience(is_accused=is_accused).items():
+            if contacts and not self._self_state.is_out:
+                heartbeat = Heartbeat(
+                    state.own.incarnation,
+                    self._beats,
+                    state.view.digest,
+                    loads=self.loads,
+                    rulings=self._rulings(),
+                    pause=pause,
+                )
+                state.effects.append(SendToAll(contacts, heartbeat))
+        for leader, refutation in self._refutations.items():
+            state.send(leader, refutation)
+        detector.after_heartbeat()
+
+        interval_s = self._interval_s
+        if is_accused:
+            interval_s /= ACCUSED_RATE
+        else:
+            self._refutations.clear()
+        self.due = state.now + interval_s * (1.0 - JITTER * state.random.random())
+        needs_fast_beats = detector.fast_contacts or detector.fast_rotation or is_accused or self.loads
+        if not needs_fast_beats:
+            self.due = self._slow_due
+
+    def _advance_audience(self, *, is_accused: bool) -> dict[int, tuple[Contact, ...]]:
+        """Choose the receivers of this heartbeat, grouped by the number of heartbeats that they will then skip."""
+        detector = self._detector
+        now = self.state.now
+        # Send the slow heartbeat early, together with this one, if the next one would be too late for it.
+        is_slow_due = now + self._interval_s > self._slow_due
+        if is_slow_due:
+            self._slow_due = now + detector.local_timings.interval_s / self._slowdown
+        if self.loads or self._load_readers or is_accused:
+            return {NO_PAUSE: self._unpause_all()}
+
+        audience = {NO_PAUSE: detector.fast_and_slow_contacts if is_slow_due else detector.fast_contacts}
+        _add_turn(audience, detector.fast_rotation, self._beats)
+        if is_slow_due:
+            self._slow_beats += 1
+            _add_turn(audience, detector.slow_rotation, self._slow_beats)
+        return audience
+
+    def _unpause_all(self) -> tuple[Contact, ...]:
+        """End all pauses, and return all connected neighbours, because this node has loads to report or is accused.
+
+        When the loads end, everyone who has received them gets one more heartbeat, which clears them.
+        """
+        receivers = []
+        for neighbour in self._detector:
+            neighbour.beats_to_skip = 0
+            has_stale_loads = not self.loads and neighbour.alive.node_id in self._load_readers
+            if neighbour.keeps_connection or neighbour.is_monitored or has_stale_loads:
+                receivers.append(neighbour.alive)
+        if self.loads:
+            self._load_readers |= dict.fromkeys(alive.node_id for alive in receivers)
+        else:
+            self._load_readers = {}
+        return tuple(alive.contact for alive in receivers)
 
     def answer_accusation(self, leader: str, refutation: Refutation) -> None:
         """Answer a leader that asks whether this node lives: refute the accusation, and send extra heartbeats."""
@@ -444,78 +526,15 @@ class HeartbeatSender:
         if self.due < FOREVER:
             self.due = min(self.due, self.state.now + self._interval_s)
 
-    def beat(self) -> None:
-        """Send one round of heartbeats, and schedule the next."""
-        state = self.state
-        detector = self._detector
-        self._number += 1
-        is_accused = self._accused_until > state.now
-        for pause, contacts in self._audience(is_accused=is_accused).items():
-            if contacts and not self._self_state.is_out:
-                heartbeat = Heartbeat(
-                    state.own.incarnation,
-                    self._number,
-                    state.view.digest,
-                    loads=self.loads,
-                    rulings=self._rulings(),
-                    pause=pause,
-                )
-                state.effects.append(SendToAll(contacts, heartbeat))
-        for leader, refutation in self._refutations.items():
-            state.send(leader, refutation)
-        detector.after_heartbeat()
-
-        interval_s = self._interval_s
-        if is_accused:
-            interval_s /= ACCUSED_RATE
-        else:
-            self._refutations.clear()
-        self.due = state.now + interval_s * (1.0 - JITTER * state.random.random())
-        needs_fast_beats = detector.fast_contacts or detector.fast_rotation or is_accused or self.loads
-        if not needs_fast_beats:
-            self.due = self._slow_due
-
-    def _audience(self, *, is_accused: bool) -> dict[int, tuple[Contact, ...]]:
-        """Choose the receivers of this heartbeat, grouped by the number of heartbeats that they will then skip."""
-        detector = self._detector
-        now = self.state.now
-        # Send the slow heartbeat early, together with this one, if the next one would be too late for it.
-        is_slow_due = now + self._interval_s > self._slow_due
-        if is_slow_due:
-            self._slow_due = now + detector.local_timings.interval_s / self._slowdown
-        if self.loads or self._load_readers or is_accused:
-            return {NO_PAUSE: self._widest_audience()}
-
-        audience = {NO_PAUSE: detector.fast_and_slow_contacts if is_slow_due else detector.fast_contacts}
-        _add_turn(audience, detector.fast_rotation, self._number)
-        if is_slow_due:
-            self._slow_beats += 1
-            _add_turn(audience, detector.slow_rotation, self._slow_beats)
-        return audience
-
-    def _widest_audience(self) -> tuple[Contact, ...]:
-        """End all pauses, and return all connected neighbours, because this node has loads to report or is accused.
-
-        When the loads end, everyone who has received them gets one more heartbeat, which clears them.
-        """
-        receivers = []
-        for neighbour in self._detector:
-            neighbour.beats_to_skip = 0
-            has_stale_loads = not self.loads and neighbour.alive.node_id in self._load_readers
-            if neighbour.keeps_connection or neighbour.is_monitored or has_stale_loads:
-                receivers.append(neighbour.alive)
-        if self.loads:
-            self._load_readers |= dict.fromkeys(alive.node_id for alive in receivers)
-        else:
-            self._load_readers = {}
-        return tuple(alive.contact for alive in receivers)
-
 
 def _add_turn(audience: dict[int, tuple[Contact, ...]], rotation: list[Neighbour], beat: int) -> None:
     """Add the neighbours whose pause is over to ``audience``, under the length of their next pause.
 
     The neighbour at index ``place`` has its turn whenever ``beat % turns == place % turns``. With eight neighbours
     there are four turns, so each neighbour gets one heartbeat and then skips three.
+
+    A neighbour that is served out of turn gets a shorter pause, which brings it back in step. If the one at place 1 is
+    served at beat 6, it skips (1 - 6 - 1) % 4 = 2 beats, and has its regular turn at beat 9.
     """
     turns = min((len(rotation) + 1) // 2, MAX_PAUSE + 1)
     for place, neighbour in enumerate(rotation):
@@ -523,7 +542,9 @@ def _add_turn(audience: dict[int, tuple[Contact, ...]], rotation: list[Neighbour
             neighbour.beats_to_skip -= 1
             continue
         if neighbour.unpaused_beats:
+            # The neighbour has polled recently, so it gets no pause yet.
             neighbour.unpaused_beats -= 1
         else:
             neighbour.beats_to_skip = (place - beat - 1) % turns
-        audience[neighbour.beats_to_skip] = (*audience.get(neighbour.beats_to_skip, ()), neighbour.alive.contact)
+        pause = neighbour.beats_to_skip
+        audience[pause] = (*audience.get(pause, ()), neighbour.alive.contact)

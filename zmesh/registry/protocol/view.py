@@ -29,6 +29,8 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
+from msgspec import Struct
+
 from zmesh.base.config import MembershipSettings
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import (
@@ -258,11 +260,21 @@ BATCH_MEMBERS_IN_BURST: Final = 200
 RECENT_S: Final = 10.0
 
 
+class _PastView(Struct, frozen=True):
+    view: View
+    replaced_at: float
+
+
 class MembershipState:
     """One node's knowledge of the membership, which all parts of the protocol share.
 
     It has the present view, the last few views, the nodes that are gone, and the effects of the input that is being
     processed. ``install`` switches to the next view.
+
+    For example, a node X is introduced, and its contact is stored in ``strangers``. It joins, and is in ``view``. After
+    accusations it is removed: ``gone`` has the removal, and ``presumed_dead`` X's last statement. If X returns, it
+    moves from ``presumed_dead`` back to ``view``, but stays in ``gone`` until ``forget_gone`` expires the entry. So
+    only ``view`` tells whether a node is a member.
     """
 
     def __init__(
@@ -293,10 +305,9 @@ class MembershipState:
         self.view = store.changed(None, [own], [])
         self.views_installed = 0
         self.installed_at: deque[float] = deque(maxlen=HISTORY)
-        # These map an earlier view's digest to that view, to the time when it was replaced, and to the cached update
-        # that leads from it to the present view.
-        self._history: dict[int, View] = {}
-        self._replaced_at: dict[int, float] = {}
+        # The earlier views are keyed by digest, oldest first. The present view is never among them.
+        self._history: dict[int, _PastView] = {}
+        # This caches the results of ``update_from`` until the view changes.
         self._updates: dict[int, ViewUpdate] = {}
 
         # -- nodes outside the view
@@ -341,12 +352,13 @@ class MembershipState:
 
     def age_of(self, digest: int) -> float:
         """How long ago that view was replaced; 0 if it is not remembered."""
-        return self.now - self._replaced_at.get(digest, self.now)
+        past = self._history.get(digest)
+        return 0.0 if past is None else self.now - past.replaced_at
 
     def recent_growth(self) -> int:
         """How many more members there are than in the smallest view of the last ``RECENT_S``."""
         recent_s = RECENT_S * self.settings.timeout_scale
-        sizes = (len(view) for digest, view in self._history.items() if self.age_of(digest) < recent_s)
+        sizes = (len(past.view) for past in self._history.values() if self.now - past.replaced_at < recent_s)
         return max(0, len(self.view) - min(sizes, default=len(self.view)))
 
     def is_new(self, alive: Alive) -> bool:
@@ -361,11 +373,7 @@ class MembershipState:
         current = self.view.members.get(node_id)
         return current is not None and current.incarnation == incarnation and current.life == life
 
-    # -- observers, leaders and evidence -------------------------------------------------------------------------------
-
-    def is_observer(self, accuser: str, node_id: str) -> bool:
-        """Whether ``accuser`` watches the node: only its observers may accuse it."""
-        return accuser in self.view.neighbours(node_id)
+    # -- who decides the next view, and when ---------------------------------------------------------------------------
 
     def leaders(self, attempt: int = 0) -> tuple[str, ...]:
         """Return the view's leaders, avoiding clients, to which every node with a proposal would have to connect."""
@@ -387,30 +395,27 @@ class MembershipState:
         """The observers that a leader asks about an accused node, and waits for."""
         return [name for name in self.view.neighbours(node_id) if name not in self.clients]
 
+    def batch_wait_s(self, *, are_many: bool = False) -> float:
+        """How long to collect changes for one view: longer with each recent view, and if many are waiting."""
+        recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.timeout_scale)
+        # The wait grows exponentially with the number of recent views, up to a limit that grows with the view.
+        growth = 2.0 if self.view.is_small_mesh else 4.0
+        wait_s: float = self.settings.batch_s * growth**recent
+        full_size = BATCH_MEMBERS_IN_BURST if are_many and not self.view.is_small_mesh else BATCH_MEMBERS
+        share = min(max(len(self.view) / full_size, BATCH_MIN_SHARE), 1.0)
+        return min(wait_s, self.settings.batch_max_s * share)
+
+    # -- evidence ------------------------------------------------------------------------------------------------------
+
+    def is_observer(self, accuser: str, node_id: str) -> bool:
+        """Whether ``accuser`` watches the node: only its observers may accuse it."""
+        return accuser in self.view.neighbours(node_id)
+
     def was_observer(self, accuser: str, node_id: str) -> bool:
         """Whether ``accuser`` watched the node in one of the last views."""
-        return any(node_id in view.members and accuser in view.neighbours(node_id) for view in self._history.values())
-
-    def refuses(self, contact: Contact) -> str:
-        """Return why a contact is refused: "self", "duplicate_name" or "superseded". Returns "" if it is accepted."""
-        node_id = contact.node_id
-        incarnation = contact.incarnation
-        if node_id == self.own.node_id:
-            return "self" if incarnation == self.own.incarnation else "duplicate_name"
-        member = self.member(node_id)
-        gone = self.gone.get(node_id)
-        has_left = isinstance(gone, Left) and incarnation == gone.incarnation
-        has_later_run = any(known.incarnation > incarnation for known in (member, gone) if known is not None)
-        return "superseded" if has_left or has_later_run else ""
-
-    def ended_in(self, contact: Contact) -> int:
-        """Return the incarnation in which the contact's name left or was removed, or 0 for a member or unknown name.
-
-        A node that is refused as "superseded" is told this number, so that it can try again with a higher one. It gets
-        no number while a running member has its name.
-        """
-        gone = self.gone.get(contact.node_id)
-        return gone.incarnation if gone is not None and contact.node_id not in self.view.members else 0
+        return any(
+            node_id in past.view.members and accuser in past.view.neighbours(node_id) for past in self._history.values()
+        )
 
     def verifies(self, statement: Statement, author: Alive | None = None) -> bool:
         """Check the signature, and that the author is not revoked. ``author`` is needed only if it is not a member."""
@@ -430,16 +435,6 @@ class MembershipState:
             return self.verifies(gone)
         accusers = {accusation.accuser for accusation in gone.accusations if self._supports_removal(accusation, gone)}
         return len(accusers) >= self.quorum(gone.node_id)
-
-    def batch_wait_s(self, *, are_many: bool = False) -> float:
-        """How long to collect changes for one view: longer with each recent view, and if many are waiting."""
-        recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.timeout_scale)
-        # The wait grows exponentially with the number of recent views, up to a limit that grows with the view.
-        growth = 2.0 if self.view.is_small_mesh else 4.0
-        wait_s: float = self.settings.batch_s * growth**recent
-        full_size = BATCH_MEMBERS_IN_BURST if are_many and not self.view.is_small_mesh else BATCH_MEMBERS
-        share = min(max(len(self.view) / full_size, BATCH_MIN_SHARE), 1.0)
-        return min(wait_s, self.settings.batch_max_s * share)
 
     def _supports_removal(self, accusation: Accusation, gone: Removal) -> bool:
         """Whether an accusation supports a removal: it is about the same life, and an observer has signed it."""
@@ -464,12 +459,12 @@ class MembershipState:
         return update
 
     def _difference(self, digest: int) -> ViewUpdate:
-        old = self._history.get(digest)
-        if old is None:
+        past = self._history.get(digest)
+        if past is None:
             # That view is not remembered, so send everything. The base 0 stands for the empty view.
             departures = tuple(gone for node_id, gone in self.gone.items() if node_id not in self.unverified)
             return ViewUpdate(0, self.view.digest, tuple(self.view.members.values()), departures)
-        before = old.members
+        before = past.view.members
         after = self.view.members
         put = tuple(alive for node_id, alive in after.items() if before.get(node_id) is not alive)
         drop = tuple(self.gone[node_id] for node_id in before if node_id not in after and node_id in self.gone)
@@ -477,33 +472,104 @@ class MembershipState:
 
     # -- switching to the next view ------------------------------------------------------------------------------------
 
-    def install(self, put: list[Alive], drop: list[Departure], update: ViewUpdate | None = None) -> ViewUpdate:
+    def install(self, put: list[Alive], drop: list[Departure], received: ViewUpdate | None = None) -> ViewUpdate:
         """Switch to the next view, report the changes, and return the update that leads there.
 
-        ``update`` is the update that another node has sent, if any. It is reused if it describes exactly this change.
+        ``received`` is the update that another node has sent, if any. It is reused if it describes exactly this change.
         """
         old = self.view
         self.record_departures(drop)
         new = self._store.changed(old, put, [gone.node_id for gone in drop])
+        self._update_presumed_dead(old, put, drop)
         self._notify_changes(old, put, drop)
         self._remember(old)
         # An earlier view can return, for example when the member that joined last leaves.
         self._history.pop(new.digest, None)
-        self._replaced_at.pop(new.digest, None)
         self.view = new
         self.views_installed += 1
         self.installed_at.append(self.now)
-        if update is None or (update.base, update.digest) != (old.digest, new.digest):
+        if received is not None and received.base == old.digest and received.digest == new.digest:
+            update = received
+        else:
             update = ViewUpdate(old.digest, new.digest, tuple(put), tuple(drop))
         self._updates = {old.digest: update}
         return update
 
     def _remember(self, old: View) -> None:
-        self._history[old.digest] = old
-        self._replaced_at[old.digest] = self.now
+        self._history[old.digest] = _PastView(old, replaced_at=self.now)
         if len(self._history) > HISTORY:
             oldest = next(iter(self._history))
-            del self._history[oldest], self._replaced_at[oldest]
+            del self._history[oldest]
+
+    def _update_presumed_dead(self, old: View, put: list[Alive], drop: list[Departure]) -> None:
+        for gone in drop:
+            may_return = isinstance(gone, Removal) and gone.node_id not in self.revoked
+            if may_return:
+                self.presumed_dead[gone.node_id] = old.members[gone.node_id]
+                self.strangers.pop(gone.node_id, None)
+        for alive in put:
+            self.presumed_dead.pop(alive.node_id, None)
+
+    def _notify_changes(self, old: View, put: list[Alive], drop: list[Departure]) -> None:
+        for gone in drop:
+            self._notify_departure(old.members[gone.node_id], gone)
+        for alive in put:
+            event_kind = self._event_kind(old.members.get(alive.node_id), alive)
+            if event_kind is not None and alive.node_id != self.own.node_id:
+                self.effects.append(NotifyMember(event_kind, alive))
+
+    def _notify_departure(self, member: Alive, gone: Departure) -> None:
+        """Report that a member was revoked, has left or has died."""
+        if gone.node_id in self.revoked:
+            self.effects.append(NotifyMember(MemberEventKind.LEFT, member, self.revocation_of(member.certificate)))
+            return
+        if isinstance(gone, Left):
+            self.effects.append(NotifyMember(MemberEventKind.LEFT, member, "it shut down gracefully", has_ended=True))
+            return
+        count = len(gone.accusations)
+        reason = f"{count} nodes receive no heartbeats from it" if count > 1 else "its heartbeats have stopped"
+        has_ended = any(accusation.reason is AccusationReason.ENDED for accusation in gone.accusations)
+        self.effects.append(NotifyMember(MemberEventKind.DIED, member, reason, has_ended=has_ended))
+
+    def _event_kind(self, before: Alive | None, after: Alive) -> MemberEventKind | None:
+        """Return the event for a member's new statement, or None if only its life has changed."""
+        if before is None:
+            gone = self.gone.get(after.node_id)
+            is_same = gone is not None and gone.incarnation == after.incarnation
+            return MemberEventKind.RECOVERED if is_same else MemberEventKind.JOINED
+        if before.incarnation != after.incarnation:
+            return MemberEventKind.RESTARTED
+        return MemberEventKind.CHANGED if before.version != after.version else None
+
+    # -- nodes outside the view ----------------------------------------------------------------------------------------
+
+    def meet(self, contact: Contact) -> None:
+        """Remember the contact of a node that is not a member, so that it can be answered."""
+        self.strangers.pop(contact.node_id, None)
+        while len(self.strangers) >= MAX_STRANGERS:
+            del self.strangers[next(iter(self.strangers))]
+        self.strangers[contact.node_id] = contact
+
+    def refuses(self, contact: Contact) -> str:
+        """Return why a contact is refused: "self", "duplicate_name" or "superseded". Returns "" if it is accepted."""
+        node_id = contact.node_id
+        incarnation = contact.incarnation
+        if node_id == self.own.node_id:
+            return "self" if incarnation == self.own.incarnation else "duplicate_name"
+        member = self.member(node_id)
+        gone = self.gone.get(node_id)
+        has_left = isinstance(gone, Left) and incarnation == gone.incarnation
+        has_later_run = any(known.incarnation > incarnation for known in (member, gone) if known is not None)
+        return "superseded" if has_left or has_later_run else ""
+
+    def ended_in(self, contact: Contact) -> int:
+        """Return the incarnation in which the contact's name left or was removed, or 0 for a member or unknown name.
+
+        A node that is refused as "superseded" is told this number, so that it can try again with a higher one. It gets
+        no number while a running member has its name.
+        """
+        gone = self.gone.get(contact.node_id)
+        return gone.incarnation if gone is not None and contact.node_id not in self.view.members else 0
 
     def record_departures(self, ended: Iterable[Departure]) -> None:
         """Remember these departures, so that an old statement does not bring a node back."""
@@ -533,40 +599,6 @@ class MembershipState:
                 self.unverified.pop(node_id, None)
                 self.presumed_dead.pop(node_id, None)
 
-    def _notify_changes(self, old: View, put: list[Alive], drop: list[Departure]) -> None:
-        for gone in drop:
-            self._notify_departure(old.members[gone.node_id], gone)
-        for alive in put:
-            self.presumed_dead.pop(alive.node_id, None)
-            event_kind = self._event_kind(old.members.get(alive.node_id), alive)
-            if event_kind is not None and alive.node_id != self.own.node_id:
-                self.effects.append(NotifyMember(event_kind, alive))
-
-    def _notify_departure(self, member: Alive, gone: Departure) -> None:
-        """Report that a member was revoked, has left or has died. A dead one is remembered, since it may return."""
-        if gone.node_id in self.revoked:
-            self.effects.append(NotifyMember(MemberEventKind.LEFT, member, self.revocation_of(member.certificate)))
-            return
-        if isinstance(gone, Left):
-            self.effects.append(NotifyMember(MemberEventKind.LEFT, member, "it shut down gracefully", has_ended=True))
-            return
-        self.presumed_dead[gone.node_id] = member
-        self.strangers.pop(gone.node_id, None)
-        count = len(gone.accusations)
-        reason = f"{count} nodes receive no heartbeats from it" if count > 1 else "its heartbeats have stopped"
-        has_ended = any(accusation.reason is AccusationReason.ENDED for accusation in gone.accusations)
-        self.effects.append(NotifyMember(MemberEventKind.DIED, member, reason, has_ended=has_ended))
-
-    def _event_kind(self, before: Alive | None, after: Alive) -> MemberEventKind | None:
-        """Return the event for a member's new statement, or None if only its life has changed."""
-        if before is None:
-            gone = self.gone.get(after.node_id)
-            is_same = gone is not None and gone.incarnation == after.incarnation
-            return MemberEventKind.RECOVERED if is_same else MemberEventKind.JOINED
-        if before.incarnation != after.incarnation:
-            return MemberEventKind.RESTARTED
-        return MemberEventKind.CHANGED if before.version != after.version else None
-
     # -- effects -------------------------------------------------------------------------------------------------------
 
     def contact_of(self, node_id: str) -> Contact | None:
@@ -574,23 +606,20 @@ class MembershipState:
 
         If a removed member was met again, its newer contact is used, because its addresses may have changed.
         """
-        alive = self.view.members.get(node_id)
-        if alive is None and node_id not in self.strangers:
-            alive = self.presumed_dead.get(node_id)
-        return alive.contact if alive is not None else self.strangers.get(node_id)
+        member = self.view.members.get(node_id)
+        if member is not None:
+            return member.contact
+        stranger = self.strangers.get(node_id)
+        if stranger is not None:
+            return stranger
+        removed = self.presumed_dead.get(node_id)
+        return removed.contact if removed is not None else None
 
     def send(self, node_id: str, message: MembershipMessage) -> None:
         """Send to a node if its contact is known."""
         contact = self.contact_of(node_id)
         if contact is not None:
             self.send_to(contact, message)
-
-    def meet(self, contact: Contact) -> None:
-        """Remember the contact of a node that is not a member, so that it can be answered."""
-        self.strangers.pop(contact.node_id, None)
-        while len(self.strangers) >= MAX_STRANGERS:
-            del self.strangers[next(iter(self.strangers))]
-        self.strangers[contact.node_id] = contact
 
     def send_to(self, contact: Contact, message: MembershipMessage) -> None:
         if contact.node_id not in self.revoked:
@@ -614,12 +643,17 @@ MAX_CATCH_UP: Final = 64
 
 
 class ViewExchange:
-    """Spreads new views: pushes small changes, announces large ones, and requests what this node has missed."""
+    """Spreads new views: pushes small changes, announces large ones, and requests what this node has missed.
+
+    For example, A has installed view 8, and B has missed it. In A's next heartbeat, B finds an unknown digest, and
+    requests that view (``_pull``). In B's heartbeats, A finds the digest of view 7, which it remembers. If that still
+    happens after ``VIEW_SPREAD_S``, A sends the difference unasked (``_catch_up``).
+    """
 
     def __init__(self, state: MembershipState) -> None:
         self.state = state
         self._pulled_at = -FOREVER
-        # This holds the digest of the view that was requested last.
+        # This holds the digest of the view that was requested last, or None if none was since the view changed.
         self._pulled: int | None = None
 
     def announce(self, update: ViewUpdate, before: View, source: str) -> None:
@@ -687,24 +721,35 @@ class ViewExchange:
         if state.contact_of(sender) is None:
             # The sender cannot be asked, so do not wait for its answer.
             return
-        # A node that is alone requests each new view at once, because its request to join gets no other answer.
-        is_alone = len(state.view) == 1
+        if self._is_too_soon_to_pull(digest):
+            return
+        self._pulled = digest
+        self._pulled_at = state.now
+        state.send(sender, self._request_for(sender))
+
+    def _is_too_soon_to_pull(self, digest: int) -> bool:
+        state = self.state
+        if self._pulled is None:
+            return False
         if self._pulled == digest:
             retry_s = PULL_RETRY_S
-        elif is_alone:
+        elif len(state.view) == 1:
+            # A node that is alone requests each new view at once, because its request to join gets no other answer.
             retry_s = 0.0
         else:
             retry_s = PULL_RETRY_S / 4
-        if self._pulled is not None and state.now - self._pulled_at < retry_s * state.settings.timeout_scale:
-            return
+        return state.now - self._pulled_at < retry_s * state.settings.timeout_scale
 
-        self._pulled = digest
-        self._pulled_at = state.now
-        is_member = sender in state.view.members
-        # The receiver recognizes a lone node by a digest that equals the hash of that node's statement. Its own view
-        # may still have an older statement, so it sends the hash of its latest one instead.
-        own_digest = state.own.token if is_alone and not is_member else state.view.digest
-        state.send(sender, ViewRequest(own_digest, None if is_member else state.own))
+    def _request_for(self, node_id: str) -> ViewRequest:
+        """Build the request for a node's view. A non-member also gets this node's statement, so that it can answer."""
+        state = self.state
+        if node_id in state.view.members:
+            return ViewRequest(state.view.digest, None)
+        if len(state.view) > 1:
+            return ViewRequest(state.view.digest, state.own)
+        # The receiver recognizes a lone node by a digest that equals the hash of the enclosed statement. The view's
+        # real digest would not do, because the view may still have an older statement.
+        return ViewRequest(state.own.token, state.own)
 
     def answer(self, pull: ViewRequest) -> ViewUpdate | None:
         """The update that the sender of the request needs, if any."""
