@@ -37,6 +37,7 @@ from tests.tools.programs import (
     statuses,
 )
 from zmesh.base.model import now_ms
+from zmesh.registry.member_table import MeshMemberTable
 from zmesh.security import Keystore
 
 
@@ -206,6 +207,25 @@ def test_a_stalled_node_is_not_shown_as_active(watchful: NodeHere, tmp_path: Pat
             counted = run_via_node("policy", *words, home=tmp_path)
             assert (counted.returncode, b"Not reached: second (offline or unreachable" in counted.stderr) == (5, True)
         second.signal(signal.SIGCONT)
+
+
+@pytest.mark.slow
+def test_a_listing_waits_for_a_stalled_node_that_another_has_confirmed(watchful, tmp_path, monkeypatch) -> None:
+    """Rarely, a heartbeat confirms the view before the client lists a node, which then seems to have been heard."""
+    apply = MeshMemberTable.apply
+
+    def apply_as_confirmed(table, event, *arguments, **options):
+        apply(table, event, *arguments, **options)
+        table.nodes[event.record.node_id].heard_ms = event.record.incarnation
+
+    with start_node(tmp_path, "--name", "second", more=DEFAULT_TIMES) as second:
+        second.event("agent_added")
+        watchful.event("agent_added")
+        monkeypatch.setattr(MeshMemberTable, "apply", apply_as_confirmed)
+        second.signal(signal.SIGSTOP)
+        listing = run_here("zmesh", "members", "--preset", "lan", "--timeout", "60", "--json", home=tmp_path)
+        second.signal(signal.SIGCONT)
+    assert [member["node_id"] for member in objects(listing.stdout) if member.get("status") == "active"] == ["desk"]
 
 
 def test_agents_can_be_asked_for_by_capability(running: Path) -> None:

@@ -38,6 +38,7 @@ QUIET_S = 0.6
 SILENT_WAIT_S = 1.0
 # The first heartbeat of a node is polled for, because the registry has no event for it.
 UNHEARD_POLL_S = 0.05
+LIVE_STATUSES = (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
 
 
 class CommandContext:
@@ -211,10 +212,15 @@ class CommandContext:
         from zmesh.node.network import node_of
 
         control = node_of(self.network).control
+
+        def owes_answer(node: NodeInfo) -> bool:
+            # ``node.last_heartbeat`` is no proof: another node may have confirmed this one before the probe began.
+            return node.status in LIVE_STATUSES and not node.is_self and not control.last_heard_ms(node.node_id)
+
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self.timeout_s):
                 await self._wait_for_quiet_registry(probe=control.check)
-                while any(is_unheard(node) for node in self.network.registry.nodes()):  # noqa: ASYNC110 -- no event
+                while any(owes_answer(node) for node in self.network.registry.nodes()):  # noqa: ASYNC110 -- no event
                     await asyncio.sleep(UNHEARD_POLL_S)
 
     async def _wait_for_quiet_registry(self, probe: Callable[[str], object]) -> None:
@@ -259,4 +265,4 @@ def table_reports(
 
 def is_unheard(node: NodeInfo | AgentNode) -> bool:
     """Whether other nodes list the node as up, but this one has not heard from it. The node may have just stopped."""
-    return node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE) and not node.last_heartbeat
+    return node.status in LIVE_STATUSES and not node.last_heartbeat
