@@ -4,6 +4,8 @@ import asyncio
 import sqlite3
 from contextlib import closing
 
+import pytest
+
 from tests.support.real_meshes import in_loop
 from zmesh.base.sqlite.journal import Journal
 from zmesh.messaging.durable.bookmarks.table import BookmarkTable
@@ -47,5 +49,17 @@ async def test_bookmark_has_its_stored_format_and_is_ignored_when_damaged(tmp_pa
         (value,) = connection.execute("SELECT value FROM meta WHERE name = ?", (name,)).fetchone()
         assert value.hex() == f"000000000000000197c410{'00' * 16}0701a377656209059102"
         connection.execute("UPDATE meta SET value = ? WHERE name = ?", (value[:-1] + b"\3", name))
+    with opened(path) as journal:
+        assert await BookmarkTable(journal).find(bookmark(7)) is None
+
+
+@pytest.mark.parametrize("difference", [-1, 1])
+@in_loop
+async def test_bookmark_with_a_wrong_checksum_is_ignored(tmp_path, difference):
+    path = tmp_path / "messages.sqlite"
+    with opened(path) as journal:
+        await BookmarkTable(journal).store([bookmark(7)])
+    with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("UPDATE meta SET checksum = checksum + ? WHERE name GLOB 'bookmark:*'", (difference,))
     with opened(path) as journal:
         assert await BookmarkTable(journal).find(bookmark(7)) is None

@@ -7,6 +7,7 @@ import threading
 import time
 from contextlib import asynccontextmanager
 from queue import SimpleQueue
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,7 +16,7 @@ from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, node_of, statistics, until
 from zmesh.messaging.groups.local_members import topic_of
 from zmesh.messaging.groups.topics import MANY_TOPICS
-from zmesh.messaging.pacing import MAX_TOKENS, MAX_WAIT_S, YIELD_AFTER_S
+from zmesh.messaging.pacing import MAX_TOKENS, MAX_WAIT_S, YIELD_AFTER_S, SendPacer
 
 TRANSPORTS = {"unix": {}, "tls": {"unix_sockets": False}, "zeromq": {"unix_sockets": False, "tls": False}}
 WAYS = {
@@ -219,3 +220,22 @@ async def test_a_node_that_leaves_after_a_burst_loses_nothing(tmp_path, way, tra
             await WAYS[way](network, agent, payload)
         await network.leave_network()
         assert [received.get(timeout=PATIENCE_S) for _ in payloads] == payloads
+
+
+@pytest.mark.parametrize(
+    ("pause_s", "sends", "does_yield"), [(0.003, 5, False), (0.003, 10, True), (0.0005, 100, False)]
+)
+@in_loop
+async def test_a_sender_yields_early_only_after_20_ms_of_blocking_between_sends(pause_s, sends, does_yield):
+    now = 0.0
+    loop = asyncio.get_running_loop()
+    runtime = SimpleNamespace(loop=loop, clock=lambda: now, on_close=[])
+    idle_links = SimpleNamespace(flush=lambda: None, is_connecting=lambda *_: False, is_transmitting=lambda: False)
+    pacer = SendPacer(runtime, idle_links)
+    has_loop_run = asyncio.Event()
+    loop.call_soon(has_loop_run.set)
+    for _ in range(sends):
+        now += pause_s
+        assert pacer.take_token()
+        await pacer.flush(None)
+    assert has_loop_run.is_set() is does_yield

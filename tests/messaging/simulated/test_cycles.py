@@ -11,6 +11,8 @@ import pytest
 import zmesh
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of, until
+from zmesh.messaging.mailboxes.cycles import CycleLimiter
+from zmesh.messaging.protocol.topic_codec import AgentLocation
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -425,3 +427,52 @@ async def test_slow_member_of_a_queue_group_gets_every_event(mesh, is_local, sec
         await a.topic("pages", bytes).publish(number.to_bytes(4) + bytes(size))
     await until(lambda: len(handled) >= count, "all events are handled")
     assert handled == list(range(count))
+
+
+@pytest.mark.parametrize(("change_bytes", "fails_after_s"), [(1, 30), (-1, 40)], ids=["grows", "shrinks"])
+@simulated
+async def test_agents_that_wait_for_each_other_fail_after_30_s_without_progress(mesh, change_bytes, fails_after_s):
+    network = await mesh.node("a")
+    plane = node_of(network).plane
+    limiter = CycleLimiter(plane.runtime, plane.mailboxes)
+    backlog_bytes = 2 * limiter.limit_bytes
+    failed_at = []
+
+    async def wait_for_sender(message):
+        sender = AgentLocation("a", message.from_agent)
+        try:
+            await limiter.admit(plane.mailboxes[message.to_agent], "pages", lambda: backlog_bytes, lambda: [sender])
+        except zmesh.MailboxFull:
+            failed_at.append(mesh.now)
+
+    first = await network.register_agent(1, handler=wait_for_sender, concurrency=1)
+    second = await network.register_agent(2, handler=wait_for_sender, concurrency=1)
+    began = mesh.now
+    await first.send(2)
+    await second.send(1)
+    await asyncio.sleep(10)
+    backlog_bytes += change_bytes
+    await until(lambda: failed_at, "a call has failed")
+    assert failed_at[0] - began == pytest.approx(fails_after_s, abs=0.1)
+
+
+@simulated
+async def test_deadlocked_task_raises_although_another_agent_awaits_it_too(mesh):
+    tasks = []
+
+    async def await_task(_):
+        with suppress(zmesh.MailboxFull):
+            await tasks[0]
+
+    async def visit(send, page):
+        if not page:
+            tasks.append(asyncio.create_task(send_many(send)))
+            await observer.send(observer.agent_id)
+            await await_task(page)
+
+    send = await start_members(mesh, "id", "a", visit)
+    observer = await mesh.nodes[0].register_agent(handler=await_task)
+    await send(b"")
+    await asyncio.sleep(2)
+    assert tasks[0].done()
+    assert isinstance(tasks[0].exception(), zmesh.MailboxFull)

@@ -6,6 +6,7 @@ import pytest
 
 import zmesh
 from tests.support.directed import directed
+from zmesh.base.model import derived_agent_id
 from zmesh.tools.commands.messages import request
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.node_prompt import run_line
@@ -136,3 +137,13 @@ async def test_commands_take_a_node_unless_a_capability_has_the_whole_name(mesh)
     await robot(mesh, "mail", capability="drive@two")
     assert "on mail answers" in await typed("request drive@two stop")
     assert await base.call(in_shell, "drive@two") == [b"mail"]
+
+
+@directed
+async def test_echo_service_of_a_user_takes_precedence_over_the_built_in_one(mesh):
+    base = await mesh.node("base")
+    echo = zmesh.Capability("echo", node="arm")
+    await robot(mesh, "arm", derived_agent_id("arm", "echo"), capability="echo")
+    assert (await base.call(base.network.request, echo)).sender_node == "arm"
+    await robot(mesh, "arm/2", capability="echo")
+    assert (await base.call(base.network.request, echo)).sender_node == "arm/2"

@@ -8,6 +8,8 @@ import pytest
 import zmesh
 from tests.support.meshes import simulated
 from tests.support.real_meshes import until
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.protocol.frames import TopicControlKind
 from zmesh.testing import Delay, Rule
 
 DENSE_S = 0.0001  # 10,000 messages per second
@@ -279,3 +281,21 @@ async def test_events_on_many_topics_cross_a_busy_path_once(mesh):
             await asyncio.sleep(5)
         assert len(pair.arrivals) == 600
         assert pair.receiving.statistics().bytes_received - before < 1.05 * 600 * 2000
+
+
+@simulated
+async def test_a_publisher_that_awaits_each_receipt_rarely_asks_for_acknowledgements(mesh, monkeypatch):
+    async with pair_of(mesh) as pair:
+        controls = []
+        add_topic_control = Link.add_topic_control
+
+        def record(link, control):
+            controls.append(control.kind)
+            add_topic_control(link, control)
+
+        monkeypatch.setattr(Link, "add_topic_control", record)
+        ends_at = mesh.now + 0.9
+        while mesh.now < ends_at:
+            receipt = await pair.sensor.publish("sensors.0", b"")
+            await receipt.delivered()
+        assert controls.count(TopicControlKind.TAIL) == 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -11,6 +12,7 @@ import pytest
 import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
 from tests.support.real_meshes import node_of
+from zmesh.state.channel import Service
 from zmesh.state.lost_writes import LossRecord, key_of_losses, missing_writes, skip_lost_dots
 from zmesh.state.protocol.causal_context import CausalContext
 from zmesh.state.protocol.crdt import ItemKind, Shard, shard_of
@@ -232,3 +234,33 @@ def test_writer_reuses_no_dot_that_was_given_up() -> None:
     skip_lost_dots(NUMBER, shard)
     assert shard.put("status", ItemKind.REGISTER, b"", b"").dot.counter == 6
     assert not shard.was_rolled_back
+
+
+@directed_for_minutes
+async def test_write_is_awaited_for_30_s_however_long_the_node_has_run(mesh: DirectedMesh) -> None:
+    node = await mesh.node("a")
+    await put(node, "old")
+    await asyncio.sleep(60)
+    node_of(node.network).state_host.past.add({NUMBER: {"writer~19a2b3c4d5e": 3}})
+    began = mesh.now
+    await assert_blocked(node)
+    await mesh.until(lambda: node.incidents("causal_write_lost"), 40)
+    assert 30 <= mesh.now - began < 32
+
+
+@directed
+async def test_replica_is_reminded_of_a_missing_write_every_4_s(
+    mesh: DirectedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reader = await mesh.node("reader")
+    await mesh.node("replica")
+    writer = await mesh.node("writer")
+    await announce_unstored_write(writer, reader)
+    mesh.kill("writer")
+    await assert_blocked(reader)
+    channel = node_of(reader.network).state_host.channel
+    send = Mock(wraps=channel.send)
+    monkeypatch.setattr(channel, "send", send)
+    await asyncio.sleep(12)
+    reminders = [call for call in send.call_args_list if call.args[:2] == ("replica", Service.CAUSES)]
+    assert len(reminders) == 3

@@ -2,6 +2,7 @@
 
 import asyncio
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,6 +10,8 @@ import zmesh
 from tests.support import directed as support
 from tests.support.real_meshes import node_of
 from zmesh import Overflow
+from zmesh.messaging.groups.backpressure.throttles import KEEPS_UP, _BacklogSurvey
+from zmesh.messaging.protocol.topic_codec import BacklogQuery, BacklogReport
 
 directed = partial(support.directed, longest_s=600)
 WINDOW = 64 * 1024
@@ -387,3 +390,43 @@ async def test_a_throttle_ends_once_its_process_is_known_to_be_killed(mesh):
     await asyncio.sleep(5)
     mesh.kill("b")
     await asyncio.wait_for(writer.done, 3)
+
+
+@directed
+async def test_an_unreachable_publisher_is_sent_no_allowances_but_the_end_of_its_throttle(mesh, monkeypatch):
+    a, b = await nodes(mesh, "ab")
+    reader = await Reader().as_function(b)
+    Writer(a, 200)
+    await asyncio.sleep(5)
+    unicast = node_of(b.network).agent_manager.groups.unicast
+    send_control = Mock(wraps=unicast.send_control)
+    with mesh.partition("b"):
+        await mesh.until(lambda: b.network.registry.table.nodes["a"].liveness is zmesh.NodeStatus.DISCONNECTED, 8)
+        monkeypatch.setattr(unicast, "send_control", send_control)
+        await finished(reader)
+    assert [call.args[1].allowance_bytes for call in send_control.call_args_list] == [None]
+
+
+@pytest.mark.parametrize(("after_s", "keeps_up"), [(0.3, True), (3, False)])
+@directed
+async def test_a_subscriber_with_a_brief_backlog_is_reported_as_keeping_up(mesh, after_s, keeps_up):
+    a, b = await nodes(mesh, "ab")
+    await Reader().as_agent(b)
+    await Writer(a, 10).done
+    await asyncio.sleep(after_s)
+
+    backlogs = []
+    unicast = node_of(a.network).agent_manager.groups.unicast
+    await a.call(unicast.register, BacklogReport, lambda _node, report, _body: backlogs.append(report.backlog_bytes))
+    await a.call(unicast.send_control, "b", BacklogQuery("rows.0"))
+    await mesh.until(lambda: backlogs, 1)
+    assert (backlogs == [KEEPS_UP]) is keeps_up
+
+
+def test_three_rounds_of_a_survey_reach_all_of_90_nodes():
+    names = [f"n{number}" for number in range(90)]
+    survey = _BacklogSurvey()
+    for _ in range(2):
+        rounds = [survey.begin_round(names, can_answer=names, busy=()) for _ in range(3)]
+        assert [len(asked) for asked in rounds] == [32, 32, 32]
+        assert set().union(*rounds) == set(names)
