@@ -114,6 +114,8 @@ class ForwardingServer:
             self._watched[link] = {}
         watched = self._watched[link]
         outbox.acks.senders[batch.journal_id] = link.origin.node_id
+        # ``report`` outlives this call, so it must not refer to the batch, which has the payloads.
+        producer_id = batch.producer_id
 
         def report(
             as_sent: ReceivedSpan, progress: SpanProgress, first: int, last: int, outcome: str, error: str
@@ -128,7 +130,7 @@ class ForwardingServer:
                 # If the sender's messages 5 to 7 have become 100 to 102 here, the outcome of 101 is reported for 6.
                 shift = as_sent.first - progress.numbers.start
                 part = as_sent._replace(first=first + shift, last=last + shift)
-                outbox.acks.add_outcome(part, outcome, error, batch.producer_id, may_wait=True)
+                outbox.acks.add_outcome(part, outcome, error, producer_id, may_wait=True)
             if progress.has_ended:
                 watched.pop(progress, None)
 

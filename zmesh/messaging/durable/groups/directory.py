@@ -3,7 +3,7 @@
 The *directory* lists the mesh's durable queue groups, so that publishers also store events for groups that have no
 running member. It has one *record* (``DurableGroup``) per group, under the ``Key`` (topic pattern, queue name).
 
-``GroupDirectory`` makes, merges and passes on changes. It has four parts, none of which calls back into it:
+``GroupDirectory`` makes, merges and passes on changes. It has four parts:
 
 - ``DirectoryKeepers`` chooses and asks the keepers, and knows whether this node may have missed groups.
 - ``StoredDirectory`` keeps the records in the journal.
