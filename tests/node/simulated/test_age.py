@@ -41,7 +41,7 @@ RESIDUES = {
     "recent nodes": (
         "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"
         " _ContactRecorder DirectoryKeepers NodeRecord IncompleteShards PlacementCandidate AvailableNode _SpareNodes"
-        " Link.controls TopicControl LoopThread Origin AckWaiters TicketQueue PriorityQueue"
+        " LinkTicker Link.controls TopicControl LoopThread Origin AckWaiters TicketQueue PriorityQueue"
     ),
     "former writers": "CausalContext BucketHashes KeyItems CrdtItem Dot",
     "durable pairs": "SequenceNumbers",

@@ -157,7 +157,7 @@ class Stream:
             self._opened = await self._recover_from(error)
 
     async def _wait(self) -> None:
-        """Wait until the current or the standby has an item or an outcome, or until the node is late."""
+        """Wait until the current attempt or the standby has an item or an outcome, or until the node is late."""
         followed = self._followed
         standby = self._standby
         if self._opened is not None and self._opened.future.done():
