@@ -241,6 +241,7 @@ class PeerCache:
 
     async def _save(self) -> None:
         async with self._saving:
+            self._address_by_member = self._choose_members()
             current = self._addresses_to_store()
             if current == self._stored_addresses:
                 return
@@ -251,28 +252,23 @@ class PeerCache:
                 self._report(IncidentKind.ADDRESSES_NOT_STORED, f"could not cache the peer addresses: {error}")
 
     def _addresses_to_store(self) -> tuple[str, ...]:
-        """Choose up to ``MAX_REMEMBERED`` addresses to store.
-
-        Present members come first, beginning with those that are stored already. Any room that is left goes to the
-        stored addresses of absent members.
-        """
-        members: dict[str, str] = {}
-        for name in self._address_by_member:
-            address = self._registry.table.direct_address_of(name)
-            if address:
-                members[name] = address
-        if len(members) < MAX_REMEMBERED:
-            self._add_further_members(members)
-        self._address_by_member = members
-
-        distinct = tuple(dict.fromkeys((*members.values(), *self._stored_addresses)))
+        """Return the addresses of the chosen members. Any room that is left goes to those that were stored before."""
+        distinct = tuple(dict.fromkeys((*self._address_by_member.values(), *self._stored_addresses)))
         if not distinct:
             # Without any other address, store those of the join string.
             return self._home.addresses
         return distinct[:MAX_REMEMBERED]
 
-    def _add_further_members(self, members: dict[str, str]) -> None:
-        """Add the addresses of present members to ``members``, until it has ``MAX_REMEMBERED`` entries."""
+    def _choose_members(self) -> dict[str, str]:
+        """Return up to ``MAX_REMEMBERED`` present members with their addresses, preferring those chosen before."""
+        members: dict[str, str] = {}
+        for name in self._address_by_member:
+            address = self._registry.table.direct_address_of(name)
+            if address:
+                members[name] = address
+        if len(members) >= MAX_REMEMBERED:
+            return members
+
         names = self._registry.names()
         # Each node starts at another position, so that not all nodes store the same members.
         first = zlib.crc32(self._node_id.encode()) % len(names)
@@ -284,7 +280,8 @@ class PeerCache:
             if address and _can_be_dialled(address):
                 members[name] = address
                 if len(members) >= MAX_REMEMBERED:
-                    return
+                    break
+        return members
 
     def _is_ephemeral(self, node_id: str) -> bool:
         return is_ephemeral(self._registry.certificate_of(node_id))

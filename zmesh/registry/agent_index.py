@@ -34,14 +34,13 @@ class AgentIndex:
 
     def __init__(self) -> None:
         # For each agent id, the nodes that announce it, as (since_ms, node id). The first node owns the id.
-        self._homes: dict[int, list[tuple[int, str]]] = {}
-        # The agents with each capability.
-        self._capable: dict[str, list[Entry]] = {}
+        self._claims_by_id: dict[int, list[tuple[int, str]]] = {}
+        self._by_capability: dict[str, list[Entry]] = {}
 
         # The members of each queue, by (group or pattern, queue name).
-        self._queued: dict[tuple[str, str], list[Entry]] = {}
+        self._by_queue: dict[tuple[str, str], list[Entry]] = {}
         # The cache of ``queues_of``.
-        self._queues_of: dict[str, list[tuple[str, str]]] = {}
+        self._queues_by_group: dict[str, list[tuple[str, str]]] = {}
         # The node that was passed to ``use_as_last_resort``.
         self.last_resort: str | None = None
         # The values of ``RELOADING_KEY``, by node id.
@@ -53,13 +52,13 @@ class AgentIndex:
 
     def add(self, node_id: str, agent: AgentRecord, since_ms: int = 0) -> None:
         """Add an agent that has been on the node since ``since_ms``."""
-        insort(self._homes.setdefault(agent.agent_id, []), (since_ms, node_id))
+        insort(self._claims_by_id.setdefault(agent.agent_id, []), (since_ms, node_id))
         self._add_entries(node_id, agent)
 
     def claim(self, node_id: str, agent_id: int, since_ms: int) -> None:
         """Correct the time since which an agent is on a node."""
-        others = [(since, home) for since, home in self._homes[agent_id] if home != node_id]
-        self._homes[agent_id] = sorted([*others, (since_ms, node_id)])
+        others = [(since, home) for since, home in self._claims_by_id[agent_id] if home != node_id]
+        self._claims_by_id[agent_id] = sorted([*others, (since_ms, node_id)])
 
     def change(self, node_id: str, before: AgentRecord, after: AgentRecord) -> None:
         """Replace the description of an agent."""
@@ -68,9 +67,9 @@ class AgentIndex:
 
     def remove(self, node_id: str, agent: AgentRecord) -> None:
         """Remove an agent from a node."""
-        homes = [(since, home) for since, home in self._homes.pop(agent.agent_id) if home != node_id]
+        homes = [(since, home) for since, home in self._claims_by_id.pop(agent.agent_id) if home != node_id]
         if homes:
-            self._homes[agent.agent_id] = homes
+            self._claims_by_id[agent.agent_id] = homes
         self._remove_entries(node_id, agent)
 
     def _add_entries(self, node_id: str, agent: AgentRecord) -> None:
@@ -78,32 +77,32 @@ class AgentIndex:
         if RELOADING_KEY in agent.metadata:
             self.reloads[node_id] = agent.metadata[RELOADING_KEY]
         for capability in agent.capabilities:
-            insort(self._capable.setdefault(capability, []), entry)
+            insort(self._by_capability.setdefault(capability, []), entry)
         for queue in agent.queues:
-            insort(self._queued.setdefault(queue, []), entry)
-            self._queues_of.clear()
+            insort(self._by_queue.setdefault(queue, []), entry)
+            self._queues_by_group.clear()
 
     def _remove_entries(self, node_id: str, agent: AgentRecord) -> None:
         entry = (agent.agent_id, node_id, agent.healthy, agent.weight)
         if RELOADING_KEY in agent.metadata:
             self.reloads.pop(node_id, None)
         for capability in agent.capabilities:
-            _remove(self._capable, capability, entry)
+            _remove(self._by_capability, capability, entry)
         for queue in agent.queues:
-            _remove(self._queued, queue, entry)
-            self._queues_of.clear()
+            _remove(self._by_queue, queue, entry)
+            self._queues_by_group.clear()
 
     def homes_of(self, agent_id: int) -> list[str]:
         """The nodes that announce an agent, beginning with the one that registered it first."""
-        return [node_id for _, node_id in self._homes.get(agent_id, ())]
+        return [node_id for _, node_id in self._claims_by_id.get(agent_id, ())]
 
     def is_offered(self, name: str | tuple[str, str]) -> bool:
         """Whether any agent has this capability, or is in this queue."""
-        return name in self._capable if isinstance(name, str) else name in self._queued
+        return name in self._by_capability if isinstance(name, str) else name in self._by_queue
 
     def offering(self, capability: str) -> list[tuple[int, str]]:
         """All agents with a capability, whatever their state: (agent id, node id), in order."""
-        entries = self._capable.get(capability, ())
+        entries = self._by_capability.get(capability, ())
         return list(dict.fromkeys((agent_id, node_id) for agent_id, node_id, _, _ in entries))
 
     def capable(self, capability: str, why_idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
@@ -112,7 +111,7 @@ class AgentIndex:
         ``why_idle`` returns why a node takes no work, for example "is in maintenance", or "" for a node that does.
         Raises ``UnknownAgent`` if there is no such agent.
         """
-        capable = self._capable.get(capability, ())
+        capable = self._by_capability.get(capability, ())
         if capability == ECHO:  # The built-in agents yield to a user's service of that name.
             user_agents = [
                 (agent_id, node_id, is_healthy, weight)
@@ -137,23 +136,23 @@ class AgentIndex:
 
     def queues_of(self, group: str) -> list[tuple[str, str]]:
         """The queues that get what is published to a group, by its name or by a pattern."""
-        if not self._queued:
+        if not self._by_queue:
             return []
-        found = self._queues_of.get(group)
+        found = self._queues_by_group.get(group)
         if found is None:
-            if len(self._queues_of) >= MAX_CACHED_GROUPS:
-                self._queues_of.clear()
-            found = sorted((pattern, queue) for pattern, queue in self._queued if matches(pattern, group))
-            self._queues_of[group] = found
+            if len(self._queues_by_group) >= MAX_CACHED_GROUPS:
+                self._queues_by_group.clear()
+            found = sorted((pattern, queue) for pattern, queue in self._by_queue if matches(pattern, group))
+            self._queues_by_group[group] = found
         return found
 
     def all_members(self, queue: tuple[str, str]) -> list[int]:
         """The members of a queue, including those that take no work."""
-        return [agent_id for agent_id, *_ in self._queued.get(queue, ())]
+        return [agent_id for agent_id, *_ in self._by_queue.get(queue, ())]
 
     def members(self, queue: tuple[str, str], why_idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
         """The members of a queue that are healthy and take work. If there are none, all members."""
-        members = self._queued.get(queue, ())
+        members = self._by_queue.get(queue, ())
         ready = [
             (agent_id, node_id, weight)
             for agent_id, node_id, healthy, weight in members
@@ -163,9 +162,9 @@ class AgentIndex:
 
     def _why_none(self, capability: str, why_idle: Callable[[str], str]) -> str:
         """Name the agents with the capability that get no work, and why. If there are none, name all capabilities."""
-        capable = self._capable.get(capability, ())
+        capable = self._by_capability.get(capability, ())
         if not capable:
-            return f"; capabilities known: {', '.join(sorted(self._capable)) or 'none'}"
+            return f"; capabilities known: {', '.join(sorted(self._by_capability)) or 'none'}"
         idlers = []
         for agent_id, node_id, healthy, _ in capable[:MAX_NAMED_AGENTS]:
             if healthy:

@@ -75,15 +75,15 @@ class InitialSync:
 
         # These hold the last result of ``count_expected``, and the time at which to call it again.
         self._expected = 0
-        self._are_local = False
+        self._are_expected_local = False
         self._recount_at = 0.0
 
         self._is_meeting_over = False
         # The gossip stage lasts at least until this time. None means that there is no such stage, because no nodes were
         # expected, or they have not been met.
-        self._gossip_ends_at: float | None = None
-        # These nodes were awaited when the gossip ended, and have not reached the registry yet.
-        self._unreported: set[str] | None = None
+        self._gossip_earliest_end: float | None = None
+        # These nodes were awaited at the first check after that time, and still are. It is None before that check.
+        self._stragglers: set[str] | None = None
         # This caches the result of ``is_complete`` from the last ``wait_for_agent``.
         self._was_complete = False
 
@@ -103,7 +103,10 @@ class InitialSync:
         return self._was_complete and not self._reloads and not self.awaits_workers
 
     def are_met(self) -> bool:
-        """Whether the expected nodes have been met, or have had enough time."""
+        """Whether the expected nodes have been met, or have had enough time.
+
+        No timer drives the stages: the first call that returns True ends the meeting, and may start the gossip stage.
+        """
         now = self._clock()
         if self._is_meeting_over or now >= self._deadline:
             self._is_meeting_over = True
@@ -114,16 +117,16 @@ class InitialSync:
         if self._are_expected_listed():
             self._is_meeting_over = True
             if self._expected:
-                self._gossip_ends_at = now + GOSSIP_S
+                self._gossip_earliest_end = now + GOSSIP_S
         elif not self._may_still_answer(now):
             self._is_meeting_over = True
         return self._is_meeting_over
 
     def _recount(self, now: float) -> None:
         """Count the expected nodes again, because some of them may have left."""
-        self._expected, self._are_local = self._count_expected()
+        self._expected, self._are_expected_local = self._count_expected()
         # Counting reads files. A node that waits for a slow remote one must not add to the load.
-        recount_s = RECOUNT_S if self._are_local else max(RECOUNT_S, now - self._began_at)
+        recount_s = RECOUNT_S if self._are_expected_local else max(RECOUNT_S, now - self._began_at)
         self._recount_at = now + recount_s
 
     def _are_expected_listed(self) -> bool:
@@ -132,26 +135,26 @@ class InitialSync:
 
     def _may_still_answer(self, now: float) -> bool:
         """Whether an expected node that has not been met may still answer."""
-        return self._are_local or now < self._began_at + MEETING_S or bool(self._awaited())
+        return self._are_expected_local or now < self._began_at + MEETING_S or bool(self._awaited())
 
     def is_complete(self) -> bool:
         """Whether the nodes that were met have named all others, and those are in the registry."""
         now = self._clock()
         if not self.are_met():
             return False
-        if self._gossip_ends_at is None:
+        if self._gossip_earliest_end is None:
             return True
-        if now < self._gossip_ends_at:
+        if now < self._gossip_earliest_end:
             return False
         if now >= self._deadline:
             return True
 
         # Wait only for the nodes that were awaited at the first check, and not for those that are found later.
-        if self._unreported is None:
-            self._unreported = self._awaited()
+        if self._stragglers is None:
+            self._stragglers = self._awaited()
         else:
-            self._unreported = self._unreported & self._awaited()
-        return not self._unreported
+            self._stragglers = self._stragglers & self._awaited()
+        return not self._stragglers
 
     def has_all_records(self) -> bool:
         """Whether the sync is complete and no node is still awaited. In a large mesh, that can outlast the timeout."""
@@ -193,12 +196,12 @@ class InitialSync:
     def _ended_without_timeout(self) -> bool:
         """Whether the sync has ended because all expected nodes are listed, and not because of a timeout."""
         # The meeting has timed out if expected nodes are absent, and no gossip stage has followed it.
-        if self._gossip_ends_at is None and not self._are_expected_listed():
+        if self._gossip_earliest_end is None and not self._are_expected_listed():
             return False
         # The gossip stage has timed out if a node that it waited for is still awaited.
-        if not self._unreported:
+        if not self._stragglers:
             return True
-        return self._unreported.isdisjoint(self._awaited())
+        return self._stragglers.isdisjoint(self._awaited())
 
     async def wait_for_agent(self, to: int | Capability, timeout_s: float = inf) -> None:
         """Wait until the agent is known, the expected nodes have named all that they know, or the timeout is over."""
@@ -210,12 +213,13 @@ class InitialSync:
     async def wait_for_reload(self, to: int | Capability, timeout_s: float = inf) -> None:
         """While a supervisor starts or replaces its workers, wait for the agent ``to``, which they may provide."""
         # First wait for this node's own first workers, and then for the reloads of any supervisor.
+        left_s = timeout_s
         if self.awaits_workers and isinstance(to, Capability):
             ends_at = self._clock() + timeout_s
             limit_s = MAX_RELOAD_S if timeout_s == inf else timeout_s
             await self._wait(lambda: not self.awaits_workers or self._is_known(to), limit_s)
-            timeout_s = ends_at - self._clock()
-        await self._wait(lambda: not self._is_reloading() or self._is_known(to), min(timeout_s, MAX_RELOAD_S))
+            left_s = ends_at - self._clock()
+        await self._wait(lambda: not self._is_reloading() or self._is_known(to), min(left_s, MAX_RELOAD_S))
 
     async def wait_for_subscribers(self) -> None:
         """Wait until this node's first workers have subscribed, or the deadline for that has passed."""

@@ -32,7 +32,7 @@ def batcher_of(names: list[str], open_handshakes: int = 0) -> JoinBatcher:
 
 def test_a_few_newcomers_never_wait_however_many_strangers_connect() -> None:
     batcher = batcher_of(NAMES[:BURST_SIZE], open_handshakes=1000)
-    assert not any(batcher.holds(0.0, name, REQUEST) for name in NAMES[:BURST_SIZE])
+    assert not any(batcher.try_hold(0.0, name, REQUEST) for name in NAMES[:BURST_SIZE])
     assert batcher.due == inf
 
 
@@ -40,7 +40,7 @@ def test_many_wait_for_each_other_however_slowly_they_come() -> None:
     batcher = batcher_of(NAMES)
     for number, name in enumerate(NAMES):
         now = number * FEW_MISSING_S * 0.9
-        assert (batcher.release(now) if number else {}, batcher.holds(now, name, REQUEST)) == ({}, True)
+        assert (batcher.release(now) if number else {}, batcher.try_hold(now, name, REQUEST)) == ({}, True)
     assert list(batcher.release(now + 2 * CHECK_INTERVAL_S)) == NAMES
     assert batcher.due == inf
 
@@ -48,24 +48,24 @@ def test_many_wait_for_each_other_however_slowly_they_come() -> None:
 def test_nobody_waits_long_for_those_that_never_come() -> None:
     for asking, wait_s in ((NAMES[1:], FEW_MISSING_S), (NAMES[:1], MANY_MISSING_S)):
         batcher = batcher_of(NAMES)
-        assert all(batcher.holds(0.0, name, REQUEST) for name in asking)
+        assert all(batcher.try_hold(0.0, name, REQUEST) for name in asking)
         assert (batcher.release(wait_s - CHECK_INTERVAL_S), list(batcher.release(wait_s))) == ({}, asking)
 
 
 def test_an_endless_burst_is_admitted_in_batches() -> None:
     batcher = batcher_of(NAMES, open_handshakes=100)
-    batcher.holds(0.0, "n0", REQUEST)
-    batcher.holds(MAX_WAIT_S, "n1", REQUEST)
+    batcher.try_hold(0.0, "n0", REQUEST)
+    batcher.try_hold(MAX_WAIT_S, "n1", REQUEST)
     assert list(batcher.release(MAX_WAIT_S)) == ["n0", "n1"]
     for name in NAMES[2:]:
         batcher.introduced(MAX_WAIT_S, name)
-    assert not batcher.holds(MAX_WAIT_S, "n0", REQUEST), "it has waited once"
+    assert not batcher.try_hold(MAX_WAIT_S, "n0", REQUEST), "it has waited once"
 
 
 def test_a_newcomer_that_leaves_is_not_proposed_afterwards() -> None:
     batcher = batcher_of(NAMES)
     for name in NAMES:
-        batcher.holds(0.0, name, REQUEST)
+        batcher.try_hold(0.0, name, REQUEST)
     batcher.forget("n0")
     assert batcher.held() == NAMES[1:]
     assert list(batcher.release(MAX_WAIT_S)) == NAMES[1:]
@@ -105,7 +105,7 @@ def batches_of_stream(gap_s: float, timeout_scale: float) -> list[int]:
         if batcher.due <= now:
             sizes.append(len(batcher.release(now)))
         batcher.introduced(now, f"n{number}")
-        if not batcher.holds(now, f"n{number}", REQUEST):
+        if not batcher.try_hold(now, f"n{number}", REQUEST):
             sizes.append(1)
     sizes.append(len(batcher.release(now + 0.26 * timeout_scale)))
     return [size for size in sizes if size]

@@ -355,7 +355,7 @@ class MembershipDriver:
         if not self._asks_to_join(alive, message):
             self._join_batcher.forget(sender)
             return False
-        is_held = alive.node_id == sender and self._join_batcher.holds(self._clock(), sender, message)
+        is_held = alive.node_id == sender and self._join_batcher.try_hold(self._clock(), sender, message)
         if is_held:
             self._perform(self.machine.expect(self._clock(), alive))
         return is_held

@@ -12,7 +12,7 @@ import logging
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Literal, Protocol
 
 import msgspec
 
@@ -75,6 +75,36 @@ class ServiceCatalog(Protocol):
         """Close the connections."""
 
 
+# A node writes its own entry, and fetches the listing. Either can fail while the other works.
+_Operation = Literal["entry", "listing"]
+
+
+class _CatalogFailures:
+    """Tracks which operations fail, and reports each outage once. An outage lasts until all operations work."""
+
+    def __init__(self, name: str, failed: Callable[[str], None], *, registers: bool) -> None:
+        self._name = name
+        self._failed = failed
+        self._needed = {"entry", "listing"} if registers else {"listing"}
+        # An operation's latest attempt puts it into one of these two. An untried operation is in neither.
+        self.errors: dict[_Operation, str] = {}
+        self._working: set[_Operation] = set()
+        self._is_in_outage = False
+
+    def record_success(self, operation: _Operation) -> None:
+        self.errors.pop(operation, None)
+        self._working.add(operation)
+        if self._working >= self._needed:
+            self._is_in_outage = False
+
+    def record_failure(self, operation: _Operation, error: NetworkError) -> None:
+        self.errors[operation] = str(error)
+        self._working.discard(operation)
+        if not self._is_in_outage:
+            self._is_in_outage = True
+            self._failed(f"cannot fetch the list of nodes from {self._name}, retrying: {error}")
+
+
 class CatalogDiscovery:
     """Keeps this node's entry in a catalog, and reports the other nodes there. It retries while that fails.
 
@@ -103,7 +133,6 @@ class CatalogDiscovery:
         self._name = name
         self._catalog = catalog
         self._describe = describe
-        self._failed = failed
         self._announcements = AnnouncementTracker(own.mesh_id, own.node_id, name, found, nearby, gone)
         self._own = (own.mesh_id, own.node_id)
         self._least_wait_s = least_wait_s
@@ -114,14 +143,8 @@ class CatalogDiscovery:
         self._writing = asyncio.Lock()
         self._listed_names: frozenset[str] = frozenset()
         self._has_answered = asyncio.Event()
-        # The entry becomes stale when this node's announcement changes.
-        self._is_stale = asyncio.Event()
-        # This maps each failing operation ("entry" or "listing") to its latest error.
-        self._errors: dict[str, str] = {}
-        # An operation is in this set if its latest attempt succeeded. An untried one is neither working nor failing.
-        self._working_operations: set[str] = set()
-        # A failure is reported only once, until all operations work again.
-        self._is_reported = False
+        self._announcement_changed = asyncio.Event()
+        self._failures = _CatalogFailures(name, failed, registers=describe is not None)
         # This counts the registrations in a row that no listing has shown.
         self._unlisted_registrations = 0
         self._tasks = tasks
@@ -134,8 +157,8 @@ class CatalogDiscovery:
         """The state in one line, for the user."""
         if self._is_stopped:
             return "stopped"
-        if self._errors:
-            return f"failed: {next(iter(self._errors.values()))}"
+        if self._failures.errors:
+            return f"failed: {next(iter(self._failures.errors.values()))}"
         if not self._has_answered.is_set():
             return "asking"
         others = f"{len(self._announcements)} other node{'' if len(self._announcements) == 1 else 's'} listed"
@@ -169,7 +192,7 @@ class CatalogDiscovery:
 
     def update(self) -> None:
         """Update the entry, because the result of ``describe`` has changed."""
-        self._is_stale.set()
+        self._announcement_changed.set()
 
     async def wait_for_listing(self) -> bool:
         """Wait until the catalog has answered or failed. Returns whether other nodes of this mesh are listed."""
@@ -181,20 +204,20 @@ class CatalogDiscovery:
     async def _keep_registered(self, describe: Callable[[], Announcement]) -> None:
         failures = 0
         while True:
-            self._is_stale.clear()
+            self._announcement_changed.clear()
             try:
-                await self._renew(describe())
+                await self._renew_or_register(describe())
             except NetworkError as error:
-                self._record_failure("entry", error)
+                self._failures.record_failure("entry", error)
                 failures += 1
             else:
-                self._record_success("entry")
+                self._failures.record_success("entry")
                 failures = 0
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETRY.pause_s(failures) if failures else RENEW_S):
-                    await self._is_stale.wait()
+                    await self._announcement_changed.wait()
 
-    async def _renew(self, own: Announcement) -> None:
+    async def _renew_or_register(self, own: Announcement) -> None:
         """Renew this node's entry, or register it again if it has changed or is missing from the listing."""
         async with self._writing:
             # An entry that is not listed may have been deleted, so renewing it would not be enough.
@@ -207,9 +230,10 @@ class CatalogDiscovery:
             await self._catalog.register(own)
             self._registered = own
             # Count the registrations that have had no visible effect. A failing listing proves nothing about that.
-            self._unlisted_registrations = (
-                0 if self._is_listed or "listing" in self._errors else self._unlisted_registrations + 1
-            )
+            if self._is_listed or "listing" in self._failures.errors:
+                self._unlisted_registrations = 0
+            else:
+                self._unlisted_registrations += 1
             if self._unlisted_registrations >= MAX_UNLISTED:
                 raise Refused(
                     "the discovery service accepts this node's registration, but does not list it: "
@@ -230,11 +254,11 @@ class CatalogDiscovery:
                 async with aclosing(self._catalog.listings()) as listings:
                     async for listing in listings:
                         failures = 0
-                        self._record_success("listing")
+                        self._failures.record_success("listing")
                         self._apply_listing(listing)
                         self._has_answered.set()
             except NetworkError as error:
-                self._record_failure("listing", error)
+                self._failures.record_failure("listing", error)
             self._has_answered.set()
             failures += 1
             await asyncio.sleep(RETRY.pause_s(failures))
@@ -246,21 +270,6 @@ class CatalogDiscovery:
         for name, seen in listing.items():
             self._announcements.consider(name, seen)
         self._is_listed = self._own in {(seen.mesh_id, seen.node_id) for seen in listing.values()}
-
-    def _record_success(self, what: str) -> None:
-        self._errors.pop(what, None)
-        self._working_operations.add(what)
-        # Every node fetches listings. A node that should be listed also writes its entry.
-        operations = 1 if self._describe is None else 2
-        if len(self._working_operations) >= operations:
-            self._is_reported = False
-
-    def _record_failure(self, what: str, error: NetworkError) -> None:
-        self._errors[what] = str(error)
-        self._working_operations.discard(what)
-        if not self._is_reported:
-            self._is_reported = True
-            self._failed(f"cannot fetch the list of nodes from {self._name}, retrying: {error}")
 
 
 # -- etcd --------------------------------------------------------------------------------------------------------------

@@ -107,7 +107,7 @@ class MdnsDiscovery:
         self._mesh = mesh
         self._is_alone = is_alone
         self._pairing_port = 0
-        self._changes = 0
+        self._change_count = 0
         self._node_id = node_id
         self._incarnation = incarnation
         self._port = port
@@ -116,13 +116,13 @@ class MdnsDiscovery:
         self._zeroconf: AsyncZeroconf | None = None
         self._browser: AsyncServiceBrowser | None = None
         self._info: AsyncServiceInfo | None = None
-        self._announcements = AnnouncementTracker(mesh_id, node_id, "mDNS", found, nearby, gone)
+        self._other_nodes = AnnouncementTracker(mesh_id, node_id, "mDNS", found, nearby, gone)
         self._resolving: set[str] = set()
         self._tasks = tasks
-        self._announcing: asyncio.Task[Any] | None = None
+        self._repetitions_task: asyncio.Task[Any] | None = None
         self._query_task: asyncio.Task[Any] | None = None
         # This lock serializes starting, updating and stopping.
-        self._changing = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._state = "not started"
 
     @property
@@ -132,36 +132,36 @@ class MdnsDiscovery:
 
     async def start(self) -> None:
         """Open the sockets, announce this node and look for others. If that fails, ``update_hosts`` tries again."""
-        async with self._changing:
-            await self._attempt(self._open)
+        async with self._lock:
+            await self._run_or_turn_off(self._open)
 
     async def update_hosts(self, hosts: Sequence[str]) -> None:
         """Announce these addresses on the interfaces that are connected now, and query other nodes."""
-        async with self._changing:
+        async with self._lock:
             if self._state == "stopped":
                 return
             self._hosts = tuple(hosts)
             if self._zeroconf is None:
-                await self._attempt(self._open)
+                await self._run_or_turn_off(self._open)
             else:
-                await self._attempt(self._update_announcement)
+                await self._run_or_turn_off(self._update_announcement)
                 self._restart_queries(FIRST_PAUSE_S)
 
     async def update_pairing_port(self, port: int) -> None:
         """Announce to other meshes the port at which a machine can ask to join this one; 0 for none."""
-        async with self._changing:
+        async with self._lock:
             self._pairing_port = port
-            self._changes += 1
+            self._change_count += 1
             if self._zeroconf is not None:
-                await self._attempt(self._update_announcement)
+                await self._run_or_turn_off(self._update_announcement)
 
     async def stop(self) -> None:
         """Withdraw the announcement and close every socket. Idempotent; takes about a quarter of a second."""
-        async with self._changing:
+        async with self._lock:
             await self._close()
             self._state = "stopped"
 
-    async def _attempt(self, action: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    async def _run_or_turn_off(self, action: Callable[[], Coroutine[Any, Any, None]]) -> None:
         try:
             await action()
         except _FAILURES as error:
@@ -200,9 +200,9 @@ class MdnsDiscovery:
 
     async def _close(self) -> None:
         await self._tasks.close()
-        if self._announcing is not None:
-            self._announcing.cancel()
-            await asyncio.gather(self._announcing, return_exceptions=True)
+        if self._repetitions_task is not None:
+            self._repetitions_task.cancel()
+            await asyncio.gather(self._repetitions_task, return_exceptions=True)
         browser = self._browser
         self._browser = None
         if browser is not None:
@@ -211,7 +211,7 @@ class MdnsDiscovery:
         self._zeroconf = None
         if opened is not None:
             await opened.async_close()
-        self._announcements.clear()
+        self._other_nodes.clear()
         self._resolving.clear()
 
     def _interfaces(self) -> list[str]:
@@ -251,7 +251,7 @@ class MdnsDiscovery:
                 b"door": str(self._pairing_port).encode(),
                 b"client": b"1" if self._is_client else b"0",
                 # Without this counter, others would miss a return to a state that they still have in their cache.
-                b"change": str(self._changes).encode(),
+                b"change": str(self._change_count).encode(),
             },
         )
 
@@ -268,10 +268,10 @@ class MdnsDiscovery:
 
         Zeroconf repeats an announcement for half a second, even if a newer one has replaced it meanwhile.
         """
-        if self._announcing is not None:
-            self._announcing.cancel()
+        if self._repetitions_task is not None:
+            self._repetitions_task.cancel()
         # Zeroconf has already made this a task, so no new one is created.
-        self._announcing = asyncio.ensure_future(repetitions)
+        self._repetitions_task = asyncio.ensure_future(repetitions)
 
     def _restart_queries(self, pause_s: float) -> None:
         """Query other nodes, after this pause and then with exponential backoff."""
@@ -295,7 +295,7 @@ class MdnsDiscovery:
         """Zeroconf calls this on the event loop, with keyword arguments."""
         # The parameter ``zeroconf`` hides the module of that name, so the enum member is compared by its name.
         if state_change.name == "Removed":
-            self._announcements.forget(name)
+            self._other_nodes.forget(name)
         elif name not in self._resolving:
             # If a lookup were running already, it would see this change too.
             self._resolving.add(name)
@@ -324,7 +324,7 @@ class MdnsDiscovery:
             is_alone=text.get(b"alone") == "1",
             pairing_port=_number(text.get(b"door", "")),
         )
-        self._announcements.consider(info.name, seen, is_client=text.get(b"client") == "1")
+        self._other_nodes.consider(info.name, seen, is_client=text.get(b"client") == "1")
 
 
 def _number(text: str) -> int:

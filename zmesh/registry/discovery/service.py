@@ -121,14 +121,7 @@ class Candidates:
                 await asyncio.sleep(SETTLE_S)
             self._changed.clear()
 
-            members = self._members()
-            strangers = [
-                node for node in self._listed if node not in self._dialled and members.isdisjoint(_addresses(node))
-            ]
-            # Clients are dialled only as a last resort, because they find the same nodes as this one.
-            knows_only_clients = not members and all(node.is_client for node in self._listed)
-            if not knows_only_clients:
-                strangers = [node for node in strangers if not node.is_client]
+            strangers = self._undialled_strangers()
             for node in random.sample(strangers, min(AT_ONCE, len(strangers))):
                 self.dial(node)
 
@@ -137,6 +130,16 @@ class Candidates:
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s if len(self._listed) > len(self._dialled) else None):
                     await self._changed.wait()
+
+    def _undialled_strangers(self) -> list[DiscoveredNode]:
+        members = self._members()
+        strangers = [
+            node for node in self._listed if node not in self._dialled and members.isdisjoint(_addresses(node))
+        ]
+        # Clients are dialled only as a last resort, because they find the same nodes as this one.
+        if not members and all(node.is_client for node in self._listed):
+            return strangers
+        return [node for node in strangers if not node.is_client]
 
 
 def _addresses(node: DiscoveredNode) -> Addresses:
@@ -190,7 +193,7 @@ class Discovery:
         self._own = own
         self._is_client = is_ephemeral or not registers
         self._listening = listening
-        self._more_addresses = listening.extra_addresses()
+        self._extra_addresses = listening.extra_addresses()
         self._candidates = Candidates(dial, forget, members)
         self._hosts_changed = hosts_changed
         self._incidents = incidents
@@ -203,13 +206,13 @@ class Discovery:
             Tasks(incidents),
             found=self._candidates.dial,
             gone=self._candidates.remove,
-            failed=lambda reason: self._failed("bootstrap", reason),
+            failed=lambda reason: self._report_failure("bootstrap", reason),
         )
         self._mdns = self._make_mdns() if mdns and not delays_mdns else None
         self._is_mdns_delayed = mdns and delays_mdns
         self._methods = {without_secrets(address): self._make_method(address, registers) for address in discover}
 
-    def _failed(self, method_name: str, reason: str) -> None:
+    def _report_failure(self, method_name: str, reason: str) -> None:
         """Report each new failure of a method. The problem ends when ``states`` no longer shows it."""
         self._incidents.end(IncidentKind.DISCOVERY_FAILED, source=method_name)
         self._incidents.begin(IncidentKind.DISCOVERY_FAILED, source=method_name, reason=reason)
@@ -228,7 +231,7 @@ class Discovery:
             port=self._listening.listen_port,
             hosts=self._listening.lan_hosts(),
             found=self._candidates.add,
-            failed=lambda reason: self._failed("mdns", reason),
+            failed=lambda reason: self._report_failure("mdns", reason),
             tasks=Tasks(self._incidents),
             mesh=self._own.mesh,
             is_alone=self._is_alone,
@@ -244,7 +247,7 @@ class Discovery:
         tasks = Tasks(self._incidents)
 
         def failed(reason: str) -> None:
-            self._failed(name, reason)
+            self._report_failure(name, reason)
 
         if isinstance(parsed, DnsAddress):
             from zmesh.registry.discovery.dns import DnsDiscovery
@@ -265,7 +268,7 @@ class Discovery:
             name,
             catalog,
             self._own,
-            self._describe if registers else None,
+            self._catalog_entry if registers else None,
             tasks,
             found=self._candidates.add,
             gone=self._candidates.remove,
@@ -314,7 +317,7 @@ class Discovery:
                 task.cancel()
 
     async def update_pairing_port(self, port: int) -> None:
-        self._change(replace(self._own, pairing_port=port))
+        self._set_announcement(replace(self._own, pairing_port=port))
         if self._mdns is not None:
             await self._mdns.update_pairing_port(port)
 
@@ -326,7 +329,7 @@ class Discovery:
             **{name: method.state for name, method in self._methods.items()},
         }
 
-    def _describe(self) -> Announcement:
+    def _catalog_entry(self) -> Announcement:
         pairing_port = self._own.pairing_port
         listening = self._listening
         # A port mapping covers the pairing port only if that directly follows the node's other ports.
@@ -336,7 +339,7 @@ class Discovery:
             pairing_port = 0
         return replace(self._own, is_alone=self._is_alone(), pairing_port=pairing_port)
 
-    def _change(self, own: Announcement) -> None:
+    def _set_announcement(self, own: Announcement) -> None:
         self._own = own
         for method in self._methods.values():
             method.update()
@@ -346,9 +349,9 @@ class Discovery:
             async for _ in changes:
                 hosts = self._listening.hosts()
                 more = self._listening.extra_addresses()
-                if (hosts, more) != (self._own.hosts, self._more_addresses):
-                    self._more_addresses = more
-                    self._change(replace(self._own, hosts=hosts))
+                if (hosts, more) != (self._own.hosts, self._extra_addresses):
+                    self._extra_addresses = more
+                    self._set_announcement(replace(self._own, hosts=hosts))
                     self._hosts_changed(hosts, more)
                 if self._mdns is not None:
                     await self._mdns.update_hosts(self._listening.lan_hosts())

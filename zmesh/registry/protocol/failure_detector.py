@@ -61,8 +61,8 @@ ANSWER_SHARE: Final = 0.5
 GRACE_PER_JOIN_S: Final = 0.1
 # A neighbour no longer counts as lossy once its fraction of lost heartbeats has fallen to this value.
 RECOVERED_LOSS_SHARE: Final = 0.25
-MAX_LOCAL_HEALTH: Final = 4
-# Each point of ``local_health`` lengthens the timeouts by this fraction.
+MAX_SELF_DOUBT: Final = 4
+# Each point of ``self_doubt`` lengthens the timeouts by this fraction.
 TIMEOUT_SHARE_PER_POINT: Final = 0.25
 # This node vouches for a neighbour whose last heartbeat is at most this many intervals old.
 RECENTLY_HEARD_INTERVALS: Final = 1.3
@@ -72,6 +72,8 @@ FOREVER: Final = float("inf")
 # These are the two extremes of ``Neighbour.monitored_until``.
 ALWAYS_MONITORED: Final = FOREVER
 NOT_MONITORED: Final = -FOREVER
+# As ``Neighbour.synced_rulings_digest``, this equals no digest, so the rulings of the next heartbeat are compared.
+OUT_OF_SYNC: Final = -1
 # The settings have ``near`` timings for a small mesh, and ``wide`` timings for a large one.
 DEFAULT_TIMINGS: Final = MembershipSettings().near
 WATCHES_WITH_HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
@@ -153,7 +155,11 @@ class Neighbour:
     The timeouts count from ``silent_since``. Suppose that the interval is 1 s, ``suspect_after_s`` is 2, and a last
     heartbeat arrives at time 10, with a pause of 3. Silence then counts from 13, and the next heartbeat is due at 14.
     The neighbour is polled at 14.5, and becomes a suspect at 15. To hasten or delay all these steps together,
-    ``FailureDetector`` moves ``heard_at`` or ``paused_until``.
+    ``FailureDetector`` moves ``heard_at`` or ``paused_until``. So ``heard_at`` is not always the time of a message.
+
+    A CONNECTED neighbour with the same timings may be quiet from 10 to 50. If another node then reports it as silent,
+    ``heard_at`` moves to 48.5, and ``monitored_until`` to just after 50. The neighbour is polled at once, and would be
+    a suspect at 50.5. Its answer moves ``heard_at`` past ``monitored_until``, which ends the monitoring.
 
     Times are in seconds on the monotonic clock. A deadline of ``FOREVER`` never comes, and an event at ``-FOREVER`` has
     never happened.
@@ -172,15 +178,15 @@ class Neighbour:
         "has_left",
         "heard_at",
         "is_accused",
-        "is_disconnected",
         "is_lossy",
         "is_suspect",
         "kind",
         "losses",
         "lower_incarnation_heard_at",
         "monitored_until",
+        "needs_probes",
         "paused_until",
-        "poll_at",
+        "poll_not_before",
         "probe_at",
         "probe_outcome",
         "synced_rulings_digest",
@@ -213,12 +219,14 @@ class Neighbour:
         # When the neighbour last sent a message with a lower incarnation number than expected.
         self.lower_incarnation_heard_at = -FOREVER
         # Each heartbeat carries a digest of its sender's rulings. This caches the neighbour's last digest if no rulings
-        # had to be exchanged, and is -1 otherwise.
-        self.synced_rulings_digest = -1
+        # had to be exchanged, and is ``OUT_OF_SYNC`` otherwise.
+        self.synced_rulings_digest = OUT_OF_SYNC
 
         # -- signs of failure
-        self.is_disconnected = False  # A connection has closed, and no message has arrived since.
-        # True if an incoming connection from the neighbour has closed. Valid only while ``is_disconnected`` is true.
+        # The neighbour is probed repeatedly until it is heard, because a connection has closed, or because a view
+        # leader has asked about a neighbour whose silence is normal.
+        self.needs_probes = False
+        # True if an incoming connection from the neighbour has closed. Valid only while ``needs_probes`` is true.
         self.has_hung_up = False
         self.has_left = False  # The neighbour has announced its departure, so any further messages are stale.
         self.alerted_at = -FOREVER  # Another node last reported the neighbour as silent at this time.
@@ -226,11 +234,11 @@ class Neighbour:
         self.probe_outcome: ProbeOutcome | None = None
 
         # -- this node's reaction, from the first stage to the last
-        self.poll_at = now  # No poll is due before this time. ``FOREVER`` disables regular polls.
+        self.poll_not_before = now  # ``FOREVER`` disables regular polls.
         self.is_suspect = False  # The neighbour was silent for ``suspect_after_s``, and has been polled.
         self.probe_at = FOREVER  # The probe is repeated at this time.
         self.has_emitted_suspected = False
-        self.is_accused = False
+        self.is_accused = False  # ``record_leave`` also sets this, to prevent an accusation.
 
         # -- queries of the view leaders
         # These leaders have asked whether the neighbour is alive, and are told when the neighbour responds.
@@ -269,7 +277,7 @@ class Neighbour:
     @property
     def has_sign_of_failure(self) -> bool:
         """Whether there is a sign that the neighbour has failed."""
-        return self.is_suspect or self.is_accused or self.is_disconnected
+        return self.is_suspect or self.is_accused or self.needs_probes
 
     @property
     def is_monitored(self) -> bool:
@@ -288,7 +296,7 @@ class Neighbour:
         A busy process does not close its connections. So a connection closed by the neighbour suggests an exit, even if
         the neighbour's port is still open: a port forwarder or another process may be listening there.
         """
-        has_hung_up = self.is_disconnected and self.has_hung_up
+        has_hung_up = self.needs_probes and self.has_hung_up
         return has_hung_up or self.has_ended or self.may_be_replaced
 
     @property
@@ -310,8 +318,8 @@ class Neighbour:
         """
         awaits_first_answer = self.watch is not Watch.UNDECIDED and not self.has_answered
         if awaits_first_answer and self.paused_until < self.heard_at:
-            return self.poll_at
-        return max(self.poll_at, self.silent_since + self.poll_after_s)
+            return self.poll_not_before
+        return max(self.poll_not_before, self.silent_since + self.poll_after_s)
 
     def record_pause(self, now: float, number: int, beats: int) -> None:
         """Record that the next ``beats`` heartbeats after ``number`` will skip this node, and are not lost."""
@@ -355,9 +363,9 @@ class FailureDetector:
         self.slow_rotation: list[Neighbour] = []
         # This is true while a neighbour's membership record is missing. Its arrival calls for ``assign_watches``.
         self.lacks_records = False
-        # This is Lifeguard's local health score, where 0 means healthy. The score rises when this node itself seems
-        # faulty, and each point adds 25% to the timeouts.
-        self.local_health = 0
+        # This score (Lifeguard's "local health") lengthens all timeouts. It rises when an accusation proves wrong or
+        # this process stalls, and falls with each heartbeat that is sent while no neighbour is silent.
+        self.self_doubt = 0
         # At least half of the neighbours have been responsive since this time.
         self.steady_since = FOREVER
         # ``handle_timeout`` must be called at this time.
@@ -395,7 +403,7 @@ class FailureDetector:
         suggests_outage = neighbour.watch is Watch.FAST or (neighbour.watch is Watch.SLOW and neighbour.is_suspect)
         has_fallen_silent = is_poll_due and neighbour.has_answered
         if has_fallen_silent and suggests_outage and not neighbour.has_ended:
-            self._check_others(neighbour)
+            self._check_for_wider_outage(neighbour)
 
         if not neighbour.is_suspect and neighbour.silent_since + neighbour.timings.suspect_after_s <= now:
             self._suspect(neighbour)
@@ -406,7 +414,7 @@ class FailureDetector:
         elif is_poll_due:
             self._poll(neighbour)
 
-        was_probed = neighbour.is_suspect or neighbour.is_disconnected
+        was_probed = neighbour.is_suspect or neighbour.needs_probes
         may_accuse = was_probed and not neighbour.is_accused
         if may_accuse and self._accuse_at(neighbour, timeout_factor) <= now:
             reason = (
@@ -417,7 +425,7 @@ class FailureDetector:
     def _suspect(self, neighbour: Neighbour) -> None:
         neighbour.is_suspect = True
         if self.state.view.is_small_mesh:
-            self._report_suspected(neighbour)
+            self._emit_suspected(neighbour)
         self._poll_and_probe(neighbour)
 
     def _accuse_at(self, neighbour: Neighbour, timeout_factor: float) -> float:
@@ -448,7 +456,7 @@ class FailureDetector:
     def _accuse(self, neighbour: Neighbour, reason: AccusationReason) -> None:
         neighbour.is_accused = True
         if reason is not AccusationReason.LOSSY:
-            self._report_suspected(neighbour)
+            self._emit_suspected(neighbour)
         if not self.state.cannot_dial_this_node(neighbour.alive.node_id):
             self._proposals.accuse(neighbour.alive, reason)
 
@@ -461,15 +469,15 @@ class FailureDetector:
         state = self.state
         if suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
             return
-        is_known = state.now - suspect.alerted_at < suspect.timings.accuse_after_s
+        are_servers_alerted = state.now - suspect.alerted_at < suspect.timings.accuse_after_s
         notice = SuspicionNotice(suspect.alive.node_id)
         for neighbour in self:
             is_own_client = neighbour.kind is NodeKind.CLIENT and neighbour.watch in WATCHES_WITH_HEARTBEATS
-            is_uninformed = neighbour.kind is NodeKind.SERVER and neighbour.keeps_connection and not is_known
+            is_uninformed = neighbour.kind is NodeKind.SERVER and neighbour.keeps_connection and not are_servers_alerted
             if neighbour is not suspect and (is_own_client or is_uninformed):
                 state.send_to(neighbour.alive.contact, notice)
 
-    def _report_suspected(self, neighbour: Neighbour) -> None:
+    def _emit_suspected(self, neighbour: Neighbour) -> None:
         """Emit a SUSPECTED event for the neighbour, unless that has already been done.
 
         In a large mesh, one missed heartbeat means little, so callers wait until they accuse the neighbour.
@@ -499,7 +507,7 @@ class FailureDetector:
 
     def _timeout_factor(self, silent: int) -> float:
         """Return the multiplier for timeouts. The multiplier is higher when this node itself seems faulty."""
-        timeout_factor = 1.0 + TIMEOUT_SHARE_PER_POINT * self.local_health
+        timeout_factor = 1.0 + TIMEOUT_SHARE_PER_POINT * self.self_doubt
         if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * silent > len(self._neighbours):
             timeout_factor *= 2.0
         return timeout_factor
@@ -509,11 +517,11 @@ class FailureDetector:
     def _poll_and_probe(self, neighbour: Neighbour) -> None:
         """Poll the neighbour, and probe its port.
 
-        After a connection has closed, this is repeated until the neighbour responds. One probe is not enough: the
+        While the neighbour ``needs_probes``, this is repeated at ``probe_at``. One probe is not enough: the
         kernel closes a dead process's sockets one by one, so the first probe may still find the port open.
         """
         state = self.state
-        neighbour.probe_at = state.now + self.timings.interval_s if neighbour.is_disconnected else FOREVER
+        neighbour.probe_at = state.now + self.timings.interval_s if neighbour.needs_probes else FOREVER
         self._poll(neighbour)
         state.effects.append(ProbePort(neighbour.alive.contact))
 
@@ -521,12 +529,12 @@ class FailureDetector:
         """Ask for a heartbeat. A neighbour that is pausing is overdue from now on."""
         state = self.state
         neighbour.paused_until = min(neighbour.paused_until, state.now - neighbour.poll_after_s)
-        if neighbour.poll_at < FOREVER:
-            neighbour.poll_at = state.now + neighbour.timings.interval_s
+        if neighbour.poll_not_before < FOREVER:
+            neighbour.poll_not_before = state.now + neighbour.timings.interval_s
         poll = Heartbeat(state.own.incarnation, number=POLL_NUMBER, digest=state.view.digest, wants_answer=True)
         state.send_to(neighbour.alive.contact, poll)
 
-    def _check_others(self, overdue: Neighbour) -> None:
+    def _check_for_wider_outage(self, overdue: Neighbour) -> None:
         """Check whether other neighbours have failed at the same time as the silent neighbour ``overdue``.
 
         If a node and its usual monitors fail together, nobody is left to notice that node's missing heartbeats.
@@ -557,11 +565,11 @@ class FailureDetector:
         if neighbour.has_left:
             return
         neighbour.heard_at = self.state.now
-        neighbour.is_disconnected = False
+        neighbour.needs_probes = False
         neighbour.probe_at = FOREVER
         neighbour.probe_outcome = None
         neighbour.is_suspect = False
-        self._report_recovered(neighbour, neighbour.alive, "it is responding again")
+        self._emit_recovered(neighbour, neighbour.alive, "it is responding again")
         self._vouch_for(neighbour)
 
     def _vouch_for(self, neighbour: Neighbour) -> None:
@@ -578,7 +586,7 @@ class FailureDetector:
         if neighbour.is_accused and not neighbour.is_lossy:
             neighbour.is_accused = False
             self._proposals.withdraw(neighbour.alive.node_id)
-            self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
+            self.self_doubt = min(self.self_doubt + 1, MAX_SELF_DOUBT)
 
     def heard_on_data_plane(self, node_id: str) -> None:
         """Count data-plane traffic from the neighbour as a sign of life.
@@ -590,14 +598,14 @@ class FailureDetector:
         neighbour = self._neighbours.get(node_id)
         if neighbour is None or neighbour.may_be_replaced:
             return
-        is_probing = neighbour.is_disconnected and neighbour.probe_outcome is None
+        is_probing = neighbour.needs_probes and neighbour.probe_outcome is None
         if is_probing or neighbour.probe_outcome is ProbeOutcome.REFUSED:
             return
 
         # Data says nothing about a closed control connection, so keep the fields that track it.
-        connection_state = neighbour.is_disconnected, neighbour.probe_at, neighbour.probe_outcome
+        connection_state = neighbour.needs_probes, neighbour.probe_at, neighbour.probe_outcome
         self.heard(neighbour)
-        neighbour.is_disconnected, neighbour.probe_at, neighbour.probe_outcome = connection_state
+        neighbour.needs_probes, neighbour.probe_at, neighbour.probe_outcome = connection_state
 
         # If data arrives frequently, watch this link for silence. A link can break while both nodes stay healthy, and
         # other nodes cannot detect that. A rarely used link is not worth the extra heartbeats.
@@ -607,12 +615,15 @@ class FailureDetector:
             neighbour.monitored_until = max(neighbour.monitored_until, neighbour.data_link_active_until)
             self.due = min(self.due, neighbour.next_poll_at)
 
-    def _drop_suspicion(self, neighbour: Neighbour) -> None:
+    def _reset_for_new_life(self, neighbour: Neighbour) -> None:
         """Stop suspecting a neighbour, because it has announced that it is still alive."""
         if neighbour.is_accused and not neighbour.is_lossy:
-            self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
-        neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False
-        self._report_recovered(neighbour, neighbour.alive, "it reports that it is alive")
+            self.self_doubt = min(self.self_doubt + 1, MAX_SELF_DOUBT)
+        neighbour.is_accused = False
+        neighbour.is_lossy = False
+        neighbour.is_suspect = False
+        neighbour.needs_probes = False
+        self._emit_recovered(neighbour, neighbour.alive, "it reports that it is alive")
         neighbour.heard_at = self.state.now
         # The neighbour may have failed right after its announcement, so monitor it for one more heartbeat interval.
         if neighbour.keeps_connection:
@@ -620,7 +631,7 @@ class FailureDetector:
         neighbour.waiting_leaders = ()
         neighbour.losses.reset()
 
-    def _report_recovered(self, neighbour: Neighbour, member: Alive, reason: str) -> None:
+    def _emit_recovered(self, neighbour: Neighbour, member: Alive, reason: str) -> None:
         """Emit a RECOVERED event for the member, if a SUSPECTED event was emitted earlier."""
         if neighbour.has_emitted_suspected:
             neighbour.has_emitted_suspected = False
@@ -638,16 +649,16 @@ class FailureDetector:
             neighbour.has_hung_up |= is_incoming
 
     def _probe_until_heard(self, neighbour: Neighbour) -> None:
-        """Mark a neighbour as disconnected, so that it is polled and probed repeatedly until it responds."""
-        if not neighbour.is_disconnected:
+        """Poll and probe a neighbour now, and then repeatedly until it responds."""
+        if not neighbour.needs_probes:
             neighbour.has_hung_up = False
         if self._is_busy(neighbour):
             # Keep the previous probe's result during the next probe, so that the neighbour still counts as busy.
-            neighbour.is_disconnected = True
+            neighbour.needs_probes = True
             self._poll_and_probe(neighbour)
-        elif not neighbour.is_disconnected and not neighbour.is_accused:
+        elif not neighbour.needs_probes and not neighbour.is_accused:
             self.monitor_until_heard(neighbour)
-            neighbour.is_disconnected = True
+            neighbour.needs_probes = True
             neighbour.probe_outcome = None
             self._poll_and_probe(neighbour)
 
@@ -679,22 +690,22 @@ class FailureDetector:
     def port_probed(self, node_id: str, outcome: ProbeOutcome) -> None:
         """Record a probe's outcome, unless the neighbour has responded in the meantime."""
         neighbour = self._neighbours.get(node_id)
-        if neighbour is not None and (neighbour.is_suspect or neighbour.is_disconnected):
+        if neighbour is not None and (neighbour.is_suspect or neighbour.needs_probes):
             neighbour.probe_outcome = outcome
             self.due = self.state.now
             if self._is_busy(neighbour):
                 self._vouch_for(neighbour)
                 # Probe again only if this node expects frequent heartbeats or has lost a connection. A frozen process
                 # never calls ``accept``, so repeated probes from every node would fill its listen backlog.
-                if neighbour.watch is Watch.FAST or neighbour.is_disconnected:
+                if neighbour.watch is Watch.FAST or neighbour.needs_probes:
                     neighbour.probe_at = self.state.now + self.timings.suspect_after_s
 
     # -- second opinions on other nodes' suspects ----------------------------------------------------------------------
 
-    def has_heard_from(self, node_id: str) -> bool:
+    def has_recently_heard(self, node_id: str) -> bool:
         """Whether the neighbour was heard from within about one heartbeat interval, and shows no sign of failure."""
         neighbour = self._neighbours.get(node_id)
-        if neighbour is None or neighbour.is_suspect or neighbour.is_disconnected or neighbour.is_accused:
+        if neighbour is None or neighbour.is_suspect or neighbour.needs_probes or neighbour.is_accused:
             return False
         if neighbour.watch is not Watch.FAST:
             return self.state.now - neighbour.heard_at < neighbour.poll_after_s
@@ -759,7 +770,7 @@ class FailureDetector:
                     neighbour.paused_until = state.now + min(GRACE_PER_JOIN_S * state.recent_growth(), NEWCOMER_S)
             elif neighbour.alive.life != alive.life:
                 # A node increments its ``life`` to show that it is alive, which voids all accusations against it.
-                self._drop_suspicion(neighbour)
+                self._reset_for_new_life(neighbour)
             neighbour.alive = alive
             neighbours[node_id] = neighbour
         self._neighbours = neighbours
@@ -767,38 +778,47 @@ class FailureDetector:
             member = state.view.members.get(node_id)
             # A member that is no longer a neighbour must not stay listed as suspected.
             if node_id not in self._neighbours and member is not None:
-                self._report_recovered(neighbour, member, "other nodes have taken over monitoring its heartbeats")
+                self._emit_recovered(neighbour, member, "other nodes have taken over monitoring its heartbeats")
         self.assign_watches()
 
     def assign_watches(self) -> None:
         """Choose a ``Watch`` for each neighbour: fast heartbeats, slow heartbeats, only a connection, or nothing."""
         state = self.state
-        is_current_version = state.own_kind is not NodeKind.EARLIER
         is_small = state.view.is_small_mesh
         may_pause = not is_small and state.accepts_pauses(state.own.node_id)
         for neighbour in self:
             if is_small and neighbour.is_lossy:  # Only a wide view removes lossy nodes.
                 self._withdraw_lossy(neighbour)
-            if neighbour.kind is None:
-                neighbour.kind = state.kind_of(neighbour.alive) if is_current_version else NodeKind.EARLIER
-            is_current_too = neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
-            neighbour.accepts_pauses = may_pause and is_current_too and state.accepts_pauses(neighbour.alive.node_id)
+            self._learn_from_record(neighbour, may_pause=may_pause)
 
         kinds = {node_id: neighbour.kind for node_id, neighbour in self._neighbours.items()}
         for node_id, watch in plan_watches(state.view, state.own, state.own_kind, kinds).items():
             neighbour = self._neighbours[node_id]
             self._set_watch(neighbour, watch)
-            # Regular polls are needed only if the neighbour may leave this node out of some of its heartbeats.
-            may_skip_beats = is_small or watch is Watch.SLOW or neighbour.accepts_pauses
-            if is_current_version and may_skip_beats:
-                neighbour.poll_at = min(neighbour.poll_at, state.now + self.timings.interval_s)
-            else:
-                neighbour.poll_at = FOREVER
+            self._plan_polls(neighbour)
 
         self.lacks_records = None in kinds.values()
         self._group_heartbeat_receivers()
         self._share_neighbour_sets(kinds)
         self.due = min(self.due, self._next_due(self._count_silent()))
+
+    def _learn_from_record(self, neighbour: Neighbour, *, may_pause: bool) -> None:
+        """Set the neighbour's ``kind`` and ``accepts_pauses``. ``may_pause`` says whether this node uses pauses."""
+        state = self.state
+        if neighbour.kind is None:
+            treats_all_as_earlier = state.own_kind is NodeKind.EARLIER
+            neighbour.kind = NodeKind.EARLIER if treats_all_as_earlier else state.kind_of(neighbour.alive)
+        is_current_version = neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
+        neighbour.accepts_pauses = may_pause and is_current_version and state.accepts_pauses(neighbour.alive.node_id)
+
+    def _plan_polls(self, neighbour: Neighbour) -> None:
+        """Enable regular polls only if the neighbour may leave this node out of some of its heartbeats."""
+        state = self.state
+        may_skip_beats = state.view.is_small_mesh or neighbour.watch is Watch.SLOW or neighbour.accepts_pauses
+        if state.own_kind is not NodeKind.EARLIER and may_skip_beats:
+            neighbour.poll_not_before = min(neighbour.poll_not_before, state.now + self.timings.interval_s)
+        else:
+            neighbour.poll_not_before = FOREVER
 
     def _group_heartbeat_receivers(self) -> None:
         """Update the lists from which ``HeartbeatSender`` takes the receivers of each heartbeat."""
@@ -873,14 +893,14 @@ class FailureDetector:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def after_heartbeat(self) -> None:
-        """Update ``local_health``, and check for lost heartbeats.
+        """Update ``self_doubt``, and check for lost heartbeats.
 
         Call this after each heartbeat that this node sends.
         """
         due_if_healthy = self._next_due_if_healthy()
         silent = self._count_silent() if due_if_healthy is None else 0
-        if silent == 0 and self.local_health:
-            self.local_health -= 1
+        if silent == 0 and self.self_doubt:
+            self.self_doubt -= 1
 
         are_most_silent = 2 * silent > len(self._neighbours)
         if not self._neighbours or are_most_silent:
@@ -894,13 +914,13 @@ class FailureDetector:
         self.due = self._next_due(silent) if due_if_healthy is None else due_if_healthy
 
     def ignore_silence(self, late_s: float) -> None:
-        """Extend every neighbour's timeout, because this process was paused for ``late_s`` and could not receive."""
+        """Extend every neighbour's timeout, because this process was stalled for ``late_s`` and could not receive."""
         now = self.state.now
         is_long = late_s >= self.timings.suspect_after_s
         for neighbour in self._neighbours.values():
             neighbour.heard_at = now if is_long else min(now, neighbour.heard_at + late_s)
             neighbour.paused_until = max(neighbour.paused_until, min(now, neighbour.paused_until + late_s))
-        self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
+        self.self_doubt = min(self.self_doubt + 1, MAX_SELF_DOUBT)
 
     def refresh_due(self) -> None:
         """Recompute ``due``, to avoid waking up for the timeout of a neighbour that has responded in the meantime."""
@@ -926,13 +946,13 @@ class FailureDetector:
         # ``has_sign_of_failure`` and ``silent_since`` are inlined, because this loop made half of an idle node's calls
         # in a large mesh.
         for neighbour in self._neighbours.values():
-            if neighbour.is_suspect or neighbour.is_accused or neighbour.is_disconnected:
+            if neighbour.is_suspect or neighbour.is_accused or neighbour.needs_probes:
                 return None
             if neighbour.heard_at < neighbour.monitored_until:
                 silent_since = max(neighbour.heard_at, neighbour.paused_until)
                 due = min(due, silent_since + neighbour.timings.suspect_after_s)
                 # Compute ``next_poll_at`` only if it can be earlier than ``due``.
-                if neighbour.poll_at < due and (
+                if neighbour.poll_not_before < due and (
                     not neighbour.has_answered or silent_since + neighbour.poll_after_s < due
                 ):
                     due = min(due, neighbour.next_poll_at)

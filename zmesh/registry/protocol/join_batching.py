@@ -65,82 +65,88 @@ class JoinBatcher:
         # This holds the time since which each node has been expected, the oldest first.
         self._expected: dict[str, float] = {}
         # Only the latest request of each node is kept.
-        self._waiting: dict[str, MembershipMessage] = {}
+        self._held: dict[str, MembershipMessage] = {}
         # The batch began at ``_first_at``, and the latest newcomer arrived at ``_last_at``.
         self._first_at = -inf
         self._last_at = -inf
         # This holds the arrival times of the last requests that were not held.
-        self._passed_at = deque([-inf] * STREAM_SIZE, maxlen=STREAM_SIZE)
+        self._unheld_arrivals = deque([-inf] * STREAM_SIZE, maxlen=STREAM_SIZE)
         # The owner must call ``release`` at this time.
         self.due = inf
 
     @property
     def is_active(self) -> bool:
         """Whether more than a few nodes are joining here."""
-        return bool(self._waiting) or len(self._expected) > BURST_SIZE
+        return bool(self._held) or len(self._expected) > BURST_SIZE
 
     def is_in_burst(self, node_id: str) -> bool:
         """Whether this node is one of the many that are joining here."""
-        return self.is_active and (node_id in self._expected or node_id in self._waiting)
+        return self.is_active and (node_id in self._expected or node_id in self._held)
 
     def held(self) -> list[str]:
         """Return the nodes whose requests are held. This method is thread-safe."""
-        return list(self._waiting)
+        return list(self._held)
 
     def introduced(self, now: float, node_id: str) -> None:
         """Expect a request to join from a node that is not a member yet."""
         self._forget_late(now)
-        if node_id not in self._waiting and len(self._expected) < MAX_MEMBERS:
+        if node_id not in self._held and len(self._expected) < MAX_MEMBERS:
             self._expected.setdefault(node_id, now)
             self._last_at = now
 
-    def holds(self, now: float, node_id: str, request: MembershipMessage) -> bool:
+    def try_hold(self, now: float, node_id: str, request: MembershipMessage) -> bool:
         """Hold a request to join until ``release``, if it is part of a burst. Returns whether it is held."""
         self._forget_late(now)
-        is_batching = (self.is_active or self._is_stream(now)) and len(self._waiting) < MAX_MEMBERS
-        is_new = self._expected.pop(node_id, None) is not None
-        if is_new and not is_batching:
-            self._passed_at.append(now)
-        # A node that is neither expected nor waiting is asking again, and must not wait for a second batch.
-        if not is_batching or not (is_new or node_id in self._waiting):
+        is_batching = (self.is_active or self._is_stream(now)) and len(self._held) < MAX_MEMBERS
+        is_first_request = self._expected.pop(node_id, None) is not None
+        if not is_batching:
+            if is_first_request:
+                self._unheld_arrivals.append(now)
             return False
-        if not self._waiting:
+        if is_first_request:
+            self._last_at = now
+        elif node_id not in self._held:
+            # The node is asking again, and must not wait for a second batch.
+            return False
+
+        if not self._held:
             self._first_at = now
             self.due = now + CHECK_INTERVAL_S
-        if is_new:
-            self._last_at = now
-        self._waiting[node_id] = request
+        self._held[node_id] = request
         return True
 
     def _is_stream(self, at: float) -> bool:
         """Whether the last ``STREAM_SIZE`` requests that were not held all arrived shortly before ``at``."""
-        return at - self._passed_at[0] < STREAM_WINDOW_S * self._timeout_scale
+        return at - self._unheld_arrivals[0] < STREAM_WINDOW_S * self._timeout_scale
 
     def forget(self, node_id: str) -> None:
         """Forget a node that is a member now, or has given up."""
         self._expected.pop(node_id, None)
-        self._waiting.pop(node_id, None)
+        self._held.pop(node_id, None)
 
     def release(self, now: float) -> dict[str, MembershipMessage]:
         """Remove and return the held requests by sender, if their wait is over. Call this at ``due``."""
+        quiet_s = self._quiet_period_s()
+        release_at = min(self._last_at + quiet_s, self._first_at + MAX_WAIT_S * self._timeout_scale)
+        if self._held and now < release_at:
+            self.due = now + CHECK_INTERVAL_S
+            return {}
+        waiting = self._held
+        self._held = {}
+        self.due = inf
+        self._expected.clear()
+        return waiting
+
+    def _quiet_period_s(self) -> float:
+        """Return how long to wait for another newcomer: the longest of the periods that apply."""
         missing = len(self._expected) + self._in_progress()
-        quiet_s = min(QUIET_EACH_S * len(self._waiting), MAX_QUIET_S)
+        quiet_s = min(QUIET_EACH_S * len(self._held), MAX_QUIET_S)
         if self._is_stream(self._first_at):
             quiet_s = max(quiet_s, STREAM_QUIET_S)
         if missing:
             missing_s = MANY_MISSING_S if missing > BURST_SIZE else FEW_MISSING_S
             quiet_s = max(quiet_s, missing_s)
-        quiet_s *= self._timeout_scale
-
-        release_at = min(self._last_at + quiet_s, self._first_at + MAX_WAIT_S * self._timeout_scale)
-        if self._waiting and now < release_at:
-            self.due = now + CHECK_INTERVAL_S
-            return {}
-        waiting = self._waiting
-        self._waiting = {}
-        self.due = inf
-        self._expected.clear()
-        return waiting
+        return quiet_s * self._timeout_scale
 
     def _forget_late(self, now: float) -> None:
         """Forget nodes that never ask, such as those of another part of the mesh."""

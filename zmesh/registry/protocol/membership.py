@@ -106,7 +106,7 @@ class Membership:
         own = signed(replace(own, record_hash=record_hash_of(record) or own.record_hash), signer)
         store = store or ViewStore(settings.near_size)
         self.state = self.state_type(own, settings, signer, store, random, rulings.revocation_of)
-        self._leader = self.leader_type(self.state, self._can_refute)
+        self._leader = self.leader_type(self.state, self._can_refute_else_investigate)
         self._proposals = Proposals(self.state, self._leader)
         self._detector = self.detector_type(self.state, self._proposals)
         self.exchange = ViewExchange(self.state)
@@ -124,7 +124,7 @@ class Membership:
         # covers all other parts. It is ``-FOREVER`` before the first input and after ``leave``.
         self._due = -FOREVER
         self._rare_due = -FOREVER
-        # When a pause of this process was last detected, and deducted from the silence of the neighbours.
+        # When a stall of this process was last detected, and deducted from the silence of the neighbours.
         self.own_pause_detected_at = -FOREVER
         self.has_left = False
 
@@ -181,14 +181,14 @@ class Membership:
     # -- before and after every input ----------------------------------------------------------------------------------
 
     def begin(self, now: float) -> None:
-        """Start processing an input. If this process was paused, do not count the pause as the neighbours' silence."""
+        """Start processing an input. If this process was stalled, do not count that time as the neighbours' silence."""
         state = self.state
         # The test is outside ``check``, because formatting two floats costs more than most inputs.
         if now < state.now:
             check(False, f"the monotonic time went back from {state.now} to {now}")
         state.now = now
         state.effects = []
-        # An input long after the deadline reveals a pause. If the deadline was 10 and a message is processed at 14,
+        # An input long after the deadline reveals a stall. If the deadline was 10 and a message is processed at 14,
         # 4 s are excused. The deadline may still be overdue at the next message, so that one is measured from 14. The
         # first input has no deadline to miss, and its ``late_s`` is infinite.
         late_s = now - max(self._due, self.own_pause_detected_at)
@@ -356,14 +356,14 @@ class Membership:
             self._heartbeats.answer_accusation(
                 sender, Refutation(own.node_id, own.incarnation, own.life, message.reason)
             )
-        elif self._can_refute(message.node_id, message.reason, sender):
+        elif self._can_refute_else_investigate(message.node_id, message.reason, sender):
             state.send(sender, Refutation(message.node_id, message.incarnation, message.life, message.reason))
 
     def _on_suspicion_notice(self, sender: str, message: SuspicionNotice) -> None:
         if sender in self.state.view.members:
             self._detector.process_suspicion_notice(message.node_id)
 
-    def _can_refute(self, node_id: str, reason: AccusationReason, leader: str) -> bool:
+    def _can_refute_else_investigate(self, node_id: str, reason: AccusationReason, leader: str) -> bool:
         """Whether this node, as an observer, can refute an accusation with that reason. If not, it investigates."""
         neighbour = self._detector.get(node_id)
         if neighbour is None:
@@ -371,7 +371,7 @@ class Membership:
         if reason is AccusationReason.LOSSY:
             return neighbour.losses.are_few
         # The silence of a new neighbour counts from the view change, which is no evidence that it lives.
-        if neighbour.has_answered and self._detector.has_heard_from(node_id):
+        if neighbour.has_answered and self._detector.has_recently_heard(node_id):
             return True
         self._detector.investigate(neighbour, leader)
         return False
@@ -395,7 +395,7 @@ class Membership:
             self.state.send(sender, update)
 
     def is_alone(self, alive: Alive, digest: int) -> bool:
-        """Whether the sender's view contains only itself, so that its request must be treated as a request to join.
+        """Whether ``alive`` is new here, and ``digest`` covers only it. Its node's request then counts as one to join.
 
         If such a node were sent this node's view, it would add itself, and so create a competing view.
         """
@@ -771,6 +771,7 @@ class ViewMerger:
                 # The member has returned since.
                 continue
             elif self._is_doubtful(gone):
+                # Keep the member, and tell it, so that it can refute the departure with a new ``life``.
                 state.send(gone.node_id, departure_notice(gone))
             elif (neighbour := self._neighbour_to_poll(gone)) is not None:
                 self._detector.monitor_until_heard(neighbour)
@@ -801,7 +802,7 @@ class ViewMerger:
         """Whether a departure lacks proof, or may rest on a single accuser while this node still hears the member."""
         if not self.state.is_proved(gone):
             return True
-        return self._may_have_one_accuser(gone) and self._detector.has_heard_from(gone.node_id)
+        return self._may_have_one_accuser(gone) and self._detector.has_recently_heard(gone.node_id)
 
     def _neighbour_to_poll(self, gone: Departure) -> Neighbour | None:
         """Return the departed neighbour if it must be polled before its removal is believed.

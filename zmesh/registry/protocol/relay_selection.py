@@ -188,7 +188,7 @@ class RelaySelector:
         # This counts how often a tunnel has come up.
         self._serial = 0
         # ``share`` sets this, so that the connections are not replaced again when the first tunnel comes up.
-        self._has_reconnected = False
+        self._has_reconnected_early = False
         self._effects: list[RelayEffect] = []
 
     @property
@@ -238,8 +238,8 @@ class RelaySelector:
         if not has_had_tunnel and relay.node_id not in self._relays:
             if offset:
                 self._open_tunnel(now, relay, offset)
-            if not self._has_reconnected:
-                self._has_reconnected = True
+            if not self._has_reconnected_early:
+                self._has_reconnected_early = True
                 self._effects.append(Reconnect(restarts_handshakes=False))
         return self._take_effects()
 
@@ -297,9 +297,10 @@ class RelaySelector:
             self._serial += 1
             # The new serial changes this node's contact, which makes all peers look for a new route at once.
             relay.serial = self._serial
-            if not had_tunnel and not self._has_reconnected:
+            # While no tunnel was up, the network may have changed under this node's other connections.
+            if not had_tunnel and not self._has_reconnected_early:
                 self._effects.append(Reconnect())
-            self._has_reconnected = False
+            self._has_reconnected_early = False
         relay.is_up = is_up
         relay.is_busy = is_busy
         relay.failure = failure
@@ -352,26 +353,25 @@ class RelaySelector:
     # -- serving the peers that cannot dial this node ------------------------------------------------------------------
 
     def _find_relays_for_peers(self, now: float) -> None:
-        """Find a relay for each recently failed dial-back that has none, or report why there is none."""
+        """Find a relay for each recently failed dial-back that has none, or tell the driver why there is none."""
         for failed in self._failures.values():
             if not self._is_served(failed) and now - failed.at <= FAILURE_LIFETIME_S * self._timeout_scale:
                 self._find_relay_for(now, failed)
 
     def _find_relay_for(self, now: float, failed: _FailedDialBack) -> None:
-        """Take the next step for one peer: wait for an attempt in progress, ask another relay, or report failure.
+        """Take the next step for one peer: wait for an attempt in progress, ask another relay, or tell the driver.
 
         For ``TUNNEL_TIMEOUT_S`` after the failure, an open question is reason enough to wait. Later, relays are still
         asked, but only a tunnel that is opening holds back ``PeerCannotDial``.
         """
         timeout_s = TUNNEL_TIMEOUT_S * self._timeout_scale
         is_failure_fresh = now - failed.at < timeout_s
-        tried = [self._relays[contact.node_id] for contact in failed.relays if contact.node_id in self._relays]
-        is_tunnel_opening = any(now - relay.since < timeout_s for relay in tried)
+        agreed = [self._relays[contact.node_id] for contact in failed.relays if contact.node_id in self._relays]
+        is_tunnel_opening = any(now - relay.since < timeout_s for relay in agreed)
         if is_tunnel_opening or (is_failure_fresh and self._awaits_answer_for(failed)):
             return
 
-        # This stops at the first relay that can be asked.
-        has_asked = any(self._ask_to_relay(now, contact) for contact in failed.relays)
+        has_asked = self._ask_one_to_relay(now, failed.relays)
         if has_asked and is_failure_fresh:
             return
 
@@ -379,10 +379,11 @@ class RelaySelector:
             # The peer that sent the report decides when its failure counts as lasting.
             return
         peer = failed.contact.node_id
-        if tried:
-            address = RelayAddress(tried[0].contact.node_id, tried[0].offset, 0)
-            self._effects.append(PeerCannotDial(peer, failed.answer, tried[0].failure, address))
+        if agreed:
+            address = RelayAddress(agreed[0].contact.node_id, agreed[0].offset, 0)
+            self._effects.append(PeerCannotDial(peer, failed.answer, agreed[0].failure, address))
         elif not failed.relays or not is_failure_fresh:
+            # The peer has named no relay, or none of them has agreed in time.
             self._effects.append(PeerCannotDial(peer, failed.answer))
 
     def _awaits_answer_for(self, failed: _FailedDialBack) -> bool:
@@ -416,7 +417,10 @@ class RelaySelector:
                 self._send_question(relay.contact, RelayQuestion.RELAY)
 
     def _seek_reserve(self, now: float, candidates: Iterable[Contact], *, has_tunnel: bool) -> None:
-        """Ask one member that could become a reserve relay to dial back."""
+        """Ask one member that could become a reserve relay to dial back.
+
+        If it cannot, and offers to relay, ``_on_dial_back_answer`` takes the next step.
+        """
         untried: Iterable[Contact] = ()
         if len(self._dialled_back) < MAX_DIALLED_BACK:
             untried = (
@@ -488,6 +492,10 @@ class RelaySelector:
     def _ask_to_relay(self, now: float, contact: Contact) -> bool:
         has_room = len(self._relays_up()) < MAX_RELAYS and contact.node_id not in (self._node_id, *self._relays)
         return has_room and self._ask(now, contact, RelayQuestion.RELAY)
+
+    def _ask_one_to_relay(self, now: float, contacts: Iterable[Contact]) -> bool:
+        """Ask the first of these members that can be asked now. Returns whether there was one."""
+        return any(self._ask_to_relay(now, contact) for contact in contacts)
 
     def _on_dial_back_answer(self, now: float, contact: Contact, answer: DialBack, *, is_direct: bool) -> None:
         if answer.failure is None:

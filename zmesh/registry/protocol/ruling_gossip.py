@@ -20,7 +20,7 @@ from typing import Final, Protocol
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import Departure, Removal
-from zmesh.registry.protocol.failure_detector import FailureDetector
+from zmesh.registry.protocol.failure_detector import OUT_OF_SYNC, FailureDetector
 from zmesh.registry.protocol.messages import RulingsChanged, RulingUpdate
 from zmesh.registry.protocol.view import MembershipState, NodeKind
 
@@ -28,9 +28,6 @@ from zmesh.registry.protocol.view import MembershipState, NodeKind
 EXCHANGE: Final = Backoff(1.0, 64.0)
 # A table with an entry for each neighbour is cleared at this size. Later heartbeats fill it again.
 MAX_TRACKED: Final = 1024
-# A heartbeat that repeats ``neighbour.synced_rulings_digest`` can skip ``process_digest``. This value equals no digest,
-# so it makes sure that the next heartbeat is processed.
-OUT_OF_SYNC: Final = -1
 
 
 class RulingStore(Protocol):
@@ -95,6 +92,7 @@ class RulingExchange:
         """Process the digest in a heartbeat, and exchange rulings if it differs. 0 means no support for rulings."""
         neighbour = self._detector.get(sender)
         if neighbour is not None:
+            # Heartbeats that repeat this value can skip this method.
             neighbour.synced_rulings_digest = digest if digest in (0, self._store.digest) else OUT_OF_SYNC
         if not digest:
             self.digests.pop(sender, None)
@@ -104,18 +102,18 @@ class RulingExchange:
         self.digests[sender] = digest
         if digest == self._store.digest:
             self._exchanged.pop(sender, None)
-        elif self._may_exchange(sender):
-            self.state.send(sender, RulingUpdate(self._store.digest, self._store.data(), wants_answer=True))
+        else:
+            self._exchange_if_due(sender)
 
-    def _may_exchange(self, sender: str) -> bool:
-        """Return whether the backoff allows a full exchange with ``sender`` now, and if so, lengthen the backoff."""
+    def _exchange_if_due(self, sender: str) -> None:
+        """Send all rulings to ``sender`` and ask for its own, unless the backoff since the last exchange lasts."""
         exchanged_at, wait_s = self._exchanged.get(sender, (-EXCHANGE.longest_s, 0.0))
         if self.state.now - exchanged_at < wait_s:
-            return False
+            return
         if len(self._exchanged) >= MAX_TRACKED:
             self._exchanged.clear()
         self._exchanged[sender] = self.state.now, EXCHANGE.longer(wait_s)
-        return True
+        self.state.send(sender, RulingUpdate(self._store.digest, self._store.data(), wants_answer=True))
 
     def received(self, sender: str, update: RulingUpdate) -> None:
         """Process rulings from a neighbour."""
@@ -142,7 +140,9 @@ class RulingExchange:
         for node_id in dict.fromkeys((*audience, *state.heartbeat_partners)):
             if node_id != source and node_id not in state.unconnected and self._reads_rulings(node_id):
                 state.send(node_id, RulingUpdate(self._store.digest, rulings))
-        self._apply_revocations()
+        self._report_own_revocation()
+        self._update_exclusions()
+        self._remove_excluded_members()
         state.effects.append(RulingsChanged())
 
     def _reads_rulings(self, node_id: str) -> bool:
@@ -152,13 +152,16 @@ class RulingExchange:
         has_recent_version = neighbour is not None and neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
         return has_recent_version or bool(self.digests.get(node_id))
 
-    def _apply_revocations(self) -> None:
-        """Report this node's own revocation, stop excluding reinstated nodes, and remove revoked members."""
+    def _report_own_revocation(self) -> None:
         state = self.state
         own_revocation = self._store.revocation_of(state.own.certificate)
         if own_revocation and not self._has_reported_own:
             state.report(IncidentKind.REVOKED, source=state.own.node_id, reason=own_revocation)
         self._has_reported_own = bool(own_revocation)
+
+    def _update_exclusions(self) -> None:
+        """Stop excluding the nodes that were reinstated, and exclude those that are revoked now."""
+        state = self.state
         for node_id, certificate in list(state.revoked.items()):
             if not self._store.revocation_of(certificate):
                 del state.revoked[node_id]
@@ -168,6 +171,9 @@ class RulingExchange:
         for node_id, alive in known.items():
             if node_id != state.own.node_id and self._store.revocation_of(alive.certificate):
                 self.exclude(node_id, alive.certificate)
+
+    def _remove_excluded_members(self) -> None:
+        state = self.state
         revoked = [alive for node_id, alive in state.view.members.items() if node_id in state.revoked]
         if revoked:
             # A removal normally carries the accusations of the nodes that saw a failure. A revocation needs none.
