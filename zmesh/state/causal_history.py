@@ -113,8 +113,12 @@ class CausalPast:
 class CausalAnnouncer:
     """Exchanges the causal history with other nodes.
 
-    A new link begins with the whole history. Later changes become the link's *preamble*: data that the link sends only
+    A new link begins with the whole history. Later changes become the link's *preamble*: a callback that it runs only
     just before its next message. A write therefore costs nothing on idle links, and many writes share one announcement.
+
+    For example, a peer is up to date at version 5 of the history. The next write gives its link the preamble
+    ``update(peer, 5)``, and further writes leave that link alone. Before its next message, the link calls the preamble,
+    which sends all changes since version 5. The peer is then up to date again.
     """
 
     def __init__(self, past: CausalPast, channel: Channel, links: LinkTable, access_check: WeakAccessCheck) -> None:
@@ -130,14 +134,14 @@ class CausalAnnouncer:
 
     def add(self, vectors: Vectors, source: str = "") -> None:
         """Add writes to the history. ``source`` is the node that has announced them, and need not be told."""
-        version = self._past.version
+        version_before = self._past.version
         new_writes = self._past.add(vectors)
         if new_writes and self._up_to_date:
             self._links.uses_preambles = True
             for node_id, link in list(self._up_to_date.items()):
                 if node_id != source:
                     del self._up_to_date[node_id]
-                    link.set_preamble(partial(self.update, node_id, version))
+                    link.set_preamble(partial(self.update, node_id, version_before))
 
     def update(self, node_id: str, version: int = 0) -> None:
         """Send a peer the changes since ``version`` of the history. By default, that is the whole history."""

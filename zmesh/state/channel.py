@@ -32,6 +32,8 @@ from zmesh.messaging.runtime import NodeRuntime
 MAX_QUEUED_BYTES: Final = 16 * 1024 * 1024
 # An urgent message up to this size, such as a heartbeat, a vote or a lease renewal, bypasses any congestion.
 SMALL_BYTES: Final = 2048
+# This stream carries all messages that name no other. It is the only one whose messages may overtake each other.
+SHARED_STREAM: Final = 0
 # This stream carries Raft's entries and snapshots. A watch uses its own number as its stream.
 LOG_STREAM: Final = -1
 # This stream carries the messages of ``Service.JOBS``.
@@ -117,12 +119,12 @@ class Channel:
         payload: bytes,
         *,
         is_urgent: bool = False,
-        stream: int = 0,
+        stream: int = SHARED_STREAM,
         needs_causes: bool = True,
     ) -> None:
         """Send a message without waiting. It arrives at most once; ``on_lost`` is called if it may be lost.
 
-        A small urgent message overtakes queued messages, except within the same nonzero ``stream``. Raft messages soon
+        A small urgent message overtakes queued messages, except those of a ``stream`` that it names. Raft messages soon
         become stale, so they are dropped while the link is reconnecting.
 
         The causal history is sent first. Pass ``needs_causes=False`` for a message whose content no agent can see.
@@ -142,7 +144,7 @@ class Channel:
 
         # Send the message now, drop it because the queue is full, or queue it.
         has_room = not queue.streams and len(data) <= INLINE_BYTES and queue.link.budget > 0
-        is_behind_own_stream = stream and stream in queue.streams
+        is_behind_own_stream = stream != SHARED_STREAM and stream in queue.streams
         may_overtake = is_urgent and not is_behind_own_stream
         if service is Service.CAUSES:
             # No later message may overtake the causal history, so it is never queued. It also ends its frame, because
@@ -191,6 +193,7 @@ class Channel:
             while queue.streams:
                 stream = next(iter(queue.streams))
                 data, _ = queue.streams[stream][0]
+                # While an urgent message is queued, those ahead of it inherit its priority.
                 route = queue.urgent_route if queue.urgent_count else queue.route
                 if len(data) > INLINE_BYTES:
                     await queue.link.send_large(route, data)

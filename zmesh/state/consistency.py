@@ -267,20 +267,13 @@ OUTAGE_AFTER_S: Final = 0.5
 ASK_AGAIN: Final = Backoff(1.0)
 
 
-class _QuorumOutage(NamedTuple):
-    noticed_at: float
-    reason: str
-
-
 class Quorum(Eventual):
     """Reads and writes the value that a majority of the replicas have on their disks.
 
     A read merges the replicas' copies. If they differ, it writes the result back before it returns, so that no later
     read returns an older value. Attiya, Bar-Noy, Dolev, "Sharing memory robustly in message-passing systems", 1995.
 
-    Each operation first waits in a queue (``_queued``), and then makes its round trips (``_ask_majority``). If one
-    operation finds that its replicas do not answer, it records an *outage*, so that the operations queued behind it
-    fail at once instead of timing out one by one.
+    Each operation first waits in a queue (``_queued``), and then makes its round trips (``_ask_majority``).
     """
 
     def __init__(self, store: WeakStore, versioned: Versioned, own: str, incarnation: int) -> None:
@@ -292,13 +285,7 @@ class Quorum(Eventual):
         self._queue = QuorumQueue()
         # An operation with the user's timeout may run for any time, so those with the default never wait behind it.
         self._user_timeout_queue = QuorumQueue(WIDE_MAX_RUNNING, WIDE_WINDOW_BYTES)
-        # This has the time of each shard's last successful operation.
-        self._succeeded_at = [-inf] * SHARDS
-        # An operation last failed at this time because too few replicas were up. Operations that were queued then, on
-        # any shard, check their own replicas before they start.
-        self._majority_missed_at = -inf
-        # The last outage of each shard. It also covers replicas that seem to be up, but do not answer.
-        self._outages: dict[int, _QuorumOutage] = {}
+        self._outages = _QuorumOutages(store, self._clock)
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         """See ``Level``. Reads first, so that the new value is later than all earlier ones even if clocks differ."""
@@ -354,7 +341,7 @@ class Quorum(Eventual):
         # ``shared`` is None in a full answer.
         if all(answer.shared is None or other_dots <= answer.dots for answer in answers):
             return answers
-        return await self._read(use, key, timeout_s, None)
+        return await self._read(use, key, timeout_s, known=None)
 
     async def _read(self, use: ShardUse, key: str, timeout_s: float, known: tuple[Dot, ...] | None) -> list[ReadAnswer]:
         """Make one round trip. ``known`` has the dots of the local items, or is None to ask for full answers."""
@@ -403,7 +390,7 @@ class Quorum(Eventual):
                 store.replicator.expect_answers(ticket, operation.take)
                 tickets.callback(store.replicator.forget, ticket)
                 operation.was_refused = False
-                operation.interruptions = store.replicator.interruptions
+                operation.interruptions_at_request = store.replicator.interruptions
                 await ask(ticket, operation)
                 if store.counts_own_copy(use.number, epoch):
                     operation.add(self._own)
@@ -431,8 +418,8 @@ class Quorum(Eventual):
                 if polls * POLL_S >= ask_again_after_s:
                     return False
                 if without_majority_s > OUTAGE_AFTER_S:
-                    self._majority_missed_at = self._clock()
-                    raise self._no_majority(use.number) from None
+                    self._outages.record_replicas_down()
+                    raise self._outages.no_majority_error(use.number) from None
             # A refusal can arrive before this node knows the epoch that it names.
             if max(operation.newer_epoch, epochs.number) > operation.epoch:
                 await epochs.wait_for(operation.newer_epoch)
@@ -445,10 +432,10 @@ class Quorum(Eventual):
         That is so if a replica has refused the request, if a connection was interrupted since it was sent, or if the
         mesh has an access policy, under which a replica may drop a request silently.
         """
-        is_interrupted = operation.interruptions != self._store.replicator.interruptions
+        is_interrupted = operation.interruptions_at_request != self._store.replicator.interruptions
         return operation.was_refused or is_interrupted or not self._store.access_check.allows_everything
 
-    # -- queueing, outages and timeouts --------------------------------------------------------------------------------
+    # -- queueing and timeouts -----------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def _queued(self, use: ShardUse, timeout_s: float, size: int) -> AsyncGenerator[None, None]:
@@ -461,48 +448,20 @@ class Quorum(Eventual):
         try:
             if isinstance(timeout_s, DefaultTimeout):
                 async with self._queue.turn(size):
-                    self._check_replicas(use.number, queued_at)
-                    self._check_outage(use.number, queued_at)
+                    self._outages.raise_if_replicas_down(use.number, queued_at)
+                    self._outages.raise_if_shard_failed(use.number, queued_at)
                     try:
                         yield
                     except MinorityPartition as error:
-                        self._record_outage(use.number, str(error))
+                        self._outages.record_failure(use.number, str(error))
                         raise
             else:
                 async with self._time_limit(use, timeout_s), self._user_timeout_queue.turn(size):
-                    self._check_replicas(use.number, queued_at)
+                    self._outages.raise_if_replicas_down(use.number, queued_at)
                     yield
-            self._succeeded_at[use.number] = self._clock()
+            self._outages.succeeded_at[use.number] = self._clock()
         finally:
             use.watchers -= 1
-
-    def _check_replicas(self, number: int, queued_at: float) -> None:
-        """Raise ``MinorityPartition`` if a majority was found missing during an operation's wait, and still is."""
-        if self._majority_missed_at > queued_at:
-            shard_map = self._store.shard_map
-            if not QuorumTally(shard_map.quorum_groups(number)).can_be_done(shard_map.may_answer):
-                raise self._no_majority(number)
-
-    def _check_outage(self, number: int, queued_at: float) -> None:
-        """Raise ``MinorityPartition`` if the shard had an outage during an operation's wait, and no success since."""
-        outage = self._outages.get(number)
-        if outage is not None and outage.noticed_at > max(queued_at, self._succeeded_at[number]):
-            raise MinorityPartition(outage.reason)
-
-    def _record_outage(self, number: int, reason: str) -> None:
-        """Record a failure for all shards with the same replicas, so that their queued operations fail at once.
-
-        Nothing is recorded if an operation on one of those shards has succeeded within ``OUTAGE_AFTER_S``.
-        """
-        replicas = [list(map(sorted, groups)) for groups in self._store.shard_map.all_quorum_groups()]
-        affected = [other for other in range(SHARDS) if replicas[other] == replicas[number]]
-        now = self._clock()
-        if all(now - self._succeeded_at[other] > OUTAGE_AFTER_S for other in affected):
-            self._outages |= dict.fromkeys(affected, _QuorumOutage(now, reason))
-
-    def _no_majority(self, number: int) -> MinorityPartition:
-        why = self._store.why_no_quorum(number)
-        return MinorityPartition(f"a majority of this key's replicas is down or unreachable: {why}")
 
     @asynccontextmanager
     async def _time_limit(self, use: ShardUse, timeout_s: float) -> AsyncGenerator[None, None]:
@@ -516,6 +475,60 @@ class Quorum(Eventual):
         except TimeoutError:
             cause: object = self._store.committer.disk_error or self._store.why_no_quorum(use.number)
             raise MinorityPartition(f"too few replicas of this key responded within {timeout_s:g} s: {cause}") from None
+
+
+class _QuorumOutage(NamedTuple):
+    noticed_at: float
+    reason: str
+
+
+class _QuorumOutages:
+    """Lets queued operations fail at once when an earlier one has failed, instead of timing out one by one.
+
+    A failure affects only the operations that were already queued. Suppose that X runs, and Y waits behind it:
+
+    - X finds too few replicas up. Whatever its shard, Y then checks that enough of its own replicas are up.
+    - X gets no majority, perhaps from replicas that seem to be up but are silent. If Y has the same replicas, it
+      fails with the same error. That applies only if both have the default timeout.
+    """
+
+    def __init__(self, store: WeakStore, clock: Callable[[], float]) -> None:
+        self._store = store
+        self._clock = clock
+        self.succeeded_at = [-inf] * SHARDS  # Each successful operation sets the entry of its shard.
+        self._replicas_down_at = -inf
+        self._last_by_shard: dict[int, _QuorumOutage] = {}
+
+    def raise_if_replicas_down(self, number: int, queued_at: float) -> None:
+        """Raise ``MinorityPartition`` if a majority was found missing during an operation's wait, and still is."""
+        if self._replicas_down_at > queued_at:
+            shard_map = self._store.shard_map
+            if not QuorumTally(shard_map.quorum_groups(number)).can_be_done(shard_map.may_answer):
+                raise self.no_majority_error(number)
+
+    def raise_if_shard_failed(self, number: int, queued_at: float) -> None:
+        """Raise ``MinorityPartition`` if the shard had an outage during an operation's wait, and no success since."""
+        outage = self._last_by_shard.get(number)
+        if outage is not None and outage.noticed_at > max(queued_at, self.succeeded_at[number]):
+            raise MinorityPartition(outage.reason)
+
+    def record_failure(self, number: int, reason: str) -> None:
+        """Record a failure for all shards with the same replicas, so that their queued operations fail at once.
+
+        Nothing is recorded if an operation on one of those shards has succeeded within ``OUTAGE_AFTER_S``.
+        """
+        replicas = [list(map(sorted, groups)) for groups in self._store.shard_map.all_quorum_groups()]
+        affected = [other for other in range(SHARDS) if replicas[other] == replicas[number]]
+        now = self._clock()
+        if all(now - self.succeeded_at[other] > OUTAGE_AFTER_S for other in affected):
+            self._last_by_shard |= dict.fromkeys(affected, _QuorumOutage(now, reason))
+
+    def record_replicas_down(self) -> None:
+        self._replicas_down_at = self._clock()
+
+    def no_majority_error(self, number: int) -> MinorityPartition:
+        why = self._store.why_no_quorum(number)
+        return MinorityPartition(f"a majority of this key's replicas is down or unreachable: {why}")
 
 
 def _obsolete_dots(dots_by_replica: Iterable[set[Dot]], merged_dots: Container[Dot]) -> Iterable[Dot]:
@@ -541,7 +554,7 @@ class QuorumOperation:
         self.epoch = epoch
         self.answers: list[ReadAnswer] = []
         self.was_refused = False  # A replica's answer to the last request did not count.
-        self.interruptions = 0  # ``Replicator.interruptions`` had this value at the last request.
+        self.interruptions_at_request = 0  # ``Replicator.interruptions`` had this value at the last request.
         # A replica has named this newer epoch when it refused the request.
         self.newer_epoch = 0
         # This event is set once a majority has answered, or there is a newer epoch.

@@ -62,6 +62,7 @@ class ChunkWriter:
         """``wrap(write, reference)`` returns the bytes to store at the key, which must end with ``reference``."""
         self._store = store
         self._wrap = wrap
+        # An upload is listed from when its manifest is stored until it has succeeded or is found to be deleted.
         self._uploads: dict[Put, _Upload] = {}
 
     def transact(self, txn: Txn, timeout_s: float) -> Awaitable[TxnDone]:
@@ -86,19 +87,27 @@ class ChunkWriter:
             for upload in uploads:
                 await self._send_chunks(upload, timeout_s)
 
-            # Step 3: store the references. Then forget each upload that is finished, or whose manifest is gone.
+            # Step 3: store the references.
             done = await self._store.transact(self._with_references(txn, uploads), timeout_s)
-            for upload in uploads:
-                if done.succeeded or await self._store.value(upload.manifest.key, timeout_s) is None:
-                    self._uploads.pop(upload.write, None)
             if done.succeeded:
+                for upload in uploads:
+                    self._uploads.pop(upload.write, None)
+                # The caller gets no answers for the manifests that ``_with_references`` has added.
                 return replace(done, answers=done.answers[: len(txn.then)])
-            # If all uploads still exist, one of the caller's own conditions has failed. Otherwise, ``collect_chunks``
-            # has deleted an upload as abandoned, and the loop starts that upload again.
+
+            # Either a condition of the caller has failed, or ``collect_chunks`` has deleted an upload as abandoned.
+            # Only in the second case does the loop continue, to start that upload again.
+            await self._forget_deleted(uploads, timeout_s)
             if all(write in self._uploads for write in large):
                 return done
 
+    async def _forget_deleted(self, uploads: list[_Upload], timeout_s: float) -> None:
+        for upload in uploads:
+            if await self._store.value(upload.manifest.key, timeout_s) is None:
+                self._uploads.pop(upload.write, None)
+
     async def _send_chunks(self, upload: _Upload, timeout_s: float) -> None:
+        """Store the remaining chunks. Stops if the upload was deleted, which also fails the final transaction."""
         keys = upload.reference.chunk_keys(upload.write.key)
         for number in range(upload.stored_chunks, len(keys)):
             chunk = Put(keys[number], upload.write.value[number * VALUE_BYTES : (number + 1) * VALUE_BYTES])

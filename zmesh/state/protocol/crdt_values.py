@@ -72,11 +72,11 @@ def siblings(items: Items, now_ms: int) -> list[CrdtItem]:
     """Return a key's concurrent values, oldest first. Overwritten and expired values are left out."""
     found = [item for item in items.values() if item.kind == ItemKind.VERSIONED]
     if len(found) > 1:
-        found = [item for item in found if not _is_seen(item.dot, found)]
+        found = [item for item in found if not _is_overwritten(item.dot, found)]
     return sorted((item for item in found if item.is_alive(now_ms)), key=lambda item: (item.stamp, item.dot))
 
 
-def _is_seen(dot: Dot, found: list[CrdtItem]) -> bool:
+def _is_overwritten(dot: Dot, found: list[CrdtItem]) -> bool:
     """Whether the clock of any item in ``found`` includes ``dot``, which means that the write was overwritten."""
     return any(
         seen.counter >= dot.counter for item in found for seen in item.clock if seen.replica_id == dot.replica_id
@@ -135,10 +135,10 @@ def put_versioned(
 
     replaced_items = [item for item in present if item.dot not in kept]
     clock = clock_of(replaced_items)
-    # Readers treat every write that ``clock`` includes as overwritten. The writes in ``kept`` must stay visible, so
-    # lower the clock to exclude them.
+    # Readers treat every write that ``clock`` includes as overwritten. If A's write 5 is replaced but its write 4 is
+    # kept, {A: 5} would hide write 4, so it becomes {A: 3}. A write that was already overwritten stays hidden.
     for dot in kept:
-        if covers(clock, dot) and not _is_seen(dot, replaced_items):
+        if covers(clock, dot) and not _is_overwritten(dot, replaced_items):
             clock[dot.replica_id] = dot.counter - 1
     for replica_id, counter in (seen or {}).items():
         clock[replica_id] = max(counter, clock.get(replica_id, 0))

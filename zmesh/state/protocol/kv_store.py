@@ -455,7 +455,7 @@ class Lease:
         self.answers: dict[int, Result] = {}
 
     def answer_to(self, call: SessionCommand) -> Result | None:
-        """The earlier answer to this command, or its refusal. None if the command is new."""
+        """The earlier answer to this command, its refusal, or None if it is new. Forgets the answers it confirms."""
         if call.answered > self.answered:
             self.forget_answers(call.answered)
         if call.sequence < self.answered:
@@ -497,7 +497,8 @@ class Items:
         self.used_bytes = 0
         # This maps each lease to its keys. A lease without keys has no entry.
         self.attached: dict[int, dict[str, None]] = {}
-        # A lease is a key lease from its first user's key until it ends. It is also unused while it has no keys.
+        # A lease joins ``key_leases`` when a user's key is attached to it, and stays until it ends. ``unused_leases``
+        # is the subset that has no keys now, so the leader can end those leases early.
         self.key_leases: set[int] = set()
         self.unused_leases: set[int] = set()
         self.history = EventHistory(revision)

@@ -85,14 +85,14 @@ def joins_the_context_of_the_last_page(patch: Patch) -> None:
 
 
 def takes_a_page_for_the_whole(patch: Patch) -> None:
-    original = downloads.read_page
-    patch.setattr(downloads, "read_page", lambda shard, page: original(shard, replace(page, until=None)))
+    original = downloads.join_page
+    patch.setattr(downloads, "join_page", lambda shard, page: original(shard, replace(page, until=None)))
 
 
 def removes_what_the_other_has_never_seen(patch: Patch) -> None:
-    original = downloads.read_page
+    original = downloads.join_page
     everything = CausalContext({f"n{number}~1": 1 << 40 for number in range(9)})
-    patch.setattr(downloads, "read_page", lambda shard, page: original(shard, replace(page, context=everything)))
+    patch.setattr(downloads, "join_page", lambda shard, page: original(shard, replace(page, context=everything)))
 
 
 def takes_in_what_it_has_removed(patch: Patch) -> None:
@@ -169,4 +169,4 @@ def asks_for_nothing_that_was_covered_since(patch: Patch) -> None:
 
 
 def keeps_to_itself_what_is_gone(patch: Patch) -> None:
-    patch.setattr(downloads, "removed_since", lambda shard, page: ())
+    patch.setattr(downloads, "removals_missed_by_sender", lambda shard, page: ())

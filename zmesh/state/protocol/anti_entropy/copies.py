@@ -1,16 +1,11 @@
 """The data of anti-entropy: the copies of shards on this node, and what it knows about those on other nodes.
 
-The weak store divides its keys into *shards*, and *anti-entropy* repairs the differences between a shard's copies. A
-*replica* is a copy that a node must keep. An *observer* is a copy that a node keeps only because it uses the shard. An
-observer may name the part that it needs, its *scope*, and then gets only that part, a *projection*.
+The weak store divides its keys into *shards*, and *anti-entropy* repairs the differences between a shard's copies.
+Start reading at ``ShardCopy``. The package's docstring has the whole protocol.
 
-Despite its name, a *replica id* identifies any writer, also an observer. ``context.vector`` has one counter for each
-writer, and ``context.cloud`` has the ranges of writes that arrived after a gap.
-
-A copy's *context* is the set of writes that it has seen. Two nodes compare their copies by exchanging *digests*, which
-have the context and a hash of the items. If the copies may differ, one node downloads a *listing* of the other's items,
-in pages. Comparisons take place in *rounds*, every two seconds. An *epoch* numbers the agreed placement of shards on
-nodes. ``ShardCopy`` explains the kinds of copies, and the package's docstring has the whole protocol.
+A copy's *context* is the set of writes that it has seen: ``context.vector`` has a counter for each writer, named by its
+*replica id*, and ``context.cloud`` has the writes that arrived after a gap. In each *round*, every two seconds, nodes
+exchange *digests* of their copies, which have the context and a hash of the items. A node that lacks data downloads it.
 """
 
 from __future__ import annotations
@@ -92,7 +87,7 @@ class PeerCopy(Struct):
 
     context: CausalContext
     epoch: int
-    # One of the two copies may have missed a removal although its context covers it. Only a listing can show that.
+    # One of the two copies may have missed a removal although its context covers it. Only a download shows that.
     may_differ: bool
     scope: ShardScope | None = None  # That node keeps only this part of the shard.
     is_projected: bool = False  # ``context`` has only the part in this node's scope.
@@ -105,7 +100,7 @@ class Download(Struct):
     # The next page is due at this time. It is None while the previous page is being committed.
     deadline: float | None
     # This was the copy's ``home_filter`` when the download began.
-    interests: Interests = None
+    filter_at_start: Interests = None
     scope: ShardScope | None = None
     requested_at: float = 0.0
     is_late: bool = False  # The page is overdue, so the download does not count towards ``MAX_DOWNLOADS``.
@@ -116,27 +111,28 @@ class Download(Struct):
     context: CausalContext | None = None
     # The next page begins after this position. It is None for the first page.
     after: Cursor | None = None
-    # This turns false if the other copy lists an item that is known here to be removed.
-    is_exact: bool = True
+    # The other copy has listed items that were removed here. The two differ until it has applied those removals.
+    has_sent_removals: bool = False
 
 
 class ShardCopy(Struct):
     """A shard on this node, and the known state of its copies on other nodes.
 
     The copy is either a *replica*, which the placement has assigned to this node, or an *observer*, which exists
-    because this node uses the shard. An observer gets its changes from one replica, its *home*. If the shard has many
-    writers, the home describes only the part that the observer needs, which is called a *projection*.
+    because this node uses the shard. An observer gets its changes from one replica, its *home*.
 
-    An observer's ``interests`` say which changes its users need:
+    An observer need not get all changes. Suppose that its users read only the key "a" of a shard with many writers:
 
-    | ``interests``   | the users need                                       |
-    |-----------------|------------------------------------------------------|
-    | None            | all changes of the shard                             |
-    | a set of hashes | the changes of some keys                             |
-    | an empty set    | no changes, as when they only add to counters        |
+    1. ``needs`` names "a", and ``interests`` has its hash.
+    2. The observer sends its interests to the home, and records them as ``home_filter``. The copy is now *filtered*:
+       the home pushes only the changes that match.
+    3. Its digests name the part of the shard that it needs, its *scope*. The home's answers describe only that part,
+       and are called *projections*.
+    4. A user reads "b" too, so the filter grows. The copy ``is_behind`` until a download has brought the earlier
+       changes of "b".
 
-    ``home_filter`` has the interests that the home was told. It may cover more than the users need. If it is None, the
-    copy gets all changes. Otherwise the copy is *filtered*, and must catch up whenever its interests grow.
+    In ``interests`` and ``home_filter``, None means all changes. Empty ``interests`` mean that the users read nothing,
+    as when they only add to counters.
     """
 
     number: int
@@ -165,7 +161,7 @@ class ShardCopy(Struct):
     # The local users need these keys. ``interests`` has their hashes, or None if all changes are needed.
     needs: tuple[Need, ...] = ()
     interests: Interests = None
-    has_many_writers: bool = False  # A replica has answered with a projection.
+    has_received_projection: bool = False  # If so, the shard has many writers, even if this copy knows only a few.
     # The home was last told to select changes by these interests.
     home_filter: Interests = None
     # The interests have grown, and the changes that were left out before are still missing.
@@ -174,11 +170,11 @@ class ShardCopy(Struct):
     # No node writes under these replica ids any more. Each dot is the last write of its id.
     free_replica_ids: list[Dot] = field(default_factory=list)
 
-    # These nodes have described their copies in a digest.
+    # A node's digest is stored in ``peers``, and puts the node into ``unmerged``, an ordered set. Once all that the
+    # digest describes is committed here, the node moves on to ``synchronised``, with the digest's epoch. The next
+    # digest makes it ``unmerged`` again, while ``synchronised`` still records the earlier one.
     peers: dict[str, PeerCopy] = field(default_factory=dict)
-    # These peers may have data that is not committed here. The dictionary serves as an ordered set.
     unmerged: dict[str, None] = field(default_factory=dict)
-    # All writes of these nodes are committed here. Each node maps to the epoch of its digest.
     synchronised: dict[str, int] = field(default_factory=dict)
     # These nodes have not answered a digest yet. Each maps to the round in which the digest was sent.
     awaited_digests: dict[str, int] = field(default_factory=dict)
@@ -229,11 +225,11 @@ class ShardCopy(Struct):
 
         With few writers, getting all changes is cheap, and a complete copy can serve any further key without waiting.
         """
-        is_cheap = not self.has_many_writers and len(self.shard.context.vector) <= few_writers
         if self.interests is None:
             return None
+        has_few_writers = not self.has_received_projection and len(self.shard.context.vector) <= few_writers
         reads_some_keys = bool(self.interests)
-        if reads_some_keys and is_cheap:
+        if reads_some_keys and has_few_writers:
             return None
         # Always ask for the removals of this node's own items. If a counter were deleted without this node's knowledge,
         # its next addition would restore its old total.
@@ -249,7 +245,7 @@ class ShardCopy(Struct):
         # A new copy asks for all changes only because it has not seen any writers yet. It still names its scope, in
         # case there are many.
         gets_all_changes = self.home_filter is None
-        is_new_copy = not self.synchronised and not self.has_many_writers
+        is_new_copy = not self.synchronised and not self.has_received_projection
         if gets_all_changes and not is_new_copy:
             return None
 
@@ -283,7 +279,7 @@ class ShardCopy(Struct):
             return False
         context = self.shard.context
         has_few_gaps = sum(map(len, context.cloud.values())) <= FEW_GAPS
-        min_rounds = PROJECTION_ROUNDS if self.has_many_writers and has_few_gaps else 1
+        min_rounds = PROJECTION_ROUNDS if self.has_received_projection and has_few_gaps else 1
         interval_rounds = max(min_rounds, 1 + len(context.vector) // WRITERS_PER_ROUND)
         return round_number % interval_rounds != 0
 
@@ -317,13 +313,12 @@ class ShardCopy(Struct):
 
         A copy that is about to be dropped is compared with all replicas of the shard: they must have everything.
         """
-        if not self.is_replica and self.is_used(now):
+        if self.is_replica:
+            others = [node for node in self.replicas if node in connected]
+            return [others[self.peer_index % len(others)]] if others else []
+        if self.is_used(now):
             return [self.home] if self.home else []
-        candidates = self.replicas if self.is_replica else self.placed_on
-        connected_replicas = [node for node in candidates if node in connected]
-        if connected_replicas and self.is_replica:
-            return [connected_replicas[self.peer_index % len(connected_replicas)]]
-        return connected_replicas
+        return [node for node in self.placed_on if node in connected]
 
     # -- when the copy may be dropped ----------------------------------------------------------------------------------
 
@@ -357,7 +352,8 @@ class ShardCopy(Struct):
         lacking = [node for node in live_replicas if not self.is_known_by(node)]
         if not self.shard.committed_context:
             return []  # The copy is empty.
-        if self.is_replica or lacking == live_replicas:
+        is_only_complete_copy = lacking == live_replicas
+        if self.is_replica or is_only_complete_copy:
             return lacking
         # One replica has all data of this observer, and passes it on. So the observer waits only for replicas that may
         # still have an item that was removed here.

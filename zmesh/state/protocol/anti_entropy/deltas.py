@@ -29,6 +29,7 @@ from zmesh.state.protocol.interests import short_hash
 
 # No digest has this serial number, so it marks a context that is sent in full.
 NO_BASE: Final = 0
+_NOTHING_EXCHANGED: Final = (NO_BASE, CausalContext())
 
 
 class DigestHistory:
@@ -44,7 +45,7 @@ class DigestHistory:
     """
 
     def __init__(self) -> None:
-        self.takes_deltas = False  # The node has shown that it is of version 0.8 or later.
+        self.supports_bases = False  # The node has shown that it is of version 0.8 or later.
         # Both dictionaries map a shard number to the serial of a digest and the full context in it.
         self.sent: dict[int, tuple[int, CausalContext]] = {}
         self._received: dict[int, tuple[int, CausalContext]] = {}
@@ -60,23 +61,25 @@ class DigestHistory:
             number = shard_digest.shard
             context = shard_digest.context
             is_long = len(context.vector) > many_writers
-            if is_long:
-                last_sent = self.sent.get(number)
-                self.sent[number] = serial, context
+            if not is_long:
+                shards.append(shard_digest)
+                continue
+
+            base_serial, base = self.sent.get(number, _NOTHING_EXCHANGED)
+            self.sent[number] = serial, context
+            # A difference can only add writes, so the context must still have all those of the base.
+            if self.supports_bases and base_serial != NO_BASE and context.includes(base):
+                bases[number] = base_serial
+                changed_entries = context.of_writers(context.writers_unlike(base))
+                shards.append(replace(shard_digest, context=changed_entries))
+            else:
                 bases[number] = NO_BASE
-                if last_sent is not None:
-                    base_serial, base = last_sent
-                    # A difference can only add writes, so the context must still have all those of the base.
-                    if self.takes_deltas and base_serial and context.includes(base):
-                        bases[number] = base_serial
-                        changed_entries = context.of_writers(context.writers_unlike(base))
-                        shard_digest = replace(shard_digest, context=changed_entries)
-            shards.append(shard_digest)
+                shards.append(shard_digest)
         return replace(digest, shards=tuple(shards), serial=serial, bases=tuple(bases.items()))
 
     def expand(self, digest: Digest) -> tuple[Digest, list[int]]:
         """Undo ``abbreviate``. Also returns the shards that are left out because their bases are unknown."""
-        self.takes_deltas = digest.serial > 0
+        self.supports_bases = digest.serial > 0  # Earlier versions do not number their digests.
         shards = []
         unknown = []
         bases = dict(digest.bases)
@@ -84,8 +87,8 @@ class DigestHistory:
             number = shard_digest.shard
             base_serial = bases.get(number, NO_BASE)
             if base_serial != NO_BASE:
-                known_serial, context = self._received.get(number, (NO_BASE, None))
-                if context is None or known_serial != base_serial:
+                known_serial, context = self._received.get(number, _NOTHING_EXCHANGED)
+                if known_serial != base_serial:
                     unknown.append(number)
                     continue
                 changed_entries = shard_digest.context
@@ -118,14 +121,11 @@ def with_patches(shard: Shard, change: KeyDelta) -> KeyDelta:
     # The best base is a value that this change removes. If a concurrent write has removed that value first, a forwarded
     # change no longer lists the removal, but the new value's clock still names the old value.
     named_in_clocks = (dot for dot in reversed(shard.patch_bases) for item in change.added if dot in item.clock)
-    base = None
     for dot in chain(change.removed, named_in_clocks):
         if dot in shard.patch_bases:
             base = shard.patch_bases[dot]
-            break
-    if base is None:
-        return change
-    return replace(change, added=tuple([_patch(item, base) for item in change.added]))
+            return replace(change, added=tuple([_patch(item, base) for item in change.added]))
+    return change
 
 
 def _patch(item: CrdtItem, base: CrdtItem) -> CrdtItem:
@@ -181,17 +181,27 @@ def without_patches(shard: Shard, change: KeyDelta) -> KeyDelta | None:
         if not is_patch:
             added.append(item)
         elif not shard.context.covers(item.dot):
-            # The write is new here, so restore it. ``_patch`` explains what the fields of a patch hold.
-            base_dot = item.clock[0]
-            base = shard.items(change.key).get(base_dot) or shard.patch_bases.get(base_dot)
-            if base is None:
+            # Only a write that is new here is restored. Joining would ignore any other.
+            restored = _apply_patch(shard, change.key, item)
+            if restored is None:
                 return None
-            data = b"".join(_apply_edits(encode_history(base), decode_edits(item.name)))
-            if short_hash(data) != item.value:
-                return None
-            clock, name, value = decode_history(data)
-            added.append(replace(item, name=name, value=value, clock=clock))
+            added.append(restored)
     return replace(change, added=tuple(added))
+
+
+def _apply_patch(shard: Shard, key: str, patch: CrdtItem) -> CrdtItem | None:
+    """Undo ``_patch``. Returns None if the base is unknown here, or the result has the wrong checksum."""
+    base_dot = patch.clock[0]
+    edits = patch.name
+    checksum = patch.value
+    base = shard.items(key).get(base_dot) or shard.patch_bases.get(base_dot)
+    if base is None:
+        return None
+    data = b"".join(_apply_edits(encode_history(base), decode_edits(edits)))
+    if short_hash(data) != checksum:
+        return None
+    clock, name, value = decode_history(data)
+    return replace(patch, name=name, value=value, clock=clock)
 
 
 def _apply_edits(base: bytes, edits: list[Edit]) -> Iterator[bytes]:

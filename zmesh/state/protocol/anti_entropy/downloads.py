@@ -29,9 +29,9 @@ from zmesh.state.protocol.anti_entropy.effects import (
 )
 from zmesh.state.protocol.anti_entropy.pages import (
     MAX_SPANS,
+    join_page,
     list_page,
-    read_page,
-    removed_since,
+    removals_missed_by_sender,
 )
 from zmesh.state.protocol.anti_entropy_messages import (
     PageRequest,
@@ -89,7 +89,7 @@ class ShardDownloads:
         scope = None
         if peer.is_projected and copy.home_filter is not None:
             scope = copy.scope(*peer.context.replica_ids)
-        copy.download = Download(node, deadline=None, interests=copy.home_filter, scope=scope)
+        copy.download = Download(node, deadline=None, filter_at_start=copy.home_filter, scope=scope)
         self.request_page(now, copy, copy.download)
 
     def _handle_overdue_page(self, now: float, copy: ShardCopy, download: Download) -> None:
@@ -164,15 +164,13 @@ class ShardDownloads:
             copy.download_at = now
             return
 
-        changes = read_page(copy.shard, page)
+        changes = join_page(copy.shard, page)
         # Show the merged ("joined") changes to local users now, and forward them to other nodes after the commit.
         self._effects.report_joined(copy, sender, changes)
-        # The sender may still list items that have been removed here. Send it those removals.
-        missed_removals = removed_since(copy.shard, page)
+        missed_removals = removals_missed_by_sender(copy.shard, page)
         if missed_removals:
             self._effects.send_delta(copy, missed_removals, [sender])
-            # Until the sender applies them, the two copies differ even after a complete download.
-            download.is_exact = False
+            download.has_sent_removals = True
 
         # Keep the first page's context. A later one may have new writes to buckets that were already listed.
         download.context = download.context or page.context
@@ -194,14 +192,14 @@ class ShardDownloads:
         """
         if download.context is not None:
             copy.shard.join_context(download.context)
-        if download.node in copy.peers and download.is_exact:
+        if download.node in copy.peers and not download.has_sent_removals:
             copy.peers[download.node].may_differ = False
         # A copy is *behind* after it has asked for more kinds of changes, because it lacks the earlier ones. This
         # download has brought them, unless the copy's interests have changed again meanwhile.
-        if copy.catches_up_with(download.node) and download.interests == copy.home_filter:
+        if copy.catches_up_with(download.node) and download.filter_at_start == copy.home_filter:
             copy.is_behind = False
         copy.download = None
         self._effects.report_synchronised(copy)
         if copy.find_source() is not None:
             # If the other copy was sent removals, it needs time to commit them.
-            copy.download_at = now if download.is_exact else now + LAG_S
+            copy.download_at = now + LAG_S if download.has_sent_removals else now

@@ -159,29 +159,31 @@ class EffectQueue:
 
         The tickets go with the last piece, so that an acknowledgement covers all pieces. That requires the earlier
         pieces to have been applied first. So if there are several pieces, none is urgent, because a small last piece
-        could overtake the others. Several pieces with tickets also have no patches, which the receiver might reject.
+        could overtake the others.
         """
-        nodes = list(nodes)
-
-        # If the shard remembers replaced values, send patches of those to the nodes that understand them.
+        remaining = list(nodes)
         if may_patch and copy.shard.patch_bases:
-            # ``takes_deltas`` is true if the node's version of zmesh is recent enough for patches.
-            patch_nodes = [node for node in nodes if node in self.histories and self.histories[node].takes_deltas]
-            pieces = []
-            if patch_nodes:
-                patched = tuple([with_patches(copy.shard, change) for change in delta])
-                if patched != delta:
-                    pieces = list(cut(patched, self._settings.piece_bytes))
-            # ``pieces`` is empty if nothing could be patched. With tickets, the patches must fit into one piece.
-            if len(pieces) == 1 or (pieces and not tickets):
-                self._send_pieces(PatchedPush, copy, pieces, patch_nodes, tickets)
-                nodes = [node for node in nodes if node not in patch_nodes]
-
-        # All other nodes get the changes in full.
-        if nodes:
+            patched_nodes = self._send_patches(copy, delta, remaining, tickets)
+            remaining = [node for node in remaining if node not in patched_nodes]
+        if remaining:
             # An empty delta still needs one message, to carry the tickets.
             pieces = list(cut(delta, self._settings.piece_bytes)) or [()]
-            self._send_pieces(Push, copy, pieces, nodes, tickets)
+            self._send_pieces(Push, copy, pieces, remaining, tickets)
+
+    def _send_patches(self, copy: ShardCopy, delta: Delta, nodes: list[str], tickets: Sequence[int]) -> list[str]:
+        """Send the changes as patches where that is possible. Returns the nodes that were sent them."""
+        recipients = [node for node in nodes if node in self.histories and self.histories[node].supports_bases]
+        if not recipients:
+            return []
+        patched = tuple([with_patches(copy.shard, change) for change in delta])
+        if patched == delta:
+            return []
+        pieces = list(cut(patched, self._settings.piece_bytes))
+        if tickets and len(pieces) > 1:
+            # The receiver might reject the patches of an earlier piece, and still acknowledge the last piece.
+            return []
+        self._send_pieces(PatchedPush, copy, pieces, recipients, tickets)
+        return recipients
 
     def _send_pieces(
         self, kind: type[Push], copy: ShardCopy, pieces: Sequence[Delta], nodes: Iterable[str], tickets: Sequence[int]

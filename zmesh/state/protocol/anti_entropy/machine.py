@@ -227,7 +227,9 @@ class AntiEntropy:
     def _apply_placement(self, copy: ShardCopy) -> None:
         """Adapt a copy's observers, home and comparisons to a new placement."""
         new_replicas = self._set_replicas(copy)
-        for node in [node for node in copy.observers if node in copy.replicas or not copy.is_replica]:
+        # Only a replica can be a home, and only for nodes that are no replicas.
+        former_observers = [node for node in copy.observers if node in copy.replicas or not copy.is_replica]
+        for node in former_observers:
             self._effects.send(node, Unobserve(copy.number))
             copy.observers.discard(node)
         self._homes.update(copy)
@@ -239,8 +241,9 @@ class AntiEntropy:
             copy.peers.clear()
             copy.unmerged.clear()
             copy.synchronised.clear()
-            new_replicas = list(copy.replicas)
-        if copy.is_replica:
+            for node in copy.replicas:
+                self.digests.force_compare(node, [copy])
+        elif copy.is_replica:
             for node in new_replicas:
                 self.digests.force_compare(node, [copy])
 
@@ -445,6 +448,7 @@ class AntiEntropy:
                     self._effects.reply(sender, Unobserve(reported.shard))
             self._effects.send_digests(sender, described, is_answer=True)
         elif isinstance(message, Digest | ShardPage | Unobserve):
+            # These are answers to this node's requests, and no other answer will follow.
             for copy in self.copies.values():
                 self._stop_waiting_for(now, copy, sender)
         return self._effects.take()
@@ -722,8 +726,9 @@ class _Pushes:
         here, the sender is asked for the whole value.
         """
         copy = self._copies.get(push.shard)
+        only_tickets = Push(push.shard, (), push.epoch, push.tickets)
         if copy is None:
-            self.receive_push(now, sender, Push(push.shard, (), push.epoch, push.tickets))
+            self.receive_push(now, sender, only_tickets)
             return
         rejected = []
         for change in push.delta:
@@ -736,8 +741,7 @@ class _Pushes:
         if rejected:
             self._effects.reply(sender, ResendRequest(push.shard, tuple(rejected), push.tickets), is_urgent=True)
         else:
-            # All changes are joined, so only the tickets are left to answer.
-            self.receive_push(now, sender, Push(push.shard, (), push.epoch, push.tickets))
+            self.receive_push(now, sender, only_tickets)
 
     def receive_resend(self, _now: float, sender: str, resend: ResendRequest) -> None:
         copy = self._copies.get(resend.shard)
@@ -834,13 +838,13 @@ class _Homes:
             self.leave(copy)
             return
         connected_replicas = [node for node in copy.replicas if node in self._effects.connected]
-        connected_replicas = list(filter(self._may_forward, connected_replicas)) or connected_replicas
-        if copy.home in connected_replicas:
+        candidates = list(filter(self._may_forward, connected_replicas)) or connected_replicas
+        if copy.home in candidates:
             self.send_interests(copy, is_forced=is_reminder)
             return
         self.leave(copy)
-        if connected_replicas:
-            copy.home = connected_replicas[(copy.peer_index + copy.number) % len(connected_replicas)]
+        if candidates:
+            copy.home = candidates[(copy.peer_index + copy.number) % len(candidates)]
             self.send_interests(copy, is_forced=True)
             self._digests.force_compare(copy.home, [copy])
 
@@ -960,7 +964,7 @@ class _DigestReceiver:
     def _accept_projection(self, copy: ShardCopy, sender: str, reported: ShardDigest) -> bool:
         """Whether a projection has the part of the shard that is needed here now. If not, ask for a current one."""
         scope = copy.scope()
-        copy.has_many_writers = True
+        copy.has_received_projection = True
         # A home that sends a projection has also begun to filter the changes. If this copy has asked for all of them,
         # the two disagree, so it tells the home its interests again.
         has_asked_for_all = copy.home_filter is None

@@ -49,27 +49,7 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
         bucket for bucket, (ours, theirs) in enumerate(hash_pairs) if ours != theirs and bucket >= first_bucket
     )
 
-    # Fill the page. Each key maps to its items in full, and to the dots of those that the requester has seen.
-    found: dict[str, tuple[list[CrdtItem], list[Dot]]] = {}
-    size = 0
-    until = None
-    for cursor, item in _walk(shard, buckets, after, writers):
-        is_seen = request.context.covers(item.dot)
-        cost = CHARACTER_BYTES * len(cursor.key)
-        cost += dot_bytes(item.dot) if is_seen else item_bytes(item)
-        if size and size + cost > piece_bytes:
-            break
-        size += cost
-        until = cursor
-        items, seen = found.setdefault(cursor.key, ([], []))
-        if is_seen:
-            seen.append(item.dot)
-        else:
-            items.append(item)
-    else:
-        # Everything has fitted, so this page is the last.
-        until = None
-
+    found, until = _fill_page(_walk(shard, buckets, after, writers), request.context, piece_bytes)
     keys = tuple(KeyListing(key, tuple(items), tuple(seen)) for key, (items, seen) in found.items())
     context = shard.committed_context if writers is None else shard.committed_context.of_writers(writers)
     # The page echoes the requester's scope and overall hash, so that the requester can recognize an outdated page.
@@ -78,6 +58,33 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
     return ShardPage(
         request.shard, requester_hash, context.shortened(MAX_SPANS), buckets, keys, after, until, scope_tag
     )
+
+
+# Each key maps to the items that the requester gets in full, and to the dots of those that it has seen.
+_ItemsByKey = dict[str, tuple[list[CrdtItem], list[Dot]]]
+
+
+def _fill_page(
+    listing: Iterable[tuple[Cursor, CrdtItem]], requester_context: CausalContext, piece_bytes: int
+) -> tuple[_ItemsByKey, Cursor | None]:
+    """Take the items that fit, but at least one. Also returns where the page ends, or None if no items are left."""
+    found: _ItemsByKey = {}
+    size = 0
+    last_cursor = None
+    for cursor, item in listing:
+        is_seen = requester_context.covers(item.dot)
+        cost = CHARACTER_BYTES * len(cursor.key)
+        cost += dot_bytes(item.dot) if is_seen else item_bytes(item)
+        if size and size + cost > piece_bytes:
+            return found, last_cursor
+        size += cost
+        last_cursor = cursor
+        items, seen = found.setdefault(cursor.key, ([], []))
+        if is_seen:
+            seen.append(item.dot)
+        else:
+            items.append(item)
+    return found, None
 
 
 def _walk(
@@ -96,7 +103,7 @@ def _walk(
                     yield cursor, items[dot]
 
 
-def read_page(shard: Shard, page: ShardPage) -> Delta:
+def join_page(shard: Shard, page: ShardPage) -> Delta:
     """Join a page into the shard, and return the changes that were new.
 
     If the sender has seen a local item in the page's range but does not list it, the item was removed there.
@@ -123,7 +130,7 @@ def _is_within(page: ShardPage, cursor: Cursor) -> bool:
     return (page.after is None or cursor > page.after) and (page.until is None or cursor <= page.until)
 
 
-def removed_since(shard: Shard, page: ShardPage) -> Delta:
+def removals_missed_by_sender(shard: Shard, page: ShardPage) -> Delta:
     """Removals for the items that the other copy still lists, although they are known here to be removed."""
     changes = []
     for listed in page.keys:
