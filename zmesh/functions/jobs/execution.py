@@ -142,7 +142,7 @@ class Execution(JobInvocation):
         self._earlier_attempts_bytes = 0
         self._caller = record.caller
         # The scope of the function's own operations. It exists once the job has been loaded.
-        self._root: Scope | None = None
+        self._root_scope: Scope | None = None
         # The job keeps its concurrency slot while any part of it can run. Count the function as the first such part.
         # The root scope removes that part when the function only waits, or ends.
         self.slot.add_runnable()
@@ -243,7 +243,7 @@ class Execution(JobInvocation):
 
             arguments = await self._load(data)
             root = Scope(self._attempt)
-            self._root = root
+            self._root_scope = root
             if self.claim.is_cancelled:
                 root.notice_cancel()
 
@@ -385,7 +385,7 @@ class Execution(JobInvocation):
 
     def _check_all_steps_replayed(self) -> None:
         """Report recorded steps that the function never asked for. A replay test raises ``NotReplayable`` instead."""
-        unused = [] if self._root is None else self._root.unreplayed()
+        unused = [] if self._root_scope is None else self._root_scope.unreplayed()
         if unused:
             names = ", ".join(dict.fromkeys(entry.step.name for entry in unused))
             reason = (
@@ -397,7 +397,7 @@ class Execution(JobInvocation):
             self._runtime.incidents.report(IncidentKind.JOB_STEPS_UNUSED, source=self.function, reason=reason)
 
     async def _store_failure(self, error: BaseException) -> None:
-        await store_failure(self._attempt, self._log, self._root, error, final_errors=(NodesLost, NotReplayable))
+        await store_failure(self._attempt, self._log, self._root_scope, error, final_errors=(NodesLost, NotReplayable))
 
     def _count_attempt(self, outcome: StoredResult | BaseException, began: float) -> None:
         """Record the attempt in its function's statistics, unless the job was cancelled or moved to another worker."""
@@ -438,8 +438,8 @@ class Execution(JobInvocation):
             self._note_subprocesses()
             self._lifecycle.request_cancel()
             self._lifecycle.spawn(self._enforce_cleanup_deadline, "job cleanup deadline")
-            if self._root is not None:
-                self._root.notice_cancel()
+            if self._root_scope is not None:
+                self._root_scope.notice_cancel()
 
     async def _enforce_cleanup_deadline(self) -> None:
         """Stop a cancelled job that has not ended within the grace period."""
@@ -513,8 +513,8 @@ class Execution(JobInvocation):
         self._lifecycle.note_function_exit()
         self._attempt.close()
         self._log.close()
-        if self._root is not None:
-            self._root.close()
+        if self._root_scope is not None:
+            self._root_scope.close()
         self._lifecycle.cancel_tasks()
         while self._subprocesses:
             kill_with_descendants(self._subprocesses.pop())
@@ -587,9 +587,9 @@ class Execution(JobInvocation):
         scope = SCOPE.get()
         if scope is not None and scope.attempt is self._attempt:
             return scope
-        if self._root is None:
+        if self._root_scope is None:
             raise asyncio.CancelledError  # Unreachable: the root scope exists before the function runs.
-        return self._root
+        return self._root_scope
 
     def key(self, name: str) -> str:
         """Return the next idempotency key for ``name``. A replay gets the same key."""

@@ -1,17 +1,20 @@
 """``OutputWriter``: appends what one attempt emits to the job's output.
 
 Stored output is never changed. To withdraw earlier items, the writer *supersedes* them: it appends an item that lists
-their positions, and readers then discard them. A *scope* is the job's body, whose id is "", or one of its steps.
+their positions, and readers then discard them.
 
 For example, a step emits two values, at positions 1 and 2, and its node dies. The next attempt runs the step again. It
 first appends item 3, which supersedes 1 and 2, so that readers do not keep the step's output twice.
+
+Each value belongs to a *scope*: the job's body, or one try of a step. A step's scope has the id "NAME TRIES", where
+NAME is the hash under which the history records the step. The step's *title* is only shown to readers.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections import defaultdict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
@@ -33,6 +36,8 @@ from zmesh.functions.jobs.replay.running.lifecycle import Lifecycle
 from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK, OUTPUT_SOURCE
 from zmesh.messaging.protocol.frames import encodable
 
+# The job's body has this scope id.
+JOB_BODY: Final = ""
 FLUSH_INTERVAL_S: Final = 0.1
 # A batch ends with the item that reaches this size.
 BATCH_BYTES: Final = 64 * 1024
@@ -44,75 +49,86 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class _Emitted(NamedTuple):
     """What is needed to recognize a value when it is emitted again, or to supersede it."""
 
-    step: str  # The step's title, or "" for the job's body.
+    title: str
     task: bytes  # The *path* of the emitting asyncio task: an id that is the same in every attempt.
     digest: int  # The hash of the value's JSON.
 
 
-class ScopeRun:
-    """One run of the job's body or of a step, with the values of earlier runs that it has yet to repeat."""
+class _ExpectedValues:
+    """The values that earlier runs of a scope have emitted, and that its current run has not repeated yet.
 
-    def __init__(
-        self, writer: OutputWriter, scope: str, step: str, is_replaying: Callable[[], bool], depth: int
-    ) -> None:
+    Each position in ``by_position`` is also listed under its task and under its digest, and no other position is.
+    """
+
+    def __init__(self, earlier: Mapping[int, _Emitted], is_replaying: Callable[[], bool]) -> None:
+        self.by_position = dict(earlier)
+        self._is_replaying = is_replaying
+        # Unlike a plain dict, an ``OrderedDict`` still finds its first key quickly after many deletions.
+        self._by_task: dict[bytes, OrderedDict[int, None]] = defaultdict(OrderedDict)
+        # A digest stays here after its last position has been removed.
+        self._by_digest: dict[int, OrderedDict[int, None]] = defaultdict(OrderedDict)
+        for position, emitted in earlier.items():
+            self._by_task[emitted.task][position] = None
+            self._by_digest[emitted.digest][position] = None
+
+    def take_if_repeated(self, task: bytes, digest: int) -> bool:
+        """Return whether the value that ``task`` now emits repeats an earlier one. If so, stop expecting that one."""
+        next_of_task = next(iter(self._by_task[task]), None)
+        if next_of_task is None:
+            return False
+        if self.by_position[next_of_task].digest == digest:
+            self._remove(next_of_task)
+            return True
+        if not self._is_replaying():
+            return False
+
+        # The history proves that the code has passed this point before, so even an unexpected value is a repeat.
+        # Suppose that the task has earlier emitted "a" and then "b", and that "a" is expected next.
+        if digest not in self._by_digest:
+            # It now emits "c". That stands for "a", which may have contained a timestamp.
+            self._remove(next_of_task)
+        elif self._by_digest[digest]:
+            # It now emits "b", because a deploy has changed the order. A second "b" would remove nothing.
+            self._remove(next(iter(self._by_digest[digest])))
+        return True
+
+    def take_all_of(self, task: bytes) -> list[int]:
+        """Stop expecting the values of one task, and return their positions."""
+        positions = list(self._by_task[task])
+        for position in positions:
+            self._remove(position)
+        return positions
+
+    def _remove(self, position: int) -> None:
+        emitted = self.by_position.pop(position)
+        del self._by_task[emitted.task][position]
+        del self._by_digest[emitted.digest][position]
+
+
+class ScopeRun:
+    """One run of the job's body or of a step."""
+
+    def __init__(self, writer: OutputWriter, scope: str, title: str, depth: int) -> None:
         self.writer = writer
         self.scope = scope
-        self.step = step
+        self.title = title
         # The job's body has depth 0, its steps have depth 1, and so on.
         self.depth = depth
         self.has_failed = False
-        # These are the values that have not been repeated yet, by their positions in the output.
-        self.expected: dict[int, _Emitted] = {}
-        self._is_replaying = is_replaying
-        # These two index the positions in ``expected``. Positions that have left it are removed lazily.
-        self._by_task: dict[bytes, deque[int]] = defaultdict(deque)
-        self._by_digest: dict[int, deque[int]] = defaultdict(deque)
-
-    def expect(self, position: int, emitted: _Emitted) -> None:
-        self.expected[position] = emitted
-        self._by_task[emitted.task].append(position)
-        self._by_digest[emitted.digest].append(position)
-
-    def match(self, emitted: _Emitted) -> bool:
-        """Return whether an earlier run has already emitted this value. If so, remove it from ``expected``.
-
-        Normally, the value must equal the next one that the same task emitted earlier. But during a replay, the history
-        proves that the code has passed this point before. So the value also counts as a repeat if it is out of order,
-        as after a deploy, or if it differs, as a timestamp would.
-        """
-        positions = self._by_task[emitted.task]
-        if not self._skip_to_expected(positions):
-            return False
-        if self.expected[positions[0]].digest != emitted.digest:
-            if not self._is_replaying():
-                return False
-            # If an equal value was emitted at another position, match that one, unless it is matched already. A value
-            # that was never emitted stands for the task's next one.
-            positions = self._by_digest.get(emitted.digest, positions)
-        if self._skip_to_expected(positions):
-            del self.expected[positions.popleft()]
-        return True
-
-    def _skip_to_expected(self, positions: deque[int]) -> bool:
-        """Drop the leading positions that are no longer expected. Returns whether any position is left."""
-        while positions and positions[0] not in self.expected:
-            positions.popleft()
-        return bool(positions)
-
-    def take_expected(self, task: bytes) -> list[int]:
-        """Stop expecting the values of one task, and return their positions."""
-        positions = [position for position in self._by_task.pop(task, ()) if position in self.expected]
-        for position in positions:
-            del self.expected[position]
-        return positions
+        self.expected: _ExpectedValues | None = None
 
 
 class OutputWriter:
     """Keeps a job's output equal to what one uninterrupted run would emit, although it can only append.
 
-    A recorded step does not run again, so its output stays. A step without a result starts over, so its output is
-    superseded. The job's body, and a step that has steps of its own, are replayed: values that they repeat are
-    dropped, and earlier values that they do not repeat are superseded.
+    What happens to a scope's output after a crash or an exception depends on how the scope continues:
+
+        the scope                                         continues by    its earlier values are
+        a step with a recorded result                     being skipped   final
+        the job's body, or a step with nested operations  being replayed  superseded unless the next run repeats them
+        any other step                                    starting over   superseded at once
+
+    A repeated value is not appended again. If the job gives up on a step, all of the step's values are superseded.
 
     Items are stored in batches. The ``JobJournal`` writes them to the Raft store in order, and only while this worker
     still holds its ``Claim`` on the job. A step queues its last batch before its result.
@@ -126,8 +142,7 @@ class OutputWriter:
         self._journal = journal
         self._lifecycle = lifecycle  # It runs the attempt's tasks, and knows when the attempt is over.
         self._lock = threading.RLock()
-        # This is the position of the last item in the output.
-        self._position = 0
+        self._last_position = 0
         # These encoded items have not been passed to the journal yet.
         self._pending: deque[bytes] = deque()
         self._is_flush_scheduled = False
@@ -144,35 +159,36 @@ class OutputWriter:
         names = sorted(name for name in values if name.startswith(JOB_OUTPUT))
         if not names:
             return
-        recorded = self._journal.recorded_names()
+        steps_with_result = self._journal.recorded_names()
         for name in names:
             self.size_bytes += len(values[name]) + BATCH_OVERHEAD_BYTES
             self._journal.data_bytes += BATCH_OVERHEAD_BYTES
             for position, item in read_batch(name, values[name]):
-                self._position = position
-                # The output of a step with a recorded result is final. A scope's id begins with the step's name.
+                self._last_position = position
                 step_name, _, _ = item.scope.partition(" ")
-                if step_name not in recorded:
-                    self._remember(item)
+                if step_name not in steps_with_result:
+                    self._update_provisional(item)
         for scope in list(self._provisional):
-            if not self._is_replayed(scope):
+            if self._starts_over(scope):
                 self.supersede_step(scope)
 
-    def _is_replayed(self, scope: str) -> bool:
-        """Whether a scope is replayed when it runs again: it is the job's body, or has recorded operations."""
-        return not scope or bool(self._journal.entries_of(scope))
+    def _starts_over(self, scope: str) -> bool:
+        """Whether the scope is a step that has recorded no nested operations, and so has nothing to replay."""
+        return scope != JOB_BODY and not self._journal.entries_of(scope)
 
-    def begin_run(self, scope: str, step: str, is_replaying: Callable[[], bool]) -> ScopeRun:
-        """Begin a run of the scope with the id ``scope`` and the title ``step``. Call ``end_run`` later.
+    def begin_run(self, scope: str, title: str, is_replaying: Callable[[], bool]) -> ScopeRun:
+        """Begin a run of a scope. Call ``end_run`` later.
 
         The caller puts the result into the context variable ``OUTPUT_SOURCE``, where ``emit`` finds it.
+        ``is_replaying`` tells whether the scope has recorded operations that this run has not reached yet.
         """
         outer = OUTPUT_SOURCE.get()
-        depth = outer.depth + 1 if scope and isinstance(outer, ScopeRun) else 0
-        run = ScopeRun(self, scope, encodable(step[:MAX_LABEL_CHARS]), is_replaying, depth)
+        depth = outer.depth + 1 if scope != JOB_BODY and isinstance(outer, ScopeRun) else 0
+        run = ScopeRun(self, scope, encodable(title[:MAX_LABEL_CHARS]), depth)
         with self._lock:
-            for position, emitted in self._provisional.get(scope, {}).items():
-                run.expect(position, emitted)
+            earlier = self._provisional.get(scope)
+            if earlier:
+                run.expected = _ExpectedValues(earlier, is_replaying)
             self._runs[run] = None
         return run
 
@@ -181,11 +197,13 @@ class OutputWriter:
         with self._lock:
             if has_failed:
                 run.has_failed = True
-                if not self._is_replayed(run.scope):
+                # A retry may follow, so a scope that it would replay keeps its values.
+                if self._starts_over(run.scope):
                     self.supersede_step(run.scope)
-            elif run.expected:
-                self._supersede(run.scope, list(run.expected))
-                run.expected.clear()
+            elif run.expected is not None:
+                # The run has succeeded without repeating these values.
+                self._supersede(run.scope, list(run.expected.by_position))
+                run.expected = None
             del self._runs[run]
             if self._pending:
                 self.queue_batches()
@@ -198,18 +216,20 @@ class OutputWriter:
             run = self._current_run()
             if run is None or run.has_failed or self._lifecycle.is_over:
                 return
-            if run.expected:
-                if run.match(_Emitted(run.step, path, hash(json))):
+            expected = run.expected
+            if expected is not None and expected.by_position:
+                is_repeat = expected.take_if_repeated(path, hash(json))
+                if is_repeat:
                     return
-                # The task now emits other values than before, so the rest of its earlier output is withdrawn.
-                self._supersede(run.scope, run.take_expected(path))
+                # The task now emits other values than before, so the rest of its earlier output is wrong.
+                self._supersede(run.scope, expected.take_all_of(path))
             if self.size_bytes + len(json) > MAX_OUTPUT_BYTES:
                 raise MessageTooLarge(
                     f"the output of a job can take at most {MAX_OUTPUT_BYTES:,} bytes in the store: emit less, or "
                     "spawn another job for the remaining work"
                 )
             self._journal.check_room(len(json), is_new_step=False)
-            self._append(OutputItem(run.scope, run.step, path, json))
+            self._append(OutputItem(run.scope, run.title, path, json))
 
     def _current_run(self) -> ScopeRun | None:
         """Return the run that the calling code belongs to.
@@ -230,44 +250,44 @@ class OutputWriter:
         return run
 
     def supersede_step(self, scope: str) -> None:
-        """Withdraw the output of a step that has no result. Does nothing if the job has been cancelled."""
+        """Supersede all values of a step that has no result. A cancelled job keeps its partial output instead."""
         if not self._claim.is_cancelled:
             with self._lock:
                 self._supersede(scope, list(self._provisional.get(scope, ())))
             self.queue_batches()
 
     def supersede_running_steps(self) -> None:
-        """Withdraw the output of all running steps, because the attempt is ending before they have a result."""
+        """Give up on all running steps, even those with nested operations, because the job has returned or failed."""
         for run in self._runs:
-            if run.scope:
+            if run.scope != JOB_BODY:
                 run.has_failed = True
-                run.expected = {}
+                run.expected = None
                 self.supersede_step(run.scope)
         self.queue_batches()
 
     def _supersede(self, scope: str, positions: list[int]) -> None:
         for first in range(0, len(positions), MAX_SUPERSEDED):
-            step = self._provisional[scope][positions[first]].step
-            self._append(OutputItem(scope, step, supersedes=tuple(positions[first : first + MAX_SUPERSEDED])))
+            title = self._provisional[scope][positions[first]].title
+            self._append(OutputItem(scope, title, supersedes=tuple(positions[first : first + MAX_SUPERSEDED])))
 
     def _append(self, item: OutputItem) -> None:
-        self._position += 1
-        self._remember(item)
+        self._last_position += 1
+        self._update_provisional(item)
         self._pending.append(_encode(item))
         self.size_bytes += len(self._pending[-1])
         if not (self._is_flush_scheduled or self._lifecycle.is_over):
             self._is_flush_scheduled = True
             self._lifecycle.loop.call_soon_threadsafe(self._flush_soon)
 
-    def _remember(self, item: OutputItem) -> None:
+    def _update_provisional(self, item: OutputItem) -> None:
         provisional = self._provisional.setdefault(item.scope, {})
         for position in item.supersedes:
             del provisional[position]
         if not item.supersedes:
-            provisional[self._position] = _Emitted(item.step, item.task, hash(item.json))
+            provisional[self._last_position] = _Emitted(item.step, item.task, hash(item.json))
 
-    def forget(self, scope: str) -> None:
-        """A step has its result, so its output is final."""
+    def make_final(self, scope: str) -> None:
+        """Keep the output of a step for good, because the step has its result."""
         self._provisional.pop(scope, None)
 
     def queue_batches(self) -> None:
@@ -282,8 +302,8 @@ class OutputWriter:
                     size += len(batch[-1])
                 # Output needs storage format 6, so older workers must no longer run this job.
                 journal.require_format_6()
-                last_position = self._position - len(self._pending)
-                journal.add(journal.prepare_value_write(batch_name(last_position), _encode(batch)))
+                batch_end = self._last_position - len(self._pending)
+                journal.add(journal.prepare_value_write(batch_name(batch_end), _encode(batch)))
                 journal.data_bytes += BATCH_OVERHEAD_BYTES
                 self.size_bytes += BATCH_OVERHEAD_BYTES
                 # The job's status shows the size of its data. To save writes, small changes are not stored.

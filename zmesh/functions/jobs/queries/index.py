@@ -169,16 +169,8 @@ class JobIndex:
     async def counts(self) -> JobCounts:
         # This call updates ``store.backlog``, from which the size of the queue is read below.
         await self._store.count_free_bytes()
-        workers = await self._refresh()
-        counts = {state.value: self._table.count(tag) for state, tag in TAG_BY_STATE.items()}
-        # If the function has no worker, jobs that are stored as running count as queued.
-        if self._store.workers.missing_reason:
-            counts["queued"] += counts["running"]
-            counts["running"] = 0
-        due_count = bisect_right(self._table.due_times_ms, self._store.runtime.wall_ms())
-        counts["queued"] += len(self._table.due_times_ms)
-        counts["delayed"] = len(self._table.due_times_ms) - due_count
-        counts["blocked"] = self._table.count(_BLOCKED)
+        workers = await self._catch_up_and_count_workers()
+        counts = self._counts_by_state()
         obstacle, stuck = self._obstacle(counts)
         return JobCounts(
             function=self._store.function,
@@ -190,6 +182,20 @@ class JobIndex:
             queue_limit_bytes=self._store.backlog.limit_bytes,
             **counts,
         )
+
+    def _counts_by_state(self) -> dict[str, int]:
+        """Count the jobs in each state that users see. The "delayed" jobs are the queued ones that are not due yet."""
+        counts = {state.value: self._table.count(tag) for state, tag in TAG_BY_STATE.items()}
+        # If the function has no worker, jobs that are stored as running count as queued.
+        if self._store.workers.missing_reason:
+            counts["queued"] += counts["running"]
+            counts["running"] = 0
+        timed = len(self._table.due_times_ms)
+        timed_and_due = bisect_right(self._table.due_times_ms, self._store.runtime.wall_ms())
+        counts["queued"] += timed
+        counts["delayed"] = timed - timed_and_due
+        counts["blocked"] = self._table.count(_BLOCKED)
+        return counts
 
     def _oldest_queued_ms(self) -> int:
         """Return since when the oldest job that is due has been waiting, or 0 if there is none."""
@@ -239,7 +245,7 @@ class JobIndex:
         ``default_states`` applies if ``wanted`` names no state. Only jobs that were created before the store revision
         ``before`` are returned.
         """
-        await self._refresh()
+        await self._catch_up_and_count_workers()
         states = default_states if wanted.state is None else [wanted.state]
         state_buckets = dict.fromkeys(name for state in states for name in self._buckets_of(state))
 
@@ -281,7 +287,7 @@ class JobIndex:
         """
         store = self._store
         free_bytes = await store.count_free_bytes()
-        await self._refresh()
+        await self._catch_up_and_count_workers()
         is_new = f"{store.keys.status}{job_id or ''}" not in self._table.entries
         # A queue without any free bytes is full for everyone, which the spawn reports with an error of its own.
         if is_new and 0 < free_bytes < self._table.backlog_bytes[owner]:
@@ -303,7 +309,7 @@ class JobIndex:
 
     # -- keeping the copy current --------------------------------------------------------------------------------------
 
-    async def _refresh(self) -> int:
+    async def _catch_up_and_count_workers(self) -> int:
         """Wait until the index is up to date, and return the number of workers.
 
         The number is always read from the Raft store. So this raises an error if the store is unavailable, or if this

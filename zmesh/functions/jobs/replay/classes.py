@@ -34,14 +34,17 @@ ClassName = tuple[str, str]
 
 def find_class(name: ClassName, function: object) -> type[Exception] | None:
     """Return the exception class with this name, or None. ``function`` is the step that raised the exception."""
-    if not is_local(name):
-        if not _is_error_class(loaded_object(*name)):
-            module, _ = name
-            _rerun_imports(function, _package_of(module))
-        found = loaded_object(*name)
-        return found if _is_error_class(found) else _find_unique_by_name(name)
-    # The class is defined inside a function, so each call of that function creates a new class. Search the step's
-    # closures for the class that this job uses.
+    if is_local(name):
+        return _find_local_class(name, function)
+    if not _is_error_class(loaded_object(*name)):
+        module, _ = name
+        _rerun_imports(function, _package_of(module))
+    found = loaded_object(*name)
+    return found if _is_error_class(found) else _find_unique_by_name(name)
+
+
+def _find_local_class(name: ClassName, function: object) -> type[Exception] | None:
+    """Find a class that a function creates anew in each call. The step's closures have the one that this job uses."""
     for helper in _reachable_functions(function):
         for value in _closure_of(helper):
             if _is_error_class(value) and (value.__module__, value.__qualname__) == name:
@@ -165,7 +168,7 @@ def _reachable_functions(function: Any) -> list[FunctionType]:
 
     The search follows closures, globals, module attributes and attributes of ``self``.
     """
-    owner = type(getattr(function, "__self__", function))
+    class_of_self = type(getattr(function, "__self__", function))
     start = function if inspect.isroutine(function) else type(function).__call__
     start = getattr(start, "__func__", start)
     if type(start) is not FunctionType:
@@ -173,11 +176,20 @@ def _reachable_functions(function: Any) -> list[FunctionType]:
     found = [start]
     # The list grows while it is traversed.
     for helper in found:
-        names = [name for code in _codes_of(helper.__code__) for name in code.co_names]
-        values = [*_closure_of(helper), *map(helper.__globals__.get, names)]
-        namespaces = [*owner.__mro__, *(value for value in values if type(value) is ModuleType)]
-        values += [vars(space).get(name) for space in namespaces for name in names]
-        for value in values:
+        for value in _referenced_values(helper, class_of_self):
             if type(value) is FunctionType and value not in found and len(found) < MAX_FUNCTIONS:
                 found.append(value)
     return found
+
+
+def _referenced_values(function: FunctionType, class_of_self: type) -> list[Any]:
+    """Return the values that a function's code may refer to.
+
+    For ``api.fetch()``, the code lists only the names "api" and "fetch", and not how they belong together. So each name
+    is tried as a global, as an attribute of ``self``, and as an attribute of each module that the function uses.
+    """
+    names = [name for code in _codes_of(function.__code__) for name in code.co_names]
+    variables = [*_closure_of(function), *map(function.__globals__.get, names)]
+    modules = [value for value in variables if type(value) is ModuleType]
+    attributes = [vars(owner).get(name) for owner in (*class_of_self.__mro__, *modules) for name in names]
+    return variables + attributes

@@ -92,17 +92,13 @@ class Driver:
     A waiting operation is in one of three states:
 
     - *matched*: The job's history has its outcome, which the replay will deliver.
-    - *postponed*: The history has no outcome for it. It will run after the replay.
+    - *postponed*: The history has no outcome for it. It will run after the replay. If it is also *unnamed*, the history
+      has calls that it may yet turn out to repeat, such as the same step with other arguments.
     - *finished*: It has just run. Its outcome will be part of the next turn.
 
     If the code does not start the operations that its history lists, the code has *diverged*.
 
     The driver runs in a single task, which exists only while there is something to deliver.
-
-    The job keeps its concurrency slot while the slot's count of *runnable* parts is above zero. The driver's task
-    counts as one, except while it waits for the code. An open scope counts as one for each thing that it awaits, but
-    at least as one, and each parked operation subtracts one. So a scope that gathers A and B counts 2, then 0 once
-    both have parked, and 1 when A is resumed.
     """
 
     def __init__(self, attempt: AttemptContext, recorder: Recorder, tasks: TaskTree) -> None:
@@ -131,8 +127,7 @@ class Driver:
         self._unordered: list[tuple[Position, int, JobOperation]] = []
         # This ordered set has the operations without a recorded outcome, which wait until the replay lets them run.
         self._postponed: dict[JobOperation, None] = {}
-        # These operations have no exact match in the job's history, and so have no name in it yet. They may get an
-        # approximate match later, such as a recorded call of the same step with different arguments.
+        # These operations are in ``_postponed`` too.
         self._unnamed: dict[JobOperation, None] = {}
         self._tiebreakers = count()
 
@@ -156,10 +151,19 @@ class Driver:
 
     # -- called by the scope -------------------------------------------------------------------------------------------
 
-    def begin(self, owner: object) -> None:
-        """Note that the current task awaits ``owner``, an operation or an unrecorded wait, until ``end`` is called."""
-        # An open scope already counts as one runnable part of the job. That also covers the first thing that it
-        # awaits, so only further ones add to the slot's count.
+    def begin_await(self, owner: object) -> None:
+        """Note that the current task awaits ``owner``, an operation or an unrecorded wait, until ``end_await``.
+
+        The job keeps its concurrency slot while the slot counts any *runnable* part. For a scope that gathers A and B:
+
+            the scope opens         1
+            A is awaited            1   The first awaited thing takes over the count of an open scope.
+            B is awaited            2
+            both park               0
+            the driver resumes A    1
+
+        The driver's own task counts as one more, except while it waits for the code.
+        """
         if self._awaited or self._clock.is_closed:
             self._slot.add_runnable()
         if self._awaited:
@@ -171,7 +175,7 @@ class Driver:
         self._awaited[owner] = None
         self._lifecycle.track(owner)
 
-    def end(self, owner: object) -> None:
+    def end_await(self, owner: object) -> None:
         del self._awaited[owner]
         self._lifecycle.untrack(owner)
         if self._awaited or self._clock.is_closed:
@@ -397,10 +401,10 @@ class Driver:
         if self._history.required:
             return False
         runnable = [operation for operation in self._postponed if not self.must_postpone(operation)]
-        self._let_run(runnable)
+        self._resume_postponed(runnable)
         return bool(runnable)
 
-    def _let_run(self, operations: list[JobOperation]) -> None:
+    def _resume_postponed(self, operations: list[JobOperation]) -> None:
         """Resume postponed operations, without giving them an outcome."""
         for operation in operations:
             del self._postponed[operation]
@@ -435,8 +439,8 @@ class Driver:
         """Wait for the job's code to make progress. Returns False if the wait times out."""
         self._activity.clear()
         # The wait has a time limit only if the replay is keeping an operation or a wakeup from the code.
-        is_waiting = bool(self._matched or self._postponed) or (self._clock.is_exact and self._clock.has_pending)
-        timeout_s = PATIENCE_S + min(expected_s, MAX_GAP_S) if is_waiting else None
+        is_withholding = bool(self._matched or self._postponed) or (self._clock.is_exact and self._clock.has_pending)
+        timeout_s = PATIENCE_S + min(expected_s, MAX_GAP_S) if is_withholding else None
         if timeout_s is not None and self._clock.is_exact:
             self._end_exact_replay_if_overdue(timeout_s)
 
@@ -471,8 +475,8 @@ class Driver:
     async def _wait_for_activity(self) -> None:
         """Wait until the job's code makes progress.
 
-        If some operations have no exact match in the history, also return when all of the job's tasks become idle. The
-        caller can then look for approximate matches.
+        If some operations are unnamed, also return when all of the job's tasks become idle. The
+        caller can then look for similar recorded calls.
         """
         if not self._unnamed or self._tasks.is_idle:
             await self._activity.wait()
@@ -728,8 +732,8 @@ class Driver:
 
         Returns True to skip the event. False means that something has changed, and the driver must look again.
         """
-        # Waiting is pointless while all of the job's tasks are idle, so try an approximate match first.
-        if self._unnamed and self._tasks.is_idle and self._match_approximately(event.entry):
+        # Waiting is pointless while all of the job's tasks are idle, so look for a similar call first.
+        if self._unnamed and self._tasks.is_idle and self._match_similar_call(event.entry):
             return False
 
         # After one event has been skipped, the following ones are skipped without another wait.
@@ -756,7 +760,7 @@ class Driver:
     def _relax_replay(self, expected: Entry) -> bool:
         """Make the smallest concession that may let a stalled replay continue. Returns False if there is none."""
         # First, accept a waiting operation that resembles the expected one.
-        has_matched = self._match_any_sleep(expected) or self._match_approximately(expected)
+        has_matched = self._match_any_sleep(expected) or self._match_similar_call(expected)
         if has_matched:
             return True
 
@@ -769,7 +773,7 @@ class Driver:
         # Finally, if no operation has a recorded outcome yet, accept a match with any recorded call.
         if self._matched:
             return False
-        return self._match_approximately(entry=None)
+        return self._match_similar_call(entry=None)
 
     def _match_any_sleep(self, entry: Entry) -> bool:
         """Match the recorded sleep ``entry`` with a sleep that the job is awaiting. Returns True on a match.
@@ -800,13 +804,7 @@ class Driver:
         The unexpected operations are run if that is safe. Otherwise, the job stops in the state ``BLOCKED``.
         """
         self.end_replay()
-        # The original run stopped awaiting these operations, so they have no recorded result. This run still awaits
-        # them, so treat them as new operations.
-        for operation in self._matched.values():
-            if operation.entry is not None:
-                self.consume(operation.entry)
-            self.postpone(operation)
-        self._matched.clear()
+        self._postpone_matched()
 
         waiting = [operation for operation in self._postponed if not operation.future.done()]
         # A suspect may repeat recorded work under another name, because the history has entries that nothing matched.
@@ -821,11 +819,19 @@ class Driver:
             self._lifecycle.block(_explain_divergence(first_waiting, self.unreplayed()))
         elif harmless:
             # After a new sleep, for example, the code may return to its recorded path.
-            self._let_run(harmless)
+            self._resume_postponed(harmless)
         elif suspects and self._attempt.may_diverge:
             self._accept_divergence()
         elif suspects:
             await self._block_after_running_steps(_explain_divergence(suspects[0], self.unreplayed()))
+
+    def _postpone_matched(self) -> None:
+        """Treat the remaining matched operations as new: the original run abandoned them, but this one awaits them."""
+        for operation in self._matched.values():
+            if operation.entry is not None:
+                self.consume(operation.entry)
+            self.postpone(operation)
+        self._matched.clear()
 
     def _accept_divergence(self) -> None:
         """Record that the job may skip the rest of its history, because an operator has called ``Job.unblock``."""
@@ -845,7 +851,7 @@ class Driver:
     # -- matching calls whose task or arguments differ from the history ------------------------------------------------
 
     async def _match_unnamed(self) -> None:
-        """Look for approximate matches for the operations that had no exact match in the job's history.
+        """Look for recorded calls that resemble the unnamed operations.
 
         This runs after the replay. Operations that still have no match are executed as new operations.
         """
@@ -858,23 +864,25 @@ class Driver:
             has_progressed = await self._wait_for_code(expected_s=0.0)
             if has_progressed:
                 return
-        has_matched = self._match_approximately(entry=None)
+        has_matched = self._match_similar_call(entry=None)
         if not has_matched:
-            self._let_run(list(self._unnamed))
+            self._resume_postponed(list(self._unnamed))
         await self._let_code_react()
 
-    def _match_approximately(self, entry: Entry | None) -> bool:
-        """Match a waiting operation with the history entry ``entry``, and resume the operation.
+    def _match_similar_call(self, entry: Entry | None) -> bool:
+        """Give the name of the history entry ``entry`` to the unnamed operation that resembles it most.
 
         If ``entry`` is None, any unused history entry can match. Returns whether a match was found.
         """
         found = self._calls.match([operation.identity for operation in self._unnamed], entry)
-        if found is not None:
-            identity, name = found
-            operation = next(waiting for waiting in self._unnamed if waiting.identity is identity)
-            operation.identity = replace(identity, name=name)
-            self._let_run([operation])
-        return found is not None
+        if found is None:
+            return False
+        identity, name = found
+        operation = next(waiting for waiting in self._unnamed if waiting.identity is identity)
+        operation.identity = replace(identity, name=name)
+        # The operation does not run now. Its scope looks up the new name, and comes back through ``replay``.
+        self._resume_postponed([operation])
+        return True
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
@@ -900,11 +908,11 @@ class Driver:
 
     async def _cancel(self) -> None:
         """Raise ``CancelledError`` in the job. First resume its unfinished steps, so that their cleanup code runs."""
-        is_resuming = self._resume_steps()
-        while is_resuming:
+        are_steps_replaying = self._resume_steps()
+        while are_steps_replaying:
             await asyncio.sleep(BRIEF_PAUSE_S)
             # The count includes this driver. The others belong to steps.
-            is_resuming = self._attempt.busy_replays > 1
+            are_steps_replaying = self._attempt.busy_replays > 1
         self._lifecycle.deliver_cancel()
         await self._let_code_react(again=True)
 
@@ -914,32 +922,37 @@ class Driver:
         Only steps that have recorded operations of their own are resumed. Returns whether there were any.
         """
         resumed = [operation for operation in self._postponed if self._journal.entries_of(operation.scope_id)]
-        self._let_run(resumed)
+        self._resume_postponed(resumed)
         return bool(resumed)
 
 
 def _explain_divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
     """Explain to the user why the job is blocked: the code starts ``new``, but has not asked for ``unreplayed``."""
-    namesakes = [entry for entry in unreplayed if new is not None and entry.step.name == new.title]
-    recorded = min(namesakes or unreplayed, key=lambda entry: (entry.began, entry.ended))
+    same_title = [entry for entry in unreplayed if new is not None and entry.step.name == new.title]
+    recorded = min(same_title or unreplayed, key=lambda entry: (entry.began, entry.ended))
     expected = describe(recorded.step.kind, recorded.label)
     found = "nothing" if new is None else describe(new.kind, new.label[:MAX_LABEL_CHARS])
-    difference = ""
-    # If both are calls of the same function, name the arguments that differ.
-    if new is not None and recorded.label in (new.label, new.title) and new.kind is not OperationKind.INPUT:
-        expected += " with other arguments"
-        paths = [path for path, checksum in new.call.checksums.items() if checksum not in recorded.checksums]
-        if paths and recorded.checksums:
-            difference = f"The calls differ in {', '.join(paths):.150}. "
-            if new.call.strict_checksum_count > 0:
-                advice = "Get what differs from a step, or unblock the job to run the new call"
-                return f"the job's history has {expected}. {difference}{advice}"
-            has_step_id = new.call.encoded_arguments != b""
-            if not has_step_id:
-                with_id = "spawn_as(id, ...)" if new.kind is OperationKind.SPAWN else "context.step_with(id=...)"
-                difference += (
-                    f"If a library fills in a timestamp or a random id there, identify the call with {with_id}. "
-                )
+    if new is None or recorded.label not in (new.label, new.title) or new.kind is OperationKind.INPUT:
+        return _divergence_message(found, expected)
+
+    # Both are calls of the same function, so name the arguments that differ.
+    expected += " with other arguments"
+    paths = [path for path, checksum in new.call.checksums.items() if checksum not in recorded.checksums]
+    if not paths or not recorded.checksums:
+        return _divergence_message(found, expected)
+
+    difference = f"The calls differ in {', '.join(paths):.150}. "
+    if new.call.strict_checksum_count > 0:
+        advice = "Get what differs from a step, or unblock the job to run the new call"
+        return f"the job's history has {expected}. {difference}{advice}"
+    has_step_id = new.call.encoded_arguments != b""
+    if not has_step_id:
+        with_id = "spawn_as(id, ...)" if new.kind is OperationKind.SPAWN else "context.step_with(id=...)"
+        difference += f"If a library fills in a timestamp or a random id there, identify the call with {with_id}. "
+    return _divergence_message(found, expected, difference)
+
+
+def _divergence_message(found: str, expected: str, difference: str = "") -> str:
     return (
         f"the code has diverged from the job's history: it starts {found}, but the history has {expected}, which it "
         f"has not asked for. {difference}Roll the code back, or unblock the job to run the new step. If the code has "

@@ -13,6 +13,12 @@ such as a new timestamp. Matching uses these terms:
 For example, two tasks may each call a step with the id "fetch", with different URLs. The calls are namesakes. If the
 tasks run in the other order after a crash, each must still get its own page.
 
+Three hashes of such a call answer different questions:
+
+    name.digest       Is it the same step?             Both calls have the digest of "fetch".
+    origin.arguments  Are the arguments identical?     Any change to the URL changes this hash.
+    checksums         Are the arguments nearly equal?  A new timestamp or random id does not change them.
+
 Matching has two stages. ``CallHistory.identify`` names a call at once if the match is certain, as it usually is.
 Otherwise, the call waits without a name, until the ``Driver`` lets ``CallHistory.match`` compare all waiting calls.
 The ``Driver`` is the part of the replay that decides when the job's code receives each outcome.
@@ -33,8 +39,8 @@ from zmesh.functions.jobs.replay.names import POSITION_BYTES, Call, CallIdentity
 from zmesh.functions.jobs.replay.timing.tasks import ScopeTask, TaskTree
 from zmesh.functions.plain_values import agree
 
-# ``find_misdelivered`` puts this marker before the checksums of an entry that went to the wrong call. From then on, the
-# entry matches only a call with exactly the recorded arguments.
+# ``note_and_check_delivery`` puts this marker before the checksums of an entry that went to the wrong call. From then
+# on, the entry matches only a call with exactly the recorded arguments.
 EXACT_ONLY_MARKER: Final = (1,)
 
 
@@ -127,7 +133,7 @@ class CallHistory:
         legacy_name = None if call.legacy_identity is None else self.names.take(call.legacy_identity)
         no_name = Name(digest, text="", tries=0)
         identity = CallIdentity(call, no_name, origin, fallback_digest, legacy_name)
-        name = namesakes.take(identity, task.number)
+        name = namesakes.take_if_certain(identity, task.number)
         return replace(identity, name=name or no_name)
 
     def identify_key(self, call: Call, task: ScopeTask, *, is_alone: bool) -> CallIdentity:
@@ -140,7 +146,7 @@ class CallHistory:
         identity = CallIdentity(call, Name(namesakes.digest, "", 0), CallOrigin(task.path))
         # A task gets the key that it had in an earlier attempt, if any. Otherwise it gets the next free key. That may
         # be a recorded key of another task only if no task is busy, because a busy task may still ask for its key.
-        name = None if is_alone else namesakes.take(identity, task.number)
+        name = None if is_alone else namesakes.take_if_certain(identity, task.number)
         if name is None:
             may_reuse = is_alone or self._tasks.is_idle
             name = namesakes.take_unclaimed_or_new(identity) if may_reuse else namesakes.take_new()
@@ -161,7 +167,7 @@ class CallHistory:
         if identity.legacy_name is not None:
             self.names.give_back(identity.legacy_name)
 
-    def find(self, identity: CallIdentity) -> tuple[CallIdentity, Entry | None]:
+    def complete_and_look_up(self, identity: CallIdentity) -> tuple[CallIdentity, Entry | None]:
         """Return a call's identity with the final names, and its outcome. A call without a name is a new one."""
         namesakes = self._namesakes[identity.name.digest]
         if not identity.name.text:
@@ -179,7 +185,7 @@ class CallHistory:
             storage_name = known.alias
         return replace(identity, storage_name=storage_name), entry
 
-    def find_misdelivered(self, identity: CallIdentity, entry: Entry | None) -> Entry | None:
+    def note_and_check_delivery(self, identity: CallIdentity, entry: Entry | None) -> Entry | None:
         """Detect that the replay has given this call's recorded outcome to an earlier call by mistake.
 
         For example, the history has ``charge(A)``, where A is a UUID. The replay first calls ``charge(B)``, and gets
@@ -262,11 +268,11 @@ class Namesakes:
         # This becomes true when a replayed call has the same arguments as in the job's history. The arguments are then
         # assumed not to vary between attempts.
         self.has_stable_arguments = False
-        # This says how the last replayed call differed from the history, if it came from the recorded task. The next
-        # one probably differs in the same way, for example by a timestamp.
-        self._last_likeness = Likeness.SAME
+        # If a task's call has matched that task's recorded one despite a new timestamp, the next call probably differs
+        # in the same way. So a call may differ as much as the last one did, and still be matched in the first stage.
+        self._tolerated_likeness = Likeness.SAME
         # ``take_new`` numbers the names. This is the last number that it has used.
-        self._occurrence = 0
+        self._last_occurrence = 0
         self._retries: list[_Retry] = []
         # This counts the calls that each task has made in this attempt.
         self._call_counts: dict[bytes, int] = {}
@@ -310,7 +316,7 @@ class Namesakes:
 
     # -- naming a call -------------------------------------------------------------------------------------------------
 
-    def take(self, identity: CallIdentity, task_number: int) -> Name | None:
+    def take_if_certain(self, identity: CallIdentity, task_number: int) -> Name | None:
         """Return the name that identifies a call in the job's history.
 
         Returns None if it is not yet clear whether the call is new or repeats a call from an earlier attempt.
@@ -350,13 +356,14 @@ class Namesakes:
         """Assign the recorded ``name`` to a call. Returns None if the name may belong to another call."""
         origin = identity.origin
         likeness = self.compare(name, identity)
+        # The main task has an empty id. If no other task makes this call, the name cannot belong to another.
         has_only_main_task = not origin.task and not self.is_shared
         if likeness is Likeness.SAME or has_only_main_task:
             return self.claim(name, identity)
 
         # The arguments differ. That is suspicious if other calls have had their recorded arguments, or if the previous
         # call differed less.
-        differs_more_than_before = likeness > self._last_likeness
+        differs_more_than_before = likeness > self._tolerated_likeness
         if self.has_stable_arguments or differs_more_than_before:
             return None
 
@@ -368,8 +375,8 @@ class Namesakes:
     def take_new(self) -> Name:
         """Return the next name that the history lacks."""
         while True:
-            self._occurrence += 1
-            name = name_of(self.digest, self._occurrence)
+            self._last_occurrence += 1
+            name = name_of(self.digest, self._last_occurrence)
             if name not in self._recorded:
                 return name
 
@@ -377,8 +384,8 @@ class Namesakes:
         """Return the next name that no call of this attempt has, even if it was recorded for another task."""
         unclaimed = self.unclaimed()
         while True:
-            self._occurrence += 1
-            name = name_of(self.digest, self._occurrence)
+            self._last_occurrence += 1
+            name = name_of(self.digest, self._last_occurrence)
             if name in unclaimed:
                 return self.claim(name, identity)
             if name not in self._recorded:
@@ -389,7 +396,7 @@ class Namesakes:
         recorded = self._recorded[name].origin
         likeness = self.compare(name, identity)
         self.has_stable_arguments = self.has_stable_arguments or likeness is Likeness.SAME
-        self._last_likeness = likeness if recorded.task == identity.origin.task else Likeness.SAME
+        self._tolerated_likeness = likeness if recorded.task == identity.origin.task else Likeness.SAME
         self._unclaimed[recorded.task].remove(name)
         if not self._unclaimed[recorded.task]:
             del self._unclaimed[recorded.task]
@@ -449,7 +456,9 @@ class Namesakes:
         if strict_count == 0:
             # The step has an explicit id. If one task used it in the history, and one task uses it now, then it is the
             # same call, even if a deploy has moved it to another task.
-            return is_same_task or len(self._recorded_tasks) == len(self._call_counts) == 1
+            had_one_caller = len(self._recorded_tasks) == 1
+            has_one_caller = len(self._call_counts) == 1
+            return is_same_task or (had_one_caller and has_one_caller)
         if not is_same_task or not agree(recorded.checksums[:strict_count], identity.checksums[:strict_count]):
             return False
         # A prompt may have changed, but not into the prompt of another recorded call.

@@ -109,7 +109,7 @@ class Scope:
         self.id = "" if step is None else step.scope_id
         self._clock = ScopeClock(self._lifecycle.loop)
         self._tasks = TaskTree(self._clock, self.id or attempt.claim.record.uid)
-        self._main = ScopeTask(self._tasks)
+        self._main_task = ScopeTask(self._tasks)
         if self._journal.entries_of(self.id):
             self._set_up()
 
@@ -127,10 +127,10 @@ class Scope:
                 self._is_set_up = True
 
     def __enter__(self) -> None:
-        self._main.task = asyncio.current_task()
+        self._main_task.task = asyncio.current_task()
         title = "" if self._step is None else self._step.title
         self._output_run = self.attempt.output.begin_run(self.id, title, self.is_replaying)
-        self._tokens = SCOPE.set(self), JOB_TASK.set(self._main), OUTPUT_SOURCE.set(self._output_run)
+        self._tokens = SCOPE.set(self), JOB_TASK.set(self._main_task), OUTPUT_SOURCE.set(self._output_run)
 
     def __exit__(self, error_type: object, *_: object) -> None:
         self.attempt.output.end_run(self._output_run, has_failed=error_type is not None)
@@ -147,7 +147,7 @@ class Scope:
         if self._clock.is_closed:
             return
         self._clock.is_closed = True
-        self._main.end()
+        self._main_task.end()
         if self._is_set_up:
             self._driver.close()
         else:
@@ -171,7 +171,7 @@ class Scope:
         """Replay or execute an operation, and return its result or raise its error."""
         if self._lifecycle.is_over:
             raise asyncio.CancelledError
-        self._driver.begin(operation)
+        self._driver.begin_await(operation)
         task = self._current_task()
         task.awaited_operations += 1
         try:
@@ -201,7 +201,7 @@ class Scope:
             if operation.changes is not None:
                 operation.changes.watch.close()
             task.awaited_operations -= 1
-            self._driver.end(operation)
+            self._driver.end_await(operation)
 
         entry = operation.entry
         if entry is None or entry.outcome is EntryOutcome.RESULT:
@@ -216,7 +216,7 @@ class Scope:
 
     def _current_task(self) -> ScopeTask:
         task = JOB_TASK.get()
-        return task if task is not None and task.tree is self._tasks else self._main
+        return task if task is not None and task.tree is self._tasks else self._main_task
 
     def _watch_arguments(self, operation: Work) -> StepChanges:
         """Take snapshots of the arguments, so that a replay can repeat the changes that the step makes to them."""
@@ -243,7 +243,7 @@ class Scope:
             # ``park`` suspends the operation until the driver resumes it.
             self._driver.postpone(operation)
             await self._driver.park(operation)
-        operation.identity, entry = self._calls.find(operation.identity)
+        operation.identity, entry = self._calls.complete_and_look_up(operation.identity)
         operation.opened = self._recorder.history.opened.get(operation.identity.try_id)
 
         if entry is not None and self._calls.has_origins and self._recorder.history.is_late(entry):
@@ -253,7 +253,7 @@ class Scope:
         # A replay tolerates arguments that differ only in what looks like a random id. So an earlier, similar call may
         # have received this call's outcome by mistake.
         if operation.call.strict_checksum_count > 0:
-            misdelivered = self._calls.find_misdelivered(operation.identity, entry)
+            misdelivered = self._calls.note_and_check_delivery(operation.identity, entry)
             if misdelivered is not None:
                 await self._block_for_misdelivery(operation, misdelivered)
                 raise asyncio.CancelledError
@@ -410,7 +410,7 @@ class Scope:
         else:
             if operation.kind in (OperationKind.STEP, OperationKind.INPUT):
                 operation.preview = self.attempt.credentials.mask(preview_of(value, len(data)))
-            self.attempt.output.forget(operation.scope_id)
+            self.attempt.output.make_final(operation.scope_id)
             return EntryOutcome.RESULT, data, value
         self._recorder.discard(operation)
         return outcome, self.attempt.credentials.seal(record_error(failure)), failure
@@ -420,8 +420,8 @@ class Scope:
         entry = operation.entry
         changes = operation.changes
         position = self._recorder.position()
-        was_replayed = self._driver.forget(operation)
-        if was_replayed:
+        had_recorded_outcome = self._driver.forget(operation)
+        if had_recorded_outcome:
             # If the original run abandoned the operation too, the replay has now reproduced that entry.
             if entry is not None and entry.outcome is EntryOutcome.ABANDONED:
                 self._driver.consume(entry)
@@ -440,12 +440,12 @@ class Scope:
         """Release the job's concurrency slot during a wait, such as a retry delay. This adds no history entry."""
         self._set_up()
         owner = object()
-        self._driver.begin(owner)
+        self._driver.begin_await(owner)
         try:
             async with self._slot.waiting():
                 yield
         finally:
-            self._driver.end(owner)
+            self._driver.end_await(owner)
         if self._journal.must_flush:
             await self._journal.flush_shielded()
 

@@ -57,7 +57,7 @@ class Baseline:
     __slots__ = ("_size", "contents", "has_advanced", "is_complete", "is_optional", "is_shared", "value", "watches")
 
     def __init__(self, value: Any, contents: Contents | None = None) -> None:
-        """Without ``contents``, the snapshot has only a sample until ``load`` is called."""
+        """Without ``contents``, the snapshot has only a sample until ``complete`` is called."""
         self.value = value
         # While this is false, ``contents`` is only a sample, and ``_size`` is the collection's original size.
         self.is_complete = contents is not None
@@ -79,8 +79,8 @@ class Baseline:
     def _has_same_sample(self) -> bool:
         return _size_of(self.value) >= self._size and is_same(self.contents, _sample_of(self.value, self._size))
 
-    def load(self) -> Contents:
-        """Return the object's complete contents from when the step began, or ``UNKNOWN``.
+    def complete(self) -> Contents:
+        """Replace a sample with the object's full earlier contents, or with ``UNKNOWN``. Returns ``contents``.
 
         If only a sample was taken and still matches, assume that items were at most appended. The earlier contents are
         then the collection's first items.

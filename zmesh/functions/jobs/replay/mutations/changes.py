@@ -19,7 +19,7 @@ A snapshot cannot show who made a change. Other code may have modified the objec
   job instead of running that step.
 
 A large argument is tracked only in part, and the baseline of a large collection starts with only a sample in its
-``contents``. ``Baseline.load()`` completes that baseline, on the assumption that items were only appended, and returns
+``contents``. ``Baseline.complete()`` fills in the rest, on the assumption that items were only appended, and returns
 the full earlier contents. If the sampled items have changed, it returns ``UNKNOWN``.
 """
 
@@ -141,6 +141,12 @@ class ArgumentWatch:
     appended before A finished, A's entry would have both items. A replay that restores A's entry can therefore not
     safely run B again: B is *entangled*.
 
+    The first element of a path says how the object came to be watched:
+
+        (0, "messages")           It is in an argument of this step.
+        (STEP_ID, 0, "messages")  It is in an argument of an abandoned step, whose thread may still change it.
+        (None, 3)                 It is the third object that concurrent steps have added to a shared argument.
+
     ``may_have_clients`` says that the arguments may contain objects that are not plain data, such as API clients.
     ``is_limited`` says that large arguments are tracked only in part (see ``baselines.py``).
     """
@@ -148,7 +154,7 @@ class ArgumentWatch:
     def __init__(
         self,
         objects: WatchedObjects,
-        name: str,
+        step_id: str,
         label: str,
         arguments: Mapping[Any, Any],
         *,
@@ -160,8 +166,8 @@ class ArgumentWatch:
         # This is true from ``finish`` until ``close``: the step has ended, but the job does not have its outcome yet.
         self.is_awaiting_delivery = False
         self._objects = objects
-        # ``name`` identifies the step in recorded paths, whereas ``label`` is shown to the user.
-        self._step_id = name
+        # ``step_id`` identifies the step in recorded paths, whereas ``label`` is shown to the user.
+        self._step_id = step_id
         self.label = label
         self._may_have_clients = may_have_clients
         # This has the baseline and the path of each watched object. In turn, ``Baseline.watches`` has the watches of
@@ -197,16 +203,16 @@ class ArgumentWatch:
     # -- taking snapshots ----------------------------------------------------------------------------------------------
 
     def _watch_abandoned_step(self, abandoned: ArgumentWatch) -> None:
-        """Also watch the arguments of a timed-out step. Their paths begin with that step's name."""
+        """Also watch the arguments of a timed-out step. Their paths begin with that step's id."""
         for baseline, path in abandoned._paths.items():
             if baseline not in self._paths and baseline not in abandoned._from_abandoned_steps:
                 self._from_abandoned_steps.add(baseline)
                 self._watch(baseline, (abandoned._step_id, *path))
 
     def _register_baselines(
-        self, pending: list[_Unvisited], tracked: dict[int, Baseline] | None = None
+        self, roots: list[_Unvisited], tracked: dict[int, Baseline] | None = None
     ) -> list[tuple[ObjectPath, Baseline]]:
-        """Return ``(path, baseline)`` for each object in ``pending``, and for the objects nested in those.
+        """Return ``(path, baseline)`` for each object in ``roots``, and for the objects nested in those.
 
         An object that another step is watching keeps its snapshot. Any other object is registered with a new one. When
         a step begins, those new snapshots come from ``tracked``, and objects beyond its limits are not visited. Without
@@ -215,6 +221,7 @@ class ArgumentWatch:
         baselines = self._objects.baselines
         ids_to_visit = None if tracked is None else ChainMap(tracked, baselines)
         found = {}
+        pending = [*roots]
         # The list grows while it is traversed.
         for path, value, is_optional in pending:
             if id(value) in found:
@@ -230,16 +237,16 @@ class ArgumentWatch:
             elif fresh is not None and fresh.is_complete:
                 # This step tracks the object in full, but the existing baseline may be only a sample. Complete it now,
                 # before this step can change the object.
-                baseline.load()
+                baseline.complete()
             found[id(value)] = path, baseline
 
             # Everything within an optional object or an undeclared attribute is optional too.
             parts = objects_in(baseline.contents, ids_to_visit)
             if parts:
-                private = _undeclared_attributes(value, baseline.contents)
+                undeclared = _undeclared_attributes(value, baseline.contents)
                 for key, part in parts:
                     part_path = (*path, _path_element(key))
-                    pending.append((part_path, part, baseline.is_optional or key in private))
+                    pending.append((part_path, part, baseline.is_optional or key in undeclared))
         return list(found.values())
 
     def _watch(self, baseline: Baseline, path: ObjectPath) -> None:
@@ -263,7 +270,7 @@ class ArgumentWatch:
         self._current_contents = {}
         suspects = filter(Baseline.may_have_changed, self._paths)
         return [
-            baseline for baseline in suspects if not is_same(baseline.load(), self._cached_contents(baseline.value))
+            baseline for baseline in suspects if not is_same(baseline.complete(), self._cached_contents(baseline.value))
         ]
 
     def _objects_by_path(self) -> KnownObjects:
@@ -308,12 +315,13 @@ class ArgumentWatch:
         patches = []
         for baseline in changed:
             value = baseline.value
-            sizes = len(baseline.load()), len(self._cached_contents(value))
+            before = baseline.complete()
+            sizes = len(before), len(self._cached_contents(value))
             patch = ObjectPatch(self._paths[baseline], kind_of(value).name, sizes, self._is_optional(baseline))
             try:
-                if baseline.load() is UNKNOWN or id(value) in self._sentinels:
+                if before is UNKNOWN or id(value) in self._sentinels:
                     raise ValueError(UNTRACKED)
-                patch.edit = _encode(writer.edit(baseline.load(), value))
+                patch.edit = _encode(writer.edit(before, value))
             except EDIT_ERRORS as error:
                 patch.problem = encodable(str(error)[:MAX_REASON_CHARS])
             patches.append(patch)
@@ -412,7 +420,7 @@ class ArgumentWatch:
             raise ValueError(patch.problem)
         baseline = known[patch.path]
         value = baseline.value
-        before = baseline.load()
+        before = baseline.complete()
         recorded_size, _ = patch.sizes
         has_other_size = before is UNKNOWN or (isinstance(before, list) and len(before) != recorded_size)
         if kind_of(value).name != patch.kind or has_other_size:
@@ -477,7 +485,7 @@ class KnownObjects(dict[ObjectPath, Baseline]):
         parent_path = path[:-1]
         parent = self[parent_path] if parent_path else None
         if parent is not None and not parent.has_advanced:
-            for key, part in objects_in(parent.load()):
+            for key, part in objects_in(parent.complete()):
                 child_path = (*parent_path, _path_element(key))
                 if child_path not in self and has_contents(part):
                     baseline = Baseline(part, contents_of(part))

@@ -53,7 +53,7 @@ CONTAINERS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, dict, s
 # A path locates an object in a step's arguments: the parameter, followed by keys, indexes and attribute names.
 ObjectPath = tuple[Any, ...]
 # The *known* objects were in the arguments when the step began. The ``Baseline`` of each has the object as ``value``,
-# and ``load()`` returns its contents at that time. A large collection is only sampled, so its old contents are
+# and ``complete()`` returns its contents at that time. A large collection is only sampled, so its old contents are
 # ``UNKNOWN`` if it has changed other than by appending.
 Known = Mapping[ObjectPath, Baseline]
 # ``_snapshots(Any)`` returns the serializer for the values that are stored as a whole.
@@ -154,7 +154,7 @@ class EditWriter:
             return ["value", number, _snapshots(Any).write(value)]
         # If the new object replaces one of the same type, store only the difference. For example, ``state.items =
         # [*state.items, item]`` stores only ``item``.
-        if replaced_path is not None and (before := self._known[replaced_path].load()) is not UNKNOWN:
+        if replaced_path is not None and (before := self._known[replaced_path].complete()) is not UNKNOWN:
             return ["copy", number, replaced_path, self.edit(before, value)]
         edit = self.edit([] if cls is list else {}, value)
         if cls in CONTAINERS.values():
@@ -233,7 +233,7 @@ class EditReader:
         return value
 
     def _new_copy(self, number: int, original: Baseline, edit: list[Any]) -> Any:
-        before = original.load()
+        before = original.complete()
         if before is UNKNOWN:
             raise ValueError("the job's own code has changed a large argument while the step ran")
         value = self._new[number] = copy(original.value)
