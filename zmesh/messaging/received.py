@@ -122,14 +122,17 @@ def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origi
     key = ""
     for number, payload, message_id in zip(count(first), record_group.payloads, ids):
         # Most messages have the same head as the previous one, which need not be parsed again.
-        if not (head and payload.startswith(head)):
+        if head and payload.startswith(head):
+            content = payload[len(head) :]
+        else:
             name, _, rest = payload.partition(b"\0")
-            # The key ends at ``key_end``. If the head is truncated, the message gets an empty payload.
-            key_end = 1 + rest[0] if rest else 0
+            key_bytes = rest[0] if rest else 0
             group = name.decode("utf-8", "replace")
-            key = rest[1:key_end].decode("utf-8", "replace")
-            head = payload[: len(name) + 1 + key_end] if 0 < key_end <= len(rest) else b""
-        content = payload[len(head) :] if head else b""
+            key = rest[1 : 1 + key_bytes].decode("utf-8", "replace")
+            head_bytes = len(name) + 2 + key_bytes
+            content = payload[head_bytes:]
+            # A truncated head leaves an empty content, and must not be matched against the next payload.
+            head = payload[:head_bytes] if head_bytes <= len(payload) else b""
         yield ReceivedMessage(
             from_agent,
             to_agent,

@@ -109,18 +109,25 @@ class CongestionWindow:
 
     If the peer stops acknowledging, the window becomes unlimited, so that a short outage does not block senders that
     still have credit. This does not apply to a path that is known to be slow, where late acknowledgements are normal.
+
+    The first row that applies gives the window:
+
+        the peer is on this machine, or has stalled     unlimited
+        the path is being drained (``_PathBaseline``)   ``MIN_WINDOW_BYTES``
+        frames queue up (``_queueing_since``)           the largest recent estimate, at least ``MIN_WINDOW_BYTES``
+        otherwise                                       the largest recent estimate, at least ``INITIAL_WINDOW_BYTES``
     """
 
     __slots__ = (
         "_baseline",
         "_current_period_max_bytes",
         "_draining_since",
+        "_ignore_sent_before",
         "_mode",
         "_period_ends_at",
         "_previous_period_max_bytes",
         "_progress_at",
-        "_slow_since",
-        "_valid_from",
+        "_queueing_since",
         "chunk_bytes",
         "max_unchunked_bytes",
         "measured",
@@ -134,7 +141,7 @@ class CongestionWindow:
         self.measured: deque[_SentFrame] = deque()
         self._mode = _Mode.MEASURING
         # Frames that were sent before this time are not measured, because a reconnect or a stall has delayed them.
-        self._valid_from = -inf
+        self._ignore_sent_before = -inf
         # The time of the last acknowledgement, or of the start of the wait for one.
         self._progress_at = -inf
         self._forget_path()
@@ -156,8 +163,8 @@ class CongestionWindow:
         self._previous_period_max_bytes = 0
         self._period_ends_at: float | None = None
         self._draining_since = None
-        # The time when a queueing delay first showed that the path is slow. A large estimate resets it to None.
-        self._slow_since: float | None = None
+        # The time when a queueing delay first suggested a slow path. A large estimate resets it to None.
+        self._queueing_since: float | None = None
         self._resize(INITIAL_WINDOW_BYTES)
 
     def _resize(self, window_bytes: int) -> None:
@@ -183,12 +190,12 @@ class CongestionWindow:
         measured = self.measured
         if self._mode is _Mode.STALLED:
             self._mode = _Mode.MEASURING
-            self._valid_from = now
+            self._ignore_sent_before = now
             self._reset_window()
         newest = None
         while measured and measured[0].end <= ack:
             newest = measured.popleft()
-        if newest is not None and newest.sent_at >= self._valid_from:
+        if newest is not None and newest.sent_at >= self._ignore_sent_before:
             self._measure(now, newest, peer_time)
 
     def _measure(self, now: float, frame: _SentFrame, arrived_at: float) -> None:
@@ -232,10 +239,11 @@ class CongestionWindow:
         # Step 4: decide whether the path is slow or overloaded. The queueing delay is capped at the round-trip time,
         # because a larger value means that the peer's clock has jumped.
         capped_delay_s = min(queue_delay_s, round_trip_s)
+        was_queued = capped_delay_s > target_s / 2
         if estimate >= FAST_WINDOW_BYTES:
-            self._slow_since = None
-        elif self._slow_since is None and capped_delay_s > target_s / 2:
-            self._slow_since = now
+            self._queueing_since = None
+        elif self._queueing_since is None and was_queued:
+            self._queueing_since = now
         extra_round_trip_s = round_trip_s - baseline.round_trip_s
         if min(capped_delay_s, extra_round_trip_s) > OVERLOAD_FACTOR * target_s:
             # The queue is far too long, so the remembered window estimates are too high for this path. Discard them.
@@ -243,7 +251,7 @@ class CongestionWindow:
 
         # Step 5: drain the path if the delay lasts (see ``_PathBaseline``), and sooner if it is far above its target.
         drain_after_s = MEMORY_S if capped_delay_s > 2 * target_s else DRAIN_AFTER_S
-        if capped_delay_s <= target_s / 2:
+        if not was_queued:
             baseline.confirmed_at = now
         elif now - baseline.confirmed_at > drain_after_s and self._draining_since is None:
             self._draining_since = now
@@ -258,7 +266,7 @@ class CongestionWindow:
         self._current_period_max_bytes = max(self._current_period_max_bytes, estimate)
         # A small estimate may just mean that the program sends little. So shrink below the initial window only if a
         # queueing delay has shown that the path is slow.
-        least = INITIAL_WINDOW_BYTES if self._slow_since is None else MIN_WINDOW_BYTES
+        least = INITIAL_WINDOW_BYTES if self._queueing_since is None else MIN_WINDOW_BYTES
         window_bytes = max(self._current_period_max_bytes, self._previous_period_max_bytes, least)
         if self._draining_since is not None:
             window_bytes = MIN_WINDOW_BYTES
@@ -273,7 +281,7 @@ class CongestionWindow:
         if has_measurements:
             # The link now resends its unacknowledged frames. Do not time them, because an acknowledgement could be for
             # either the original or the copy.
-            self._valid_from = now
+            self._ignore_sent_before = now
         else:
             # These frames were waiting for the connection, which must not count as a delay of the path.
             for frame in self.measured:
@@ -310,16 +318,16 @@ class CongestionWindow:
         if self._mode is not _Mode.MEASURING:
             return None
         if not self.measured:
-            is_initial = self.window_bytes == INITIAL_WINDOW_BYTES and self._slow_since is None
+            is_initial = self.window_bytes == INITIAL_WINDOW_BYTES and self._queueing_since is None
             if is_initial or self._period_ends_at is None:
                 return None
             # The link is idle, and its last estimate is outdated at this time.
             return self._period_ends_at + MEMORY_S
         # Late acknowledgements are normal on a slow path, and do not matter while little is in flight. A path is known
         # to be slow only if the link was still making progress ``STALL_S`` after the first sign of a queue.
-        is_slow = self._slow_since is not None and self._progress_at - self._slow_since >= STALL_S
+        is_slow = self._queueing_since is not None and self._progress_at - self._queueing_since >= STALL_S
         if is_slow or self.measured[-1].in_flight_bytes < MEASURED_BYTES:
             return None
-        stall_s = STALL_S if self._slow_since is None else QUEUED_STALL_S
+        stall_s = STALL_S if self._queueing_since is None else QUEUED_STALL_S
         round_trip_s = self._baseline.round_trip_s if self._baseline.round_trip_s < inf else 0.0
         return self._progress_at + stall_s + round_trip_s

@@ -100,6 +100,13 @@ class _Entry(Struct):
     ids: tuple[str, ...]
 
 
+class _SessionLosses(Struct):
+    """A summary of one session's entries. It exists while the log has any of them."""
+
+    entry_count: int = 0
+    end: int = 0  # All their messages are numbered below this.
+
+
 class LossLog:
     """The last ``limit`` losses, and the number of all losses by cause.
 
@@ -117,8 +124,7 @@ class LossLog:
         # Maps a session to the number below which its entries may have been evicted.
         self._evicted_below: dict[str, int] = {}
         self._superseded: deque[_Entry] = deque(maxlen=limit)
-        # Maps a session to its count of entries, and to a message number above all of them.
-        self._sessions: dict[str, tuple[int, int]] = {}
+        self._sessions: dict[str, _SessionLosses] = {}
         self.counts: dict[LossCause, int] = dict.fromkeys(LossCause, 0)
 
     def add(self, loss: Loss, prefix: str, first: int, ids: Sequence[str] = ()) -> None:
@@ -131,16 +137,18 @@ class LossLog:
         keys = tuple(name for name in ids if name)
         if loss.count == 1:
             keys = (f"{prefix}{first:x}", *keys)
-        else:
-            self._ranges.setdefault(prefix, deque())
         entry = _Entry(loss, prefix, first, keys)
         self._entries.append(entry)
-        entries, end = self._sessions.get(prefix, (0, 0))
-        self._sessions[prefix] = entries + 1, max(end, first + loss.count)
         for key in keys:
             self._by_id[key] = entry
         if loss.count > 1:
-            self._ranges[prefix].append(entry)
+            self._ranges.setdefault(prefix, deque()).append(entry)
+
+        session = self._sessions.get(prefix)
+        if session is None:
+            session = self._sessions[prefix] = _SessionLosses()
+        session.entry_count += 1
+        session.end = max(session.end, first + loss.count)
         if len(self._entries) > self._limit:
             self._evict_oldest()
 
@@ -177,7 +185,8 @@ class LossLog:
 
     def is_clear_from(self, prefix: str, number: int) -> bool:
         """Whether it is sure that no message of the session was lost from this number on."""
-        _, end = self._sessions.get(prefix, (0, 0))
+        session = self._sessions.get(prefix)
+        end = 0 if session is None else session.end
         return number >= end and not self.may_have_forgotten(prefix, number)
 
     def may_have_forgotten(self, prefix: str, number: int) -> bool:
@@ -186,9 +195,10 @@ class LossLog:
 
     def _evict_oldest(self) -> None:
         entry = self._entries.popleft()
-        entries, end = self._sessions.pop(entry.prefix)
-        if entries > 1:
-            self._sessions[entry.prefix] = entries - 1, end
+        session = self._sessions[entry.prefix]
+        session.entry_count -= 1
+        if not session.entry_count:
+            del self._sessions[entry.prefix]
         for key in entry.ids:
             if self._by_id.get(key) is entry:
                 del self._by_id[key]
@@ -198,6 +208,7 @@ class LossLog:
             ranges.popleft()
             if not ranges:
                 del self._ranges[entry.prefix]
+        # Reinserting the session moves it to the end, so the first one has gone longest without an eviction.
         evicted_end = max(self._evicted_below.pop(entry.prefix, 0), entry.first + entry.loss.count)
         self._evicted_below[entry.prefix] = evicted_end
         if len(self._evicted_below) > MAX_SESSIONS:

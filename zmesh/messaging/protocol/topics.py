@@ -3,7 +3,7 @@
 PUB/SUB drops messages silently. So messages are numbered for each topic and incarnation of a publisher, and each
 subscriber reports its *position*: the number of the next message that it needs. The publisher *holds* frames until the
 slowest subscriber has them. A subscriber that sees a gap asks for a *repair*, a retransmission over its link. If a
-subscriber is behind and silent, the publisher sends it a *reminder* (TAIL) with the topic's latest position.
+subscriber is behind and silent, the publisher sends it a TAIL signal with the topic's latest position.
 
 Apart from the held frames, the publishing node keeps a *history* of its recent frames, which can also serve repairs.
 
@@ -109,7 +109,15 @@ class HeldFrame(Struct, gc=False):
 
 
 class _Subscriber(Struct):
-    """What the publisher knows about one subscribing node."""
+    """What the publisher knows about one subscribing node.
+
+    The last three flags follow from how the node was added:
+
+        method      is_listening                                      is_by_pattern   is_invited
+        subscribe   yes                                               no              no
+        enlist      after ``subscribe``, or if ``PastTopic`` has it   yes             no
+        invite      assumed, so it gets no direct copies              no              until it subscribes or progresses
+    """
 
     position: int  # The node has every message below this number.
     progress_at: float
@@ -117,7 +125,7 @@ class _Subscriber(Struct):
     tail_wait_s: float = TAIL_WAIT.first_s
     lagging: bool = False  # Publishing no longer waits for the node.
     has_skipped: bool = False  # The node was told that messages are gone, and has reported no position since.
-    is_listening: bool = True  # The node's subscription has arrived at the publish socket.
+    is_listening: bool = True  # If false, the publish socket misses the node, so it gets a copy of each frame.
     is_by_pattern: bool = False  # The node subscribed by a pattern, and may not know that this topic exists.
     is_invited: bool = False  # The node has not subscribed yet, but its registry record says that it may.
 
@@ -233,6 +241,7 @@ class TopicPublisher:
             if other.position < end:
                 self.release()
                 return False
+        # Everyone has everything, so all frames can be dropped without the checks of ``release``.
         self._held_frames.clear()
         self.held_bytes = 0
         return True
@@ -268,8 +277,8 @@ class TopicPublisher:
             end = held[0].first + held[0].count
             if end > acked:
                 break
-            may_be_needed = end > acked_with_away
-            if may_be_needed and self.held_bytes <= self._window // 2 and len(held) <= MAX_HELD_FRAMES // 2:
+            is_needed_by_away = end > acked_with_away
+            if is_needed_by_away and self.held_bytes <= self._window // 2 and len(held) <= MAX_HELD_FRAMES // 2:
                 break
             self.held_bytes -= len(held.popleft().data)
 
@@ -329,7 +338,7 @@ class TopicPublisher:
     # -- silent subscribers --------------------------------------------------------------------------------------------
 
     def handle_timeout(self, now: float) -> tuple[PublisherEffect, ...]:
-        """Remind subscribers that are behind. Stop waiting for those that stay behind."""
+        """Send TAIL to subscribers that are behind. Stop waiting for those that stay behind."""
         effects: list[PublisherEffect] = []
         for node_id, subscriber in self.subscribers.items():
             if subscriber.position >= self.next_record:
@@ -359,7 +368,7 @@ class TopicPublisher:
         return lag_at
 
     def _tail_due(self, subscriber: _Subscriber) -> float:
-        """When to remind a subscriber: not while its frames may still be crossing a slow path."""
+        """When to send a subscriber TAIL: not while its frames may still be crossing a slow path."""
         if not subscriber.is_listening:
             return subscriber.tail_at
         transit_s = min(self.held_bytes / SLOW_PATH_BYTES_PER_S, MAX_TRANSIT_S)
@@ -386,7 +395,7 @@ class TopicPublisher:
     def enlist(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
         """Subscribe a node whose pattern matches the topic, and which cannot know the topic yet.
 
-        The node is told its first position, and again with each reminder. It gets each frame directly until its own
+        The node is told its first position, and again with each TAIL. It gets each frame directly until its own
         subscription has arrived. It may be a subscriber already, for example if it left and came back.
         """
         subscriber = self.subscribers.get(node_id)
@@ -545,6 +554,10 @@ class TopicSubscriber(Generic[T]):
     - *Full*: handlers hold half of the window. Reports are withheld, so that the publisher waits.
     - *Overloaded*: the publisher has stopped waiting, and handlers hold ``ROOM_WINDOWS`` windows. New frames are
       dropped, and no repair is requested until there is room again.
+
+    For example, the position is 5, and message 7 arrives. It is buffered, and ``known_end`` becomes 8. After
+    ``GAP_WAIT_S``, ``handle_timeout`` requests a repair from 5. The publisher answers GONE(6), and resends 6 and 7. So
+    5 is ``Lost``, 6 and the buffered 7 are delivered, the second 7 is dropped, and the position 8 is reported.
     """
 
     __slots__ = (
@@ -556,7 +569,7 @@ class TopicSubscriber(Generic[T]):
         "_report_at",
         "_requested_below",
         "_unreported_bytes",
-        "_urgent_bytes",
+        "_used_reserve_bytes",
         "_window",
         "expected",
         "handlers",
@@ -578,7 +591,7 @@ class TopicSubscriber(Generic[T]):
         # Backpressure: the caller adds to ``held_bytes`` when it delivers a frame, and later calls ``released``.
         self.held_bytes = 0  # Handlers have received this many bytes, and not finished with them.
         self.handlers = 1  # This many agents get each message.
-        self._urgent_bytes = 0  # This much was delivered since the handlers became overloaded.
+        self._used_reserve_bytes = 0  # This much of ``URGENT_BYTES`` was used in the current overload.
         self._overflowed_below = 0  # ``known_end`` had this value when an overload last dropped a frame.
 
         # Repairs: the timer runs while messages are missing. It backs off if the same ones must be requested again.
@@ -603,7 +616,7 @@ class TopicSubscriber(Generic[T]):
             self._overflowed_below = self.known_end
             self._update_repair_timer(now)
             return []
-        self._urgent_bytes = 0
+        self._used_reserve_bytes = 0
         if self.expected is None or first > self.expected:
             self._buffer(first, count, size, frame)
             self._update_repair_timer(now)
@@ -619,9 +632,14 @@ class TopicSubscriber(Generic[T]):
 
         Returns True if it must be delivered. Otherwise nothing has changed.
         """
-        # Testing ``held_bytes`` before ``is_full`` saves a property call while the handlers are idle.
         is_next_and_newest = first == self.expected and first >= self.known_end
-        if not is_next_and_newest or self._urgent_bytes or (self.held_bytes and self.is_full):
+        if not is_next_and_newest:
+            return False
+        # Only the slow path restores the reserve for urgent frames, once an overload is over.
+        if self._used_reserve_bytes:
+            return False
+        # Testing ``held_bytes`` before ``is_full`` saves a property call while the handlers are idle.
+        if self.held_bytes and self.is_full:
             return False
         self.known_end = first + count
         self._advance(now, first + count, size)
@@ -645,14 +663,14 @@ class TopicSubscriber(Generic[T]):
             return self.receive(now, first, count, size, frame)
         # The frame may overtake others only if the frame ``after`` has been delivered, in order or ahead of its turn.
         may_overtake = after < expected or (after in buffered and buffered[after].frame is None)
-        exceeds_reserve = self._is_overloaded and self._urgent_bytes >= URGENT_BYTES
+        exceeds_reserve = self._is_overloaded and self._used_reserve_bytes >= URGENT_BYTES
         # An urgent frame leaves only a small placeholder in the buffer, so a higher limit applies to it.
         if not may_overtake or exceeds_reserve or len(buffered) >= MAX_BUFFERED_FRAMES + MAX_HELD_FRAMES:
             return self.receive(now, first, count, size, frame)
         if self._is_overloaded:
-            self._urgent_bytes += size
+            self._used_reserve_bytes += size
         else:
-            self._urgent_bytes = 0
+            self._used_reserve_bytes = 0
         self.known_end = max(self.known_end, first + count)
         if first in buffered:
             self._buffered_bytes -= buffered[first].size
@@ -688,8 +706,10 @@ class TopicSubscriber(Generic[T]):
     def _advance(self, now: float, expected: int, size: int) -> None:
         """Move the position to ``expected``, past ``size`` bytes, and schedule its report to the publisher."""
         self.expected = expected
-        if self._repair_at is not None:  # While the missing frames keep arriving, they are only slow.
-            wait_s = self._repair_wait_s if expected < self._requested_below else GAP_WAIT_S
+        if self._repair_at is not None:
+            # While the missing frames keep arriving, they are only slow, so the repair timer restarts.
+            is_next_requested = expected < self._requested_below
+            wait_s = self._repair_wait_s if is_next_requested else GAP_WAIT_S
             self._repair_at = now + wait_s
         self._unreported_bytes += size
         self.is_report_due = self._unreported_bytes >= self._window // POSITION_WINDOW_DIVISOR
@@ -734,10 +754,11 @@ class TopicSubscriber(Generic[T]):
 
     def _start_of_contiguous(self, end: int) -> int:
         """The first number of the buffered frames that reach up to ``end`` without a gap: they can be delivered."""
+        start = end
         for first in sorted(self._buffered, reverse=True):
-            if first + self._buffered[first].count == end:
-                end = first
-        return end
+            if first + self._buffered[first].count == start:
+                start = first
+        return start
 
     # -- reports and repair requests -----------------------------------------------------------------------------------
 
@@ -784,10 +805,10 @@ class TopicSubscriber(Generic[T]):
 
     def next_deadline(self) -> float | None:
         repair_at = None if self._is_overloaded else self._repair_at
-        position_at = None if self.is_full else self._report_at
+        report_at = None if self.is_full else self._report_at
         if repair_at is None:
-            return position_at
-        return repair_at if position_at is None else min(repair_at, position_at)
+            return report_at
+        return repair_at if report_at is None else min(repair_at, report_at)
 
     @property
     def is_settled(self) -> bool:

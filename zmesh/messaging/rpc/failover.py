@@ -32,6 +32,12 @@ class HedgedRequest:
 
     The caller's own task makes the first attempt, so a request that is answered in time costs no task. Each further
     attempt is a task. If one of those decides the request, it interrupts the caller as ``asyncio.timeout`` does.
+
+    For example, the caller awaits attempt 0 at agent A, and the hedge timer starts attempt 1 at agent B:
+
+    - If A answers first, ``run`` returns that answer, and cancels attempt 1.
+    - If B answers first, ``_decide`` cancels the caller's task. ``run`` catches that, and returns B's answer.
+    - If A is lost, the caller awaits ``_decided``, which ``_decide`` resolves when B answers.
     """
 
     def __init__(
@@ -54,11 +60,13 @@ class HedgedRequest:
         self._hedges: dict[int, None] = {}
         # This maps each finished attempt to its answer or its error.
         self._results: dict[int, AgentMessage | BaseException] = {}
-        self._timer: asyncio.TimerHandle | None = None
+        self._hedge_timer: asyncio.TimerHandle | None = None
         # The outcome of this attempt is that of the whole request.
         self._deciding_attempt: int | None = None
-        # ``_decide`` wakes the caller through this: its task during the first attempt, and a future afterwards.
-        self._waiting: asyncio.Future[Any] | None = None
+        # The caller's task is set only while it awaits attempt 0.
+        self._interruptible_caller: asyncio.Task[Any] | None = None
+        # This future is set only while the caller waits for the other attempts, after attempt 0 has failed.
+        self._decided: asyncio.Future[None] | None = None
 
     async def run(self, first: Destination) -> AgentMessage:
         """Return the answer. In any case, all other attempts are cancelled."""
@@ -68,24 +76,24 @@ class HedgedRequest:
         caller = asyncio.current_task()
         if caller is None:
             raise UsageError("a request must be awaited inside an asyncio task")
+        # The plan's only effect here is to ask for attempt 0, which runs below, in the caller's own task.
         self._plan.begin(now)
-        # Attempt 0 runs in the caller's own task.
         self._record_attempt(0, first)
-        self._waiting = caller
-        cancellations = caller.cancelling()
+        self._interruptible_caller = caller
+        earlier_cancellations = caller.cancelling()
         watchers[self._check_late] = None
         try:
-            self._set_timer(now)
+            self._restart_hedge_timer(now)
             result: AgentMessage | BaseException
             try:
                 result = await self._ask(first, self._deadline - now)
             except (NetworkError, asyncio.CancelledError) as error:
                 result = error
-            self._waiting = None
+            self._interruptible_caller = None
 
             if self._deciding_attempt is not None:
                 # ``_decide`` has cancelled the caller. Undo that, but pass on any other cancellation.
-                if caller.uncancel() > cancellations:
+                if caller.uncancel() > earlier_cancellations:
                     raise asyncio.CancelledError
             elif isinstance(result, AgentMessage):
                 return result
@@ -96,17 +104,20 @@ class HedgedRequest:
 
             # If the first attempt's failure has not ended the request, wait for the other attempts.
             if self._deciding_attempt is None:
-                self._waiting = asyncio.get_running_loop().create_future()
-                await self._waiting
+                self._decided = asyncio.get_running_loop().create_future()
+                await self._decided
             return self._result()
         finally:
             del watchers[self._check_late]
-            self._waiting = None
-            if self._timer is not None:
-                self._timer.cancel()
+            self._interruptible_caller = None
+            self._decided = None
+            if self._hedge_timer is not None:
+                self._hedge_timer.cancel()
             while self._tasks:
                 _, task = self._tasks.popitem()
                 task.cancel()
+
+    # -- events, which are reported to the plan ------------------------------------------------------------------------
 
     def _check_late(self) -> None:
         """Ask one more agent if the nodes of all that have the request are late."""
@@ -120,7 +131,7 @@ class HedgedRequest:
         else:
             self._perform(self._plan.all_late(self._clock()))
 
-    def _hedge(self, due: float) -> None:
+    def _hedge_timer_fired(self, due: float) -> None:
         self._perform(self._plan.handle_timeout(due))
 
     def _attempt_ended(self, attempt: int, result: AgentMessage | BaseException) -> None:
@@ -132,8 +143,12 @@ class HedgedRequest:
         result: AgentMessage | BaseException = asyncio.CancelledError()
         if not task.cancelled():
             result = task.exception() or task.result()
-        if self._tasks.pop(attempt, None) is not None and self._deciding_attempt is None:
+        # When ``run`` ends, it removes the remaining tasks.
+        is_awaited = self._tasks.pop(attempt, None) is not None
+        if is_awaited and self._deciding_attempt is None:
             self._attempt_ended(attempt, result)
+
+    # -- the plan's effects --------------------------------------------------------------------------------------------
 
     def _perform(self, effects: Sequence[PlanEffect]) -> None:
         """Carry out what the plan says. Attempts are cancelled only when the request ends, which ``run`` does."""
@@ -141,11 +156,11 @@ class HedgedRequest:
             return
         for effect in effects:
             if isinstance(effect, AskAgent):
-                self._begin(effect.attempt)
+                self._start_attempt(effect.attempt)
             elif isinstance(effect, FinishRequest):
                 self._decide(effect.attempt)
 
-    def _begin(self, attempt: int) -> None:
+    def _start_attempt(self, attempt: int) -> None:
         """Start an attempt at an untried agent. A hedge also avoids the late nodes of earlier attempts."""
         router = self._router
         late = [tried.node_id for tried in self._tried if tried.node_id in router.slow_peers.nodes]
@@ -167,28 +182,29 @@ class HedgedRequest:
         asking = self._ask(destination, self._deadline - now)
         self._tasks[attempt] = asyncio.get_running_loop().create_task(asking, context=self._context.copy())
         self._tasks[attempt].add_done_callback(partial(self._task_ended, attempt))
-        self._set_timer(now)
+        self._restart_hedge_timer(now)
 
     def _record_attempt(self, attempt: int, destination: Destination) -> None:
         outbox = self._router.outbox_to(destination)
         self._tried.append(destination)
         self._open_attempts[attempt] = outbox, outbox.next_record
 
-    def _set_timer(self, now: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+    def _restart_hedge_timer(self, now: float) -> None:
+        if self._hedge_timer is not None:
+            self._hedge_timer.cancel()
         due = self._plan.next_deadline()
-        self._timer = None if due is None else asyncio.get_running_loop().call_later(due - now, self._hedge, due)
+        if due is None:
+            self._hedge_timer = None
+        else:
+            self._hedge_timer = asyncio.get_running_loop().call_later(due - now, self._hedge_timer_fired, due)
 
     def _decide(self, attempt: int) -> None:
         """Make an attempt's outcome the result of the request, and wake the caller."""
         self._deciding_attempt = attempt
-        waiting = self._waiting
-        is_in_first_attempt = 0 in self._open_attempts
-        if is_in_first_attempt and waiting is not None:
-            waiting.cancel()
-        elif waiting is not None and not waiting.done():
-            waiting.set_result(None)
+        if self._interruptible_caller is not None:
+            self._interruptible_caller.cancel()
+        elif self._decided is not None and not self._decided.done():
+            self._decided.set_result(None)
 
     def _result(self) -> AgentMessage:
         result = self._results[self._deciding_attempt or 0]

@@ -144,8 +144,7 @@ class Requester:
         self.until_known = until_known
         self._tracing = plane.runtime.tracing
         self._full_mailboxes = plane.dispatcher.full_mailboxes
-        # ``peers.is_synced`` is false while a node that has just started is still learning about the others.
-        self._peers = peers
+        self._initial_sync = peers
         self._check_open = check_open
         self._outbox_to = outbox_to
         # This caches the last request's rounded TTL, and the range of timeouts that round to the same value.
@@ -227,23 +226,24 @@ class Requester:
         """
         requests = self.requests
         wait_s = min(timeout_s, settings.idle_s)
-        number = None
         began = requests.clock()
-        if not self._peers.is_synced:
+        if not self._initial_sync.is_synced:
             self._check_open()
             wait_s -= await self.until_known(to, wait_s)
         route = self._route(to, settings, timeout_s)
         outbox = route.outbox
+        # A large request is sent in chunks during the wait, and so gets its record number before it is registered.
+        large_request_number = None
         if outbox.budget <= 0 or to in outbox.full_mailboxes or len(data) > INLINE_BYTES:
-            # A resumed stream starts at ``offset``. ``requests.begin`` limits the wait to ``wait_s``. Its result is a
-            # record number if the request was large, and so has already been sent in chunks.
-            offset = None if followed is None else followed.offset
-            number = await requests.begin(route, self._wait_for_room(route, data, offset), wait_s)
+            stream_offset = None if followed is None else followed.offset
+            waiting = self._wait_for_room_and_send_if_large(route, data, stream_offset)
+            # ``requests.begin`` awaits the coroutine for at most ``wait_s``, and returns its result.
+            large_request_number = await requests.begin(route, waiting, wait_s)
         request = requests.expect(route, timeout_s, followed, requests.clock() - began)
-        if number is None:
+        if large_request_number is None:
             outbox.add_request(request, data)
         else:
-            outbox.add_numbered_request(request, number)
+            outbox.add_numbered_request(request, large_request_number)
         if self._tracing.has_spans and self._tracing.is_recording():
             self._tracing.request_sent(f"{outbox.receipt_prefix}{outbox.ensure_numbered(request):x}")
         return request
@@ -278,7 +278,7 @@ class Requester:
                 self.routes[key] = route
         return route
 
-    async def _wait_for_room(self, route: Route, data: bytes, offset: int | None) -> int | None:
+    async def _wait_for_room_and_send_if_large(self, route: Route, data: bytes, offset: int | None) -> int | None:
         """Wait until the receiver and the outbox have room for a request.
 
         If the request is large, this method also sends it in chunks, and returns its record number. Otherwise, the
@@ -312,8 +312,9 @@ class Requester:
         router = self.router
         clock = self.requests.clock
         deadline = clock() + timeout_s
-        if not self._peers.is_synced:
-            timeout_s -= await self.until_known(to, timeout_s)
+        remaining_s = timeout_s
+        if not self._initial_sync.is_synced:
+            remaining_s -= await self.until_known(to, remaining_s)
         tried: list[Destination] = []
         earlier_error: UnknownAgent | None = None
         while True:
@@ -321,26 +322,28 @@ class Requester:
                 chosen = router.choose(to, self.agent_id, tried)
                 # If the workers limit their concurrency and any of them will do, take the first that has a free slot.
                 if chosen.limit and to.choice in ANY_AGENT and to.node is None:
-                    chosen, timeout_s = await self.slot_requester.wait(
-                        to, self.agent_id, settings.priority, timeout_s, tried
+                    chosen, remaining_s = await self.slot_requester.wait(
+                        to, self.agent_id, settings.priority, remaining_s, tried
                     )
-                    deadline = clock() + timeout_s
+                    # The wait for a slot may have restarted the timeout (see ``RESTARTS_TIMEOUT``).
+                    deadline = clock() + remaining_s
             except UnknownAgent as error:
                 # No agent is left to try. An earlier agent's error explains the failure better.
                 raise earlier_error or error from None
             if settings.idempotent:
+                # ``HedgedRequest`` makes all further attempts, so only other requests repeat this loop.
                 plan = RequestPlan(settings.hedge_after_s)
                 choose = partial(router.choose, to, self.agent_id)
                 ask = partial(self._ask_chosen, data, settings, on_progress)
                 return await HedgedRequest(router, self.runtime.statistics, plan, choose, ask, deadline).run(chosen)
             try:
-                return await self._ask_chosen(data, settings, on_progress, chosen, timeout_s)
+                return await self._ask_chosen(data, settings, on_progress, chosen, remaining_s)
             except UnknownAgent as error:
                 tried.append(chosen)
                 if len(tried) == MAX_ATTEMPTS:
                     raise
                 earlier_error = error
-                timeout_s = deadline - clock()
+                remaining_s = deadline - clock()
             self.runtime.statistics.requests_failed_over += 1
 
     def _ask_chosen(

@@ -65,7 +65,15 @@ SUSPECTED_AT_START: Final = 4096
 
 
 class PendingSpan:
-    """A range of messages in the receiver's journal that still have to be handled."""
+    """A range of messages in the receiver's journal that still have to be handled.
+
+    Two flags guard against a handler that crashes the process. Before a delivery, they are:
+
+        the messages                            must_record_attempt   is_poison_candidate
+        have just arrived, and are unsuspected  no                    no
+        may have crashed an earlier process     yes                   yes
+        have made the handler raise an error    yes                   no
+    """
 
     __slots__ = ("attempts", "has_ended", "is_being_handled", "is_poison_candidate", "must_record_attempt", "span")
 
@@ -74,7 +82,7 @@ class PendingSpan:
         self.attempts = span.attempts
         # If true, the next attempt must be recorded in the journal before the handler starts.
         self.must_record_attempt = must_record_attempt
-        # If true, these messages may have crashed a process that was handling them.
+        # If true, ``_PoisonIsolation`` decides when the next attempt may start.
         self.is_poison_candidate = must_record_attempt
         self.is_being_handled = False
         self.has_ended = False  # An ended span may stay in its queue until it reaches the front.
@@ -84,8 +92,15 @@ class _Reassignment(NamedTuple):
     """Says which messages now belong to other agents. ``DurableReceiver.keep_assigned`` explains the fields."""
 
     last: int
-    left: Sequence[tuple[int, int]]
+    kept_ranges: Sequence[tuple[int, int]]
     is_covered: Callable[[ReceivedSpan], bool]
+
+    def split(self, span: ReceivedSpan) -> list[tuple[int, int, bool]] | None:
+        """Split a span into ``(first, last, is_kept)`` parts. Returns None if the whole span stays with this agent."""
+        if span.first > self.last or not self.is_covered(span):
+            return None
+        parts = list(parts_in(span.first, span.last, self.kept_ranges))
+        return None if parts == [(span.first, span.last, True)] else parts
 
 
 class InboundSequence:
@@ -273,6 +288,7 @@ class DurableReceiver:
         self._last_numbers: MutableMapping[tuple[bytes, int, int], int] = {}
         self._agents: dict[int, ReceivingAgent] = {}
         # This heap has (time, serial number, action, argument) entries. ``advance`` calls ``action(now, argument)``.
+        # Timers are not cancelled, so an action may find nothing to do.
         self.timers: list[tuple[float, int, Callable[[float, Any], Iterable[ReceiverEffect]], Any]] = []
         # These agents may be ready for another delivery. ``advance`` checks each of them.
         self._agents_to_check: dict[ReceivingAgent, None] = {}
@@ -293,7 +309,8 @@ class DurableReceiver:
         """
         sequence = self._sequence_of(key)
         accepted = sequence.last_accepted
-        if first > accepted and after > accepted:
+        follows_gap = first > accepted and after > accepted
+        if follows_gap:
             self.gaps += 1
             # If ``first`` has not advanced since the last rejected span, the sender has started over without filling
             # the gap. The gap report was probably lost, so allow another report.
@@ -365,6 +382,12 @@ class DurableReceiver:
             sequence.rolled_back_to = sequence.last_committed
             self._schedule(now + UNDO_WAIT_S, self.ask_again, sequence)
 
+    def ask_again(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
+        """Ask the sender to resend what could not be stored, unless it has done so meanwhile."""
+        if sequence.rolled_back_to == sequence.last_committed == sequence.last_accepted:
+            return (Gap(sequence.key, sequence.last_committed),)
+        return ()
+
     # -- starting deliveries -------------------------------------------------------------------------------------------
 
     def advance(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
@@ -414,6 +437,11 @@ class DurableReceiver:
         if has_started and is_last_attempt:
             self._schedule(self._isolation.ends_at, self._end_isolation, self._isolation)
         return has_started
+
+    def _end_isolation(self, now: float, isolation: _PoisonIsolation) -> Iterable[ReceiverEffect]:
+        for sequence in isolation.unblock_all():
+            self.wake(sequence)
+        return ()
 
     def can_deliver(self, sequence: InboundSequence) -> bool:
         return sequence.delivering is None and sequence.retry_at is None and sequence.suspended_until is None
@@ -493,13 +521,19 @@ class DurableReceiver:
             pending.must_record_attempt = True
             pending.is_poison_candidate = False
             self._end_delivery(sequence, requeue=pending)
-            self._retry_later(now, sequence, pending.attempts)
+            self._start_backoff(now, sequence, pending.attempts)
         effects += self._apply_postponed_removal(sequence)
         return self.advance(now, effects)
 
-    def _retry_later(self, now: float, sequence: InboundSequence, attempts: int) -> None:
+    def _start_backoff(self, now: float, sequence: InboundSequence, attempts: int) -> None:
         sequence.retry_at = now + RETRY.pause_s(attempts + 1) * (1.0 + self._random.random()) / 2
-        self._schedule(sequence.retry_at, self._retry, sequence)
+        self._schedule(sequence.retry_at, self._end_backoff, sequence)
+
+    def _end_backoff(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
+        if sequence.retry_at is not None and sequence.retry_at <= now:
+            sequence.retry_at = None
+            self.wake(sequence)
+        return ()
 
     def _delivery_of(self, span: ReceivedSpan) -> tuple[InboundSequence, PendingSpan]:
         """Look up the delivery state of ``span``, which must be with a handler now."""
@@ -536,28 +570,34 @@ class DurableReceiver:
         self._schedule(sequence.suspended_until, self._end_suspension, sequence)
         return True
 
+    def _end_suspension(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
+        if sequence.suspended_until is not None and sequence.suspended_until <= now:
+            sequence.suspended_until = None
+            self.wake(sequence)
+        return ()
+
     def keep_assigned(
         self,
         now: float,
         key: SequenceKey,
         last: int,
-        left: Sequence[tuple[int, int]],
+        kept_ranges: Sequence[tuple[int, int]],
         is_covered: Callable[[ReceivedSpan], bool],
     ) -> tuple[ReceiverEffect, ...]:
         """Delete the messages that the sender has reassigned to other agents, and resume delivering the rest.
 
         For example, the spans 1-6 and 7-9 wait. The sender says that up to 6 (``last``), only 1 and 2 are still
-        this agent's (``left``). Then 3 to 6 are deleted. A running handler is not interrupted.
+        this agent's (``kept_ranges``). Then 3 to 6 are deleted. A running handler is not interrupted.
 
         Args:
             last: Messages with a higher number are kept.
-            left: The ranges of message numbers that still belong to this agent. These messages are kept.
+            kept_ranges: The ranges of message numbers that still belong to this agent. These messages are kept.
             is_covered: Returns whether the sender tracks a span. Untracked spans were not reassigned, and are kept.
         """
         sequence = self.sequences.get(key)
         if sequence is None:
             return ()
-        reassignment = _Reassignment(last, left, is_covered)
+        reassignment = _Reassignment(last, kept_ranges, is_covered)
         effects = self._remove_reassigned(sequence, reassignment)
         if sequence.delivering is not None:
             sequence.postponed_removal = reassignment
@@ -582,7 +622,7 @@ class DurableReceiver:
     def give_away(self, now: float, key: SequenceKey, spans: Container[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """Delete ``spans``, which this node has reassigned to other agents. Then resume delivering the rest."""
         sequence = self._sequence_of(key)
-        reassignment = _Reassignment(last=MAX_MESSAGE_NUMBER, left=(), is_covered=spans.__contains__)
+        reassignment = _Reassignment(last=MAX_MESSAGE_NUMBER, kept_ranges=(), is_covered=spans.__contains__)
         effects = self._remove_reassigned(sequence, reassignment)
         sequence.suspended_until = None
         self.wake(sequence)
@@ -596,7 +636,6 @@ class DurableReceiver:
 
     def _remove_reassigned(self, sequence: InboundSequence, reassignment: _Reassignment) -> list[ReceiverEffect]:
         """Rebuild ``sequence.waiting`` without the reassigned messages, and return the effects that delete them."""
-        last, left, is_covered = reassignment
         effects: list[ReceiverEffect] = []
         head = sequence.head()
         waiting = sequence.waiting
@@ -605,12 +644,8 @@ class DurableReceiver:
         for pending in waiting:
             if pending.has_ended:
                 continue
-            if pending.span.first > last or not is_covered(pending.span):
-                sequence.waiting.append(pending)
-                continue
-            # Split the span into ``(first, last, is_kept)`` parts, which lie inside or outside the ranges of ``left``.
-            parts = list(parts_in(pending.span.first, pending.span.last, left))
-            if parts == [(pending.span.first, pending.span.last, True)]:  # The whole span stays.
+            parts = reassignment.split(pending.span)
+            if parts is None:
                 sequence.waiting.append(pending)
                 continue
             # Replace the span by its parts that stay with this agent, and delete the other parts.
@@ -656,7 +691,7 @@ class DurableReceiver:
                 continue
             # If the first message of a sequence has been tried before, its backoff starts again.
             if 0 < span.attempts < self._max_attempts and not sequence.waiting:
-                self._retry_later(now, sequence, span.attempts)
+                self._start_backoff(now, sequence, span.attempts)
             count = restored_counts.get(span.sequence, 0)
             restored_counts[span.sequence] = count + span.length
             may_have_crashed = count < SUSPECTED_AT_START or span.attempts != 0
@@ -674,7 +709,8 @@ class DurableReceiver:
         busy = {}
         for key, sequence in self.sequences.items():
             # A sequence whose last commit has failed still expects those messages again.
-            is_receiving = sequence.uncommitted or sequence.rolled_back_to == sequence.last_committed
+            awaits_resend = sequence.rolled_back_to == sequence.last_committed
+            is_receiving = sequence.uncommitted or awaits_resend
             if is_receiving or sequence.head() is not None or not self.can_deliver(sequence):
                 busy[key] = sequence
             else:
@@ -772,41 +808,6 @@ class DurableReceiver:
             ]
             heapify(self.timers)
 
-    # The following methods are the timers' actions. Timers are not cancelled, so an action may find nothing to do.
-
-    def _expire(self, now: float, expired: tuple[InboundSequence, PendingSpan]) -> Iterable[ReceiverEffect]:
-        sequence, pending = expired
-        if pending.has_ended or pending.is_being_handled:
-            # Messages that are being handled are checked for expiry when their handler finishes.
-            return ()
-        self._mark_ended(pending)
-        sequence.mark_expired(pending)
-        self.wake(sequence)
-        return (DeleteMessages((pending.span,), RemovalCause.EXPIRED),)
-
-    def _retry(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
-        if sequence.retry_at is not None and sequence.retry_at <= now:
-            sequence.retry_at = None
-            self.wake(sequence)
-        return ()
-
-    def _end_suspension(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
-        if sequence.suspended_until is not None and sequence.suspended_until <= now:
-            sequence.suspended_until = None
-            self.wake(sequence)
-        return ()
-
-    def _end_isolation(self, now: float, isolation: _PoisonIsolation) -> Iterable[ReceiverEffect]:
-        for sequence in isolation.unblock_all():
-            self.wake(sequence)
-        return ()
-
-    def ask_again(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
-        """Ask the sender to resend what could not be stored, unless it has done so meanwhile."""
-        if sequence.rolled_back_to == sequence.last_committed == sequence.last_accepted:
-            return (Gap(sequence.key, sequence.last_committed),)
-        return ()
-
     # -- sequences and their queues ------------------------------------------------------------------------------------
 
     def _sequence_of(self, key: SequenceKey) -> InboundSequence:
@@ -839,11 +840,23 @@ class DurableReceiver:
         sequence.waiting.appendleft(remainder)
         self._schedule_expiry(sequence, remainder)
 
+    # -- expiry --------------------------------------------------------------------------------------------------------
+
     def _schedule_expiry(self, sequence: InboundSequence, pending: PendingSpan) -> None:
         """Start the expiry timer of a span, if the span has an expiry time."""
         if pending.span.expires_at is not None:
             self._expiring += 1
             self._schedule(pending.span.expires_at, self._expire, (sequence, pending))
+
+    def _expire(self, now: float, expired: tuple[InboundSequence, PendingSpan]) -> Iterable[ReceiverEffect]:
+        sequence, pending = expired
+        if pending.has_ended or pending.is_being_handled:
+            # Messages that are being handled are checked for expiry when their handler finishes.
+            return ()
+        self._mark_ended(pending)
+        sequence.mark_expired(pending)
+        self.wake(sequence)
+        return (DeleteMessages((pending.span,), RemovalCause.EXPIRED),)
 
     def _mark_ended(self, pending: PendingSpan) -> None:
         pending.has_ended = True

@@ -374,17 +374,19 @@ class DurableSender:
                 node.unacked_bytes -= entry.cost
             self._mark_ended(entry)
             spans.append(entry.span)
-        if not unacked and node is not None:
-            node.unacked_sequences.pop(sequence, None)
-            # A late acknowledgement may also cover messages that were requeued when the session was lost.
-            waiting = sequence.waiting
-            while waiting and waiting[0].span.last <= last:
-                entry = waiting.popleft()
-                if entry.state is ENDED:
-                    sequence.expired_count -= 1
-                    continue
-                self._mark_ended(entry)
-                spans.append(entry.span)
+        if unacked or node is None:
+            return
+        node.unacked_sequences.pop(sequence, None)
+
+        # A late acknowledgement may also cover messages that were requeued when the session was lost.
+        waiting = sequence.waiting
+        while waiting and waiting[0].span.last <= last:
+            entry = waiting.popleft()
+            if entry.state is ENDED:
+                sequence.expired_count -= 1
+                continue
+            self._mark_ended(entry)
+            spans.append(entry.span)
 
     # -- sending again -------------------------------------------------------------------------------------------------
 

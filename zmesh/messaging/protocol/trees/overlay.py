@@ -115,6 +115,10 @@ class _Candidate(Struct):
     wants_us: bool = False  # The member has greeted this node, and has not sent a Leave since.
 
     @property
+    def try_ends_at(self) -> float:
+        return self.since + self.try_s
+
+    @property
     def retry_at(self) -> float:
         return self.since + self.try_s + RETRY_S - TRY_S
 
@@ -171,7 +175,72 @@ class Overlay:
         self._is_eligible = is_eligible
         self._candidates: dict[str, _Candidate] = {}
         # The caller must run ``reconcile`` at this time.
-        self._due: float | None = None
+        self._reconcile_at: float | None = None
+
+    # -- choosing neighbours -------------------------------------------------------------------------------------------
+
+    def reconcile(self, now: float) -> NeighbourChanges:
+        """Walk the rings, and return the necessary changes."""
+        self._reconcile_at = None
+        greet: list[str] = []
+        wanted: set[str] = set()
+        for walk in self._rings.walks(self.node_id, MAX_STEPS):
+            result = self._try_nearest(now, walk)
+            wanted.update(result.wanted_members)
+            if result.to_greet is not None:
+                greet.append(result.to_greet)
+        removals = self._remove_neighbours(now, wanted)
+        return NeighbourChanges(removals.leave, removals.drop, greet)
+
+    def _try_nearest(self, now: float, walk: Iterable[str]) -> _WalkResult:
+        """Walk up to the first member that has answered, and begin at most one try on the way.
+
+        For example, the walk is A, B, C, D. A was given up a moment ago, B and C are new, and D has answered. A is
+        skipped, and B is greeted. C is not, because a nearer member is being tried. D stays wanted until B answers.
+        """
+        trying: list[str] = []
+        to_greet = None
+        for name in walk:
+            candidate = self._candidates.get(name)
+            if candidate is not None and candidate.contact is _ANSWERED:
+                return _WalkResult([*trying, name], to_greet)
+            if candidate is not None and now < candidate.try_ends_at:
+                # The member was greeted, and still has time to answer.
+                trying.append(name)
+                self.wait_until(candidate.try_ends_at)
+            elif candidate is not None and now < candidate.retry_at:
+                # The member did not answer in time. Skip it until it may be greeted again.
+                self.wait_until(candidate.retry_at)
+            elif not trying and self._is_eligible(name):
+                self._candidates[name] = _Candidate(_TRYING, now, self.try_s, we_want=True)
+                to_greet = name
+                trying.append(name)
+                self.wait_until(now + self.try_s)
+        return _WalkResult(trying, to_greet)
+
+    def _remove_neighbours(self, now: float, wanted: set[str]) -> NeighbourChanges:
+        """Give up the members that have left the mesh, have not answered in time, or are no longer ``wanted``."""
+        changes = NeighbourChanges()
+        for name, candidate in list(self._candidates.items()):
+            if name not in self._rings:
+                # The member has left the mesh.
+                del self._candidates[name]
+                if candidate.contact is not _GIVEN_UP:
+                    changes.drop.append(name)
+            elif candidate.contact is _TRYING and now >= candidate.try_ends_at:
+                # The member has not answered in time. It gets a Leave, because it may have received the HELLO.
+                candidate.contact = _GIVEN_UP
+                candidate.we_want = False
+                changes.leave.append(name)
+                changes.drop.append(name)
+            elif candidate.contact is _ANSWERED and candidate.we_want and name not in wanted:
+                # No walk reaches the member any more, usually because a nearer one has answered.
+                candidate.we_want = False
+                changes.leave.append(name)
+                if not candidate.wants_us:
+                    del self._candidates[name]
+                    changes.drop.append(name)
+        return changes
 
     # -- events from other nodes ---------------------------------------------------------------------------------------
 
@@ -191,7 +260,7 @@ class Overlay:
         candidate = self._candidates.get(name)
         if candidate is None:
             self._candidates[name] = _Candidate(_ANSWERED, now, wants_us=True)
-            self._due = now
+            self._reconcile_at = now
             return True
         was_given_up = candidate.contact is _GIVEN_UP
         candidate.wants_us = True
@@ -208,7 +277,7 @@ class Overlay:
                 if other.contact is _TRYING:
                     other.try_s = max(other.try_s, needed_s)
         candidate.contact = _ANSWERED
-        self._due = now
+        self._reconcile_at = now
 
     def left(self, now: float, name: str) -> bool:
         """Process a Leave. Returns whether its sender is no longer a neighbour."""
@@ -219,7 +288,7 @@ class Overlay:
         if candidate.we_want:
             return False
         del self._candidates[name]
-        self._due = now
+        self._reconcile_at = now
         return True
 
     def down(self, now: float, name: str) -> bool:
@@ -228,77 +297,18 @@ class Overlay:
         if candidate is None or candidate.contact is _GIVEN_UP:
             return False
         self._candidates[name] = _Candidate(_GIVEN_UP, now)
-        self._due = now
+        self._reconcile_at = now
         return True
 
     def changed(self, now: float) -> None:
         """Make ``reconcile`` due at once, for example because a member has joined or left."""
-        self._due = now
+        self._reconcile_at = now
 
-    # -- choosing neighbours -------------------------------------------------------------------------------------------
-
-    def reconcile(self, now: float) -> NeighbourChanges:
-        """Walk the rings, and return the necessary changes."""
-        self._due = None
-        greet: list[str] = []
-        wanted: set[str] = set()
-        for walk in self._rings.walks(self.node_id, MAX_STEPS):
-            result = self._walk(now, walk)
-            wanted.update(result.wanted_members)
-            if result.to_greet is not None:
-                greet.append(result.to_greet)
-
-        changes = NeighbourChanges(greet=greet)
-        for name, candidate in list(self._candidates.items()):
-            if name not in self._rings:
-                # The member has left the mesh.
-                del self._candidates[name]
-                if candidate.contact is not _GIVEN_UP:
-                    changes.drop.append(name)
-            elif candidate.contact is _TRYING and now >= candidate.since + candidate.try_s:
-                # The member has not answered in time. It gets a Leave, because it may have received the HELLO.
-                candidate.contact = _GIVEN_UP
-                candidate.we_want = False
-                changes.leave.append(name)
-                changes.drop.append(name)
-            elif candidate.contact is _ANSWERED and candidate.we_want and name not in wanted:
-                # No walk reaches the member any more, usually because a nearer one has answered.
-                candidate.we_want = False
-                changes.leave.append(name)
-                if not candidate.wants_us:
-                    del self._candidates[name]
-                    changes.drop.append(name)
-        return changes
-
-    def _walk(self, now: float, walk: Iterable[str]) -> _WalkResult:
-        """Walk up to the first member that has answered, and begin at most one try on the way.
-
-        For example, the walk is A, B, C, D. A was given up a moment ago, B and C are new, and D has answered. A is
-        skipped, and B is greeted. C is not, because a nearer member is being tried. D stays wanted until B answers.
-        """
-        trying: list[str] = []
-        to_greet = None
-        for name in walk:
-            candidate = self._candidates.get(name)
-            if candidate is not None and candidate.contact is _ANSWERED:
-                return _WalkResult([*trying, name], to_greet)
-            if candidate is not None and now < candidate.since + candidate.try_s:
-                # The member was greeted, and still has time to answer.
-                trying.append(name)
-                self.wait_until(candidate.since + candidate.try_s)
-            elif candidate is not None and now < candidate.retry_at:
-                # The member did not answer in time. Skip it until it may be greeted again.
-                self.wait_until(candidate.retry_at)
-            elif not trying and self._is_eligible(name):
-                self._candidates[name] = _Candidate(_TRYING, now, self.try_s, we_want=True)
-                to_greet = name
-                trying.append(name)
-                self.wait_until(now + self.try_s)
-        return _WalkResult(trying, to_greet)
+    # -- time ----------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
-        return self._due
+        return self._reconcile_at
 
     def wait_until(self, until: float) -> None:
         """Make ``reconcile`` due at ``until``, unless it is due earlier."""
-        self._due = until if self._due is None else min(self._due, until)
+        self._reconcile_at = until if self._reconcile_at is None else min(self._reconcile_at, until)

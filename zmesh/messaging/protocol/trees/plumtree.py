@@ -244,11 +244,12 @@ class OriginTree:
 
     __slots__ = (
         "announce_at",
+        "answer_due_at",
+        "ask_at",
         "children",
         "expected",
         "floods_next_frame",
         "gone_below",
-        "graft_at",
         "held",
         "held_bytes",
         "hops",
@@ -258,7 +259,6 @@ class OriginTree:
         "parent",
         "pruned",
         "reports",
-        "retry_at",
     )
 
     def __init__(self, origin: str, incarnation: int, expected: int, children: Iterable[str]) -> None:
@@ -279,11 +279,11 @@ class OriginTree:
         self.reports: dict[str, _Reported] = {}
         # Maps a neighbour to the number below which it holds no frames.
         self.gone_below: dict[str, int] = {}
-        # This neighbour was sent the last Graft, and has until ``retry_at`` to answer.
+        # This neighbour was sent the last Graft, and has until ``answer_due_at`` to answer.
         self.last_grafted: str | None = None
-        self.retry_at = 0.0
+        self.answer_due_at = 0.0
         # At this time, announced messages that have still not arrived are requested.
-        self.graft_at: float | None = None
+        self.ask_at: float | None = None
         # At this time, the position is announced to the neighbours that are not children.
         self.announce_at: float | None = None
         self.held: deque[BroadcastFrame] = deque()
@@ -317,7 +317,7 @@ class OriginTree:
         self.gone_below.pop(neighbour, None)
         if self.last_grafted == neighbour:
             self.last_grafted = None
-            self.retry_at = 0.0
+            self.answer_due_at = 0.0
         if self.parent == neighbour:
             self.parent = None
 
@@ -468,15 +468,16 @@ class TreeRepair:
     def graft(self, now: float, tree: OriginTree, neighbour: str) -> None:
         """Ask a neighbour to push this origin's frames, beginning with the first missing one."""
         tree.last_grafted = neighbour
-        tree.retry_at = now + self._settings.graft_retry_s
+        tree.answer_due_at = now + self._settings.graft_retry_s
         tree.pruned.pop(neighbour, None)
         tree.children.pop(neighbour, None)
         self._neighbours.send(neighbour, Graft(tree.origin, tree.incarnation, tree.expected))
-        self.wait_until(tree, tree.retry_at)
+        self.wait_until(tree, tree.answer_due_at)
 
     def fill_gap(self, now: float, tree: OriginTree, sender: str) -> None:
         """Request the frames before one that was pushed too early: the sender has them, or will answer Gone."""
-        if tree.last_grafted != sender or now >= tree.retry_at:
+        is_answer_pending = tree.last_grafted == sender and now < tree.answer_due_at
+        if not is_answer_pending:
             self.graft(now, tree, sender)
 
     def update_timer(self, now: float, tree: OriginTree) -> None:
@@ -484,14 +485,14 @@ class TreeRepair:
         if tree.known_end > tree.expected:
             self.wait_until(tree, now + self._settings.graft_wait_s)
         else:
-            tree.graft_at = None
+            tree.ask_at = None
             self._waiting.pop(tree, None)
 
     def handle_announcement(self, now: float, tree: OriginTree) -> None:
         """React to a neighbour with messages that are missing here. If there is a parent, it may still push them."""
-        if tree.parent is None and now >= tree.retry_at:
+        if tree.parent is None and now >= tree.answer_due_at:
             self.ask(now, tree)
-        elif tree.graft_at is None:
+        elif tree.ask_at is None:
             self.wait_until(tree, now + self._settings.graft_wait_s)
 
     def try_shortcut(self, now: float, tree: OriginTree, neighbour: str, hops: int) -> None:
@@ -536,18 +537,18 @@ class TreeRepair:
     def handle_timeout(self, now: float) -> None:
         """Request announced messages that have not arrived."""
         for tree in list(self._waiting):
-            if tree.graft_at is None:
+            if tree.ask_at is None:
                 # The tree's incarnation has ended.
                 del self._waiting[tree]
-            elif tree.graft_at <= now:
+            elif tree.ask_at <= now:
                 self.ask(now, tree)
 
     def next_deadline(self) -> float | None:
-        times = (tree.graft_at for tree in self._waiting)
+        times = (tree.ask_at for tree in self._waiting)
         return min((at for at in times if at is not None), default=None)
 
     def wait_until(self, tree: OriginTree, until: float) -> None:
-        tree.graft_at = until
+        tree.ask_at = until
         self._waiting[tree] = None
 
     def give_up(self, now: float, tree: OriginTree) -> None:
@@ -606,20 +607,20 @@ class OriginTrees:
 
     def end(self, tree: OriginTree) -> None:
         self._held_frames.clear(tree)
-        tree.graft_at = tree.announce_at = None
+        tree.ask_at = tree.announce_at = None
         del self._by_origin[tree.origin]
 
     def adopt(self, origin: str, incarnation: int, position: int) -> None:
         """Record that messages below ``position`` were received by PUB/SUB."""
-        tree = self.known(origin, incarnation)
+        known = self.known(origin, incarnation)
         if self.is_newer(origin, incarnation):
-            tree = self.begin(origin, incarnation, position, children=())
-            if tree is not None:
-                tree.floods_next_frame = True
-        elif tree is not None and position > tree.expected:
+            begun = self.begin(origin, incarnation, position, children=())
+            if begun is not None:
+                begun.floods_next_frame = True
+        elif known is not None and position > known.expected:
             # The held frames must not have a gap.
-            self._held_frames.clear(tree)
-            tree.expected = position
+            self._held_frames.clear(known)
+            known.expected = position
 
     def positions(self) -> tuple[OriginPosition, ...]:
         """Return this node's position for each origin that is known to have broadcast anything."""
@@ -796,6 +797,7 @@ class Plumtree:
             self._repair.fill_gap(now, tree, sender)
         else:
             self.neighbours.add_effect(DeliverBroadcast(frame))
+            # The first neighbour to push a frame becomes the parent, unless it was told to stop pushing.
             if sender not in tree.pruned:
                 tree.parent = sender
                 tree.children.pop(sender, None)
