@@ -382,7 +382,7 @@ class AgentManager:
         if self._homes.unlisted:
             self._homes.forget_listed()
         self.router.mesh_changed()
-        self.queues.sender.models.clear()  # These are cached templates of messages to queue groups.
+        self.queues.sender.templates.clear()
         self.recipients.forget_plans()
         self.durable.mesh_changed()
 

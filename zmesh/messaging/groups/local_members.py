@@ -392,7 +392,7 @@ class LocalMembers:
     def topics_of(self, agent_id: int) -> list[bytes]:
         return [topic for topic, members in self._joined.items() if agent_id in members]
 
-    def check_patterns(self) -> str:
+    def update_pattern_incident(self) -> str:
         """Report an incident while this node subscribes to more patterns than publishers accept.
 
         Returns the incident's text. If the number is within the limit, ends the incident and returns "".
@@ -467,16 +467,18 @@ class LocalMembers:
 
         If several of an agent's subscriptions match the topic, the largest number is used.
         """
+        return {agent_id: self._largest_last(agent_id, topic) for agent_id in self.members_of(topic)}
+
+    def _largest_last(self, agent_id: int, topic: bytes) -> int:
         group = group_of(topic) or ""
-        wanted = dict(self._joined.get(topic, ()))
-        for agent_id in self.members_of(topic):
-            largest = max(wanted.get(agent_id, 0), 0)
-            for joined_topic, members in self._joined.items():
-                is_agents_pattern = joined_topic[0] == PATTERN and agent_id in members
-                if is_agents_pattern and matches(group_of(joined_topic) or "", group):
-                    largest = max(largest, members[agent_id])
-            wanted[agent_id] = largest
-        return wanted
+        largest = 0
+        for joined_topic, last_by_agent in self._joined.items():
+            if agent_id not in last_by_agent:
+                continue
+            is_matching_pattern = joined_topic[0] == PATTERN and matches(group_of(joined_topic) or "", group)
+            if joined_topic == topic or is_matching_pattern:
+                largest = max(largest, last_by_agent[agent_id])
+        return largest
 
     # -- delivery ------------------------------------------------------------------------------------------------------
 

@@ -32,7 +32,7 @@ from zmesh.messaging.groups.local_members import (
     topic_of,
 )
 from zmesh.messaging.groups.observers import Observer, Observers
-from zmesh.messaging.groups.peer_subscription import RetainedReplay
+from zmesh.messaging.groups.peer_subscription import RetainedReplay, TopicFeed
 from zmesh.messaging.groups.publisher import PublishedRecord, Publisher
 from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.groups.subscriber import Subscriptions
@@ -68,6 +68,16 @@ def _warn_unconfirmed(group: str | None, node_ids: Sequence[str], wait_s: float,
     if node_ids:
         text = "publish/subscribe group %r: the publisher on %s did not confirm the subscription within %g s; %s"
         logger.warning(text, group, ", ".join(dict.fromkeys(node_ids)), wait_s, consequence)
+
+
+def _warn_of_older_publishers(group: str | None, feeds: Sequence[TopicFeed]) -> None:
+    older = [feed.node_id for feed in feeds if not feed.supports_conflation]
+    if older:
+        text = (
+            "group %r: the publisher on %s runs an older version of zmesh, so a subscriber with newest=True does "
+            "not receive its retained messages"
+        )
+        logger.warning(text, group, older[0])
 
 
 class Memberships:
@@ -188,13 +198,8 @@ class Memberships:
         group = group_of(topic)
         topic_kind = topic[0]
         feeds = self.subscriptions.feeds_of(topic)
-        older = [feed.node_id for feed in feeds if not feed.supports_conflation]
-        if topic_kind == CONFLATED and last and older:
-            text = (
-                "group %r: the publisher on %s runs an older version of zmesh, so a subscriber with newest=True does "
-                "not receive its retained messages"
-            )
-            logger.warning(text, group, older[0])
+        if topic_kind == CONFLATED and last:
+            _warn_of_older_publishers(group, feeds)
         replays = self.subscriptions.replays
         wait_s = self._runtime.with_min_wait(GROUP_TIMEOUT_S)
         try:
@@ -207,7 +212,7 @@ class Memberships:
             waited_for = [feed.node_id for feed in feeds if not feed.answered.is_set()]
             # Warn only if a confirmation is really missing. After a stall of the event loop, the timeout can fire
             # although all confirmations have arrived. A replay may only be long, and reports its own failure.
-            pattern_problem = self._members.check_patterns() if topic_kind == PATTERN else ""
+            pattern_problem = self._members.update_pattern_incident() if topic_kind == PATTERN else ""
             if pattern_problem:
                 logger.warning("publish/subscribe group %r: %s", group, pattern_problem)
             else:
@@ -222,9 +227,7 @@ class Memberships:
         mailbox = self._mailboxes.get(replay.agent_id)
         has_handler = mailbox is not None and mailbox.has_handler
         while not replay.done.is_set():
-            # A paused replay has delivered bytes that are still unread, and no timeout running.
-            is_paused = replay.machine.held_bytes > 0 and replay.machine.next_deadline() is None
-            if is_paused and not has_handler:
+            if replay.is_paused and not has_handler:
                 return
             with suppress(TimeoutError):
                 async with asyncio.timeout(REPLAY_CHECK_S):
@@ -243,25 +246,23 @@ class Memberships:
                 return
             # Announce the subscription, and connect to its publishers.
             self.connections.joining(group)
-            if not is_conflated:
-                self.subscriptions.replay(topic_of(group), agent_id, last)
-                topic = self._members.join(agent_id, group, last)
-                replaced_topic = conflated_topic_of(group)
-                # Report an incident if this node now has more patterns than publishers accept.
-                self._members.check_patterns()
-                self._publisher.deliver_retained(group, agent_id, last)
-            elif agent_id in self._mailboxes:
-                topic = self.conflating.join(agent_id, group, last)
-                replaced_topic = topic_of(group)
-            else:  # The agent has just been closed.
+            if is_conflated and agent_id not in self._mailboxes:  # The agent has just been closed.
                 subscribed.set_result(None)
                 return
+            if is_conflated:
+                topic = self.conflating.join(agent_id, group, last)
+            else:
+                self.subscriptions.start_replays(topic_of(group), agent_id, last)
+                topic = self._members.join(agent_id, group, last)
+                self._members.update_pattern_incident()
+                self._publisher.deliver_retained(group, agent_id, last)
             self.subscriptions.subscribe(topic)
             subscribed.set_result(None)
+
             # An agent cannot be in a group both with and without ``newest=True``. The new membership replaces the old.
+            replaced_topic = topic_of(group) if is_conflated else conflated_topic_of(group)
             self._remove_member(agent_id, replaced_topic)
-            # Only the replays of topics that the agent has left are stopped.
-            self.subscriptions.stop_replays(agent_id)
+            self.subscriptions.stop_unwanted_replays(agent_id)
 
         self._runtime.loop.call_soon(subscribe)
         await subscribed
@@ -275,7 +276,7 @@ class Memberships:
             self._runtime.access.check(Act.WATCH, checked_group(group), agent_id)
         observer = self.observers.add(agent_id, groups, last)
         for group in groups:
-            self.subscriptions.replay(topic_of(group), agent_id, last, is_observer=True)
+            self.subscriptions.start_replays(topic_of(group), agent_id, last, is_observer=True)
             self.connections.joining(group)
         # Yield to the event loop, so that the local publisher learns of the new observer.
         await asyncio.sleep(0)
@@ -311,9 +312,10 @@ class Memberships:
         for group, queue in self._in_queues.get(agent_id, {}).items():
             if queues.get(group) != queue:
                 self.new_queues.left(agent_id, (group, queue))
-        self._in_queues[agent_id] = queues
-        if not queues:
-            del self._in_queues[agent_id]
+        if queues:
+            self._in_queues[agent_id] = queues
+        else:
+            self._in_queues.pop(agent_id, None)
 
     async def leave(self, agent: GroupMember, group: str) -> None:
         """Remove an agent from a group, and notify the publishers. Implements ``Agent.leave_group``."""
@@ -331,7 +333,7 @@ class Memberships:
         """Remove an agent from a group. Returns the peers that must be told that this node has unsubscribed."""
         to_notify = self._remove_member(agent_id, topic_of(group))
         to_notify = to_notify or self._remove_member(agent_id, conflated_topic_of(group))
-        self.subscriptions.stop_replays(agent_id)
+        self.subscriptions.stop_unwanted_replays(agent_id)
         return to_notify
 
     def _remove_member(self, agent_id: int, topic: bytes, *, is_closed: bool = False) -> list[str]:
@@ -342,8 +344,7 @@ class Memberships:
         return self._release_topic(topic) if was_last else []
 
     def _release_topic(self, topic: bytes) -> list[str]:
-        # The incident about too many patterns may be over now.
-        self._members.check_patterns()
+        self._members.update_pattern_incident()
         to_notify = self.subscriptions.unsubscribe_unused(topic)
         self.connections.left(topic)
         return to_notify

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable, Mapping
 from functools import partial
 from math import inf
 from typing import Final
@@ -69,6 +69,8 @@ ASK_AGAIN: Final = Backoff(0.2, 2.0)
 GROUPS_FIRST_S: Final = 1.0
 # A connection is probed at most this often, because a broken connection needs this long to time out.
 PROBE_INTERVAL_S: Final = 5.0
+# A subscription must be idle for this long before it is evicted, so that its last control messages have time to arrive.
+IDLE_FEED_S: Final = 2.0
 
 
 class _SubscribeRetry(Struct):
@@ -85,11 +87,11 @@ class PeerSubscription:
     unconfirmed subscriptions with exponential backoff. After a reconnect, each subscription continues where it stopped.
 
     A topic is in ``feeds`` while this node wants it, in ``_requested_topics`` once the current socket has subscribed to
-    it, and in ``_unanswered`` while ``tick`` repeats that request. For example:
+    it, and in ``_retries`` while ``tick`` repeats that request. For example:
 
     1. ``subscribe`` adds feeds for broadcasts and for the group "orders". The peer's address is not known yet.
-    2. ``move`` brings the address. ``_connect`` opens a socket, and requests only "orders".
-    3. The peer's answer reaches ``confirmed``. No other group is unconfirmed, so broadcasts are requested now.
+    2. ``set_address`` brings the address. ``_connect`` opens a socket, and requests only "orders".
+    3. The peer's answer reaches ``mark_confirmed``. All groups are confirmed, so broadcasts are requested now.
     """
 
     def __init__(
@@ -129,7 +131,7 @@ class PeerSubscription:
         # -- the subscriptions
         self.feeds: dict[bytes, TopicFeed] = {}
         self._requested_topics: dict[bytes, None] = {}
-        self._unanswered: dict[bytes, _SubscribeRetry] = {}
+        self._retries: dict[bytes, _SubscribeRetry] = {}
         self._groups_first_until = 0.0
         self._observers_confirmed: asyncio.Event | None = None
 
@@ -143,14 +145,11 @@ class PeerSubscription:
         # message number at which each group starts. Meanwhile, the peer's confirmations wait in ``postponed``.
         self.catching_up: asyncio.Task[None] | None = None
         self.postponed: dict[bytes, TopicControl] = {}
-        # ``Subscriptions._forget_idle`` scans for idle topics, and saves each one's next message number here.
-        # The following scan evicts the topics whose number is unchanged.
-        self.idle_positions: dict[bytes, int | None] = {}
-        self.next_idle_scan_at = 0.0
+        self.idle_scan = IdleFeedScan()
 
-        self.move(address)
+        self.set_address(address)
 
-    def move(self, address: PeerAddress | None) -> None:
+    def set_address(self, address: PeerAddress | None) -> None:
         """Reconnect if the peer's address has changed. Each subscription resumes after the last message it received."""
         self.is_away = False
         self._tick_soon(self)
@@ -178,13 +177,13 @@ class PeerSubscription:
             return
         self._groups_first_until = self._runtime.clock() + self._runtime.with_min_wait(GROUPS_FIRST_S)
         self._requested_topics.clear()
-        self._unanswered.clear()
+        self._retries.clear()
         for topic in self.feeds:
             if topic != BROADCAST_TOPIC:
-                self._send_subscription(topic)
-        self.ask_for_broadcasts()
+                self._request(topic)
+        self.request_broadcasts_if_ready()
 
-    def go_away(self) -> None:
+    def mark_away(self) -> None:
         """Mark the peer as dead or departed, and wake the tasks that wait for it to confirm a subscription."""
         self.is_away = True
         for feed in self.feeds.values():
@@ -210,18 +209,18 @@ class PeerSubscription:
                 self.supports_conflation,
             )
             if topic == BROADCAST_TOPIC:
-                self.ask_for_broadcasts()
+                self.request_broadcasts_if_ready()
             else:
-                self._send_subscription(topic)
+                self._request(topic)
         return feed
 
-    def _send_subscription(self, topic: bytes) -> None:
+    def _request(self, topic: bytes) -> None:
         if self._socket is not None:
             self._socket.subscribe(topic)
             self._requested_topics[topic] = None
             self._tick_soon(self)
             if not self.feeds[topic].is_confirmed:
-                self._unanswered[topic] = _SubscribeRetry(ASK_AGAIN.first_s, self._runtime.clock() + ASK_AGAIN.first_s)
+                self._retries[topic] = _SubscribeRetry(ASK_AGAIN.first_s, self._runtime.clock() + ASK_AGAIN.first_s)
 
     def unsubscribe(self, topic: bytes) -> TopicFeed | None:
         feed = self.feeds.pop(topic, None)
@@ -230,16 +229,16 @@ class PeerSubscription:
         feed.end()
         if self._socket is not None:
             self._requested_topics.pop(topic, None)
-            self._unanswered.pop(topic, None)
+            self._retries.pop(topic, None)
             self._socket.unsubscribe(topic)
         return feed
 
-    def confirmed(self, feed: TopicFeed) -> None:
+    def mark_confirmed(self, feed: TopicFeed) -> None:
         """Record that the peer has confirmed a subscription."""
         feed.is_confirmed = True
         feed.answered.set()
-        self._unanswered.pop(feed.topic, None)
-        self.ask_for_broadcasts()
+        self._retries.pop(feed.topic, None)
+        self.request_broadcasts_if_ready()
 
     def expect_observers(self) -> asyncio.Event:
         """Delay the subscription to broadcasts until the caller sets the returned event, or ``GROUPS_FIRST_S`` passes.
@@ -250,7 +249,7 @@ class PeerSubscription:
         self._observers_confirmed = asyncio.Event()
         return self._observers_confirmed
 
-    def ask_for_broadcasts(self) -> None:
+    def request_broadcasts_if_ready(self) -> None:
         """Subscribe to broadcasts if the peer has confirmed all group subscriptions and observers.
 
         While a confirmation is missing, this does nothing, unless ``GROUPS_FIRST_S`` has passed. It never waits.
@@ -260,7 +259,7 @@ class PeerSubscription:
         awaits_groups = any(not feed.is_confirmed for topic, feed in self.feeds.items() if topic != BROADCAST_TOPIC)
         awaits_observers = self._observers_confirmed is not None and not self._observers_confirmed.is_set()
         if not (awaits_groups or awaits_observers) or self._runtime.clock() >= self._groups_first_until:
-            self._send_subscription(BROADCAST_TOPIC)
+            self._request(BROADCAST_TOPIC)
 
     def tick(self, now: float) -> float:
         """Look up the peer's address if necessary, and repeat the subscriptions that it has not confirmed.
@@ -276,16 +275,16 @@ class PeerSubscription:
             has_failed_to_connect = self.address is not None
             return now if has_failed_to_connect else next_lookup_at
 
-        self.ask_for_broadcasts()
+        self.request_broadcasts_if_ready()
         due = self._groups_first_until if now < self._groups_first_until else inf
-        for topic, unanswered in self._unanswered.items():
-            if now >= unanswered.retry_at:
+        for topic, retry in self._retries.items():
+            if now >= retry.retry_at:
                 if self._is_forbidden(topic):
                     continue
                 self._socket.subscribe(topic)
-                unanswered.wait_s = ASK_AGAIN.longer(unanswered.wait_s)
-                unanswered.retry_at = now + unanswered.wait_s
-            due = min(due, unanswered.retry_at)
+                retry.wait_s = ASK_AGAIN.longer(retry.wait_s)
+                retry.retry_at = now + retry.wait_s
+            due = min(due, retry.retry_at)
         return due
 
     def _is_forbidden(self, topic: bytes) -> bool:
@@ -296,12 +295,12 @@ class PeerSubscription:
         group = group_of(topic)
         return group is not None and not self._runtime.access.allows(Act.WATCH, group)
 
-    def ask_again(self) -> None:
+    def request_all_again(self) -> None:
         """Send all subscription requests again, and retry until the peer confirms them.
 
         Each confirmation includes the publisher's position, so it also reveals any missed messages.
         """
-        self._unanswered = {topic: _SubscribeRetry(ASK_AGAIN.first_s, retry_at=0.0) for topic in self._requested_topics}
+        self._retries = {topic: _SubscribeRetry(ASK_AGAIN.first_s, retry_at=0.0) for topic in self._requested_topics}
         self._tick_soon(self)
 
     def probe(self, topic: bytes) -> None:
@@ -320,7 +319,7 @@ class PeerSubscription:
             self._socket.subscribe(probed)
 
     def close(self) -> None:
-        self.go_away()
+        self.mark_away()
         if self.catching_up is not None:
             self.catching_up.cancel()
         for feed in self.feeds.values():
@@ -433,6 +432,30 @@ class TopicFeed:
         return is_publisher_blocked and is_backlog_old and is_backlog_large
 
 
+class IdleFeedScan:
+    """Finds the feeds to evict, which are idle at the same position in two scans, ``IDLE_FEED_S`` or more apart."""
+
+    def __init__(self) -> None:
+        self._positions: dict[bytes, int | None] = {}
+        self._next_scan_at = 0.0
+
+    def run_if_due(self, now: float, feeds: Mapping[bytes, TopicFeed], keep: Container[bytes]) -> list[bytes]:
+        """Return the topics of the groups to unsubscribe from, which include none of ``keep``."""
+        if now < self._next_scan_at:
+            return []
+        idle = {
+            topic: feed.subscriber.expected
+            for topic, feed in feeds.items()
+            if topic[0] == GROUP and topic not in keep and feed.is_idle
+        }
+        to_evict = [topic for topic, position in idle.items() if self._positions.get(topic) == position]
+        for topic in to_evict:
+            del idle[topic]
+        self._positions = idle
+        self._next_scan_at = now + IDLE_FEED_S
+        return to_evict
+
+
 # -- agents that join late get retained messages first -----------------------------------------------------------------
 
 
@@ -521,6 +544,11 @@ class RetainedReplay:
     def release(self, size: int) -> None:
         """Release the credit for ``size`` bytes of retained messages that the agent has finished with."""
         self.machine.released(size)
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether fetching waits for the agent to read: it has unread bytes, and no request is due or unanswered."""
+        return self.machine.held_bytes > 0 and self.machine.next_deadline() is None
 
     def take_live(self, batch: Batch, first: int) -> int:
         """Deliver a batch of live messages, or hold it back if retained messages are still being fetched.

@@ -141,7 +141,7 @@ class Publisher:
         self._patterns = PatternSubscribers()
         # These topics may have unacknowledged messages. Each value is the time at which ``tick`` next checks the topic
         # for overdue acknowledgements.
-        self._behind: dict[PublishedTopic, float] = {}
+        self._awaiting_acks: dict[PublishedTopic, float] = {}
         # This maps each peer to the subscriptions (groups or patterns) that it has lost through a policy change.
         self._ended_by_policy: dict[str, dict[str, None]] = {}
         self._granted = GrantedGroups(runtime)
@@ -169,7 +169,7 @@ class Publisher:
             positions,
             self.history,
             self._throttles,
-            self._behind,
+            self._awaiting_acks,
             away,
         )
         # A node whose membership record lists a matching subscription is *invited* to connect to this publisher.
@@ -250,12 +250,15 @@ class Publisher:
             # ``late`` has the time of its joining, and its subscription starts from that time.
             self.invitations.rewind_older(node_id, topic, self.announcement.late.get(node_id))
 
-        if topic[0] not in (PATTERN, CONFLATED):
+        if topic[0] == PATTERN:
+            was_added = self._subscribe_pattern(node_id, group or "")
+        elif topic[0] == CONFLATED:
+            was_added = self._subscribe_conflated(node_id, topic)
+        else:
             return self._subscribe_topic(node_id, topic, group)
-        # A pattern that exceeds a limit is still accepted on the socket, but is not confirmed.
-        was_added = self._subscribe_pattern(node_id, topic)
+        # Beyond their limits, these two kinds are still accepted on the socket, but are not confirmed.
         if was_added:
-            self._confirm_pattern(node_id, topic)
+            self._send_without_position(node_id, TopicControlKind.SUBSCRIBED, topic)
         return True
 
     def _subscribe_topic(self, node_id: str, name: bytes, group: str | None) -> bool:
@@ -274,15 +277,15 @@ class Publisher:
             self.announcement.stop_waiting(node_id)
         return True
 
-    def _subscribe_pattern(self, node_id: str, name: bytes) -> bool:
-        """Add a node's wildcard or ``newest=True`` subscription. Returns False if there are too many subscriptions."""
-        pattern = group_of(name) or ""
-        if name[0] == CONFLATED:
-            was_added = self.conflating_publisher.subscribe(node_id, name)
-            if not was_added:
-                self._refuse_at_limit(node_id, f"{MAX_SUBSCRIPTIONS:,} subscriptions with newest=True")
-            return was_added
+    def _subscribe_conflated(self, node_id: str, name: bytes) -> bool:
+        """Add a ``newest=True`` subscription. Returns False if there are too many."""
+        was_added = self.conflating_publisher.subscribe(node_id, name)
+        if not was_added:
+            self._refuse_at_limit(node_id, f"{MAX_SUBSCRIPTIONS:,} subscriptions with newest=True")
+        return was_added
 
+    def _subscribe_pattern(self, node_id: str, pattern: str) -> bool:
+        """Add a wildcard subscription. Returns False if the node has too many."""
         was_added = self._patterns.add(node_id, pattern)
         if not was_added:
             self.refuse_subscription()  # The subscriber reports this limit itself.
@@ -292,8 +295,9 @@ class Publisher:
                 topic.enlist(node_id)
         return True
 
-    def _confirm_pattern(self, node_id: str, name: bytes) -> None:
-        control = TopicControl(TopicControlKind.SUBSCRIBED, name, self._runtime.incarnation, NOTHING_PUBLISHED)
+    def _send_without_position(self, node_id: str, kind: TopicControlKind, name: bytes) -> None:
+        """Send a control message about a wildcard or ``newest=True`` subscription, which has no message numbers."""
+        control = TopicControl(kind, name, self._runtime.incarnation, NOTHING_PUBLISHED)
         self._links.link_to_node(node_id).add_topic_control(control)
 
     def _hears_broadcasts(self, node_id: str) -> bool:
@@ -326,7 +330,11 @@ class Publisher:
                 yield control
 
     def receive_control(self, node_id: str, control: TopicControl) -> None:
-        """Handle a subscriber's control message about a topic: one of ``FROM_SUBSCRIBERS``."""
+        """Handle a subscriber's control message about a topic: one of ``FROM_SUBSCRIBERS``.
+
+        A POSITION shows that the peer believes that it is subscribed, so it restores a missing subscription. That is
+        needed when a peer leaves a group and rejoins, and its UNSUBSCRIBED arrives after its new subscription.
+        """
         if control.incarnation != self._runtime.incarnation:
             return
         topic = self._topics.get(control.topic)
@@ -336,11 +344,11 @@ class Publisher:
             return
         if topic is not None:
             self._receive_topic_control(node_id, control, topic)
-        elif control.topic[0] in (PATTERN, CONFLATED):
-            self._receive_pattern_control(node_id, control)
-        elif control.kind is TopicControlKind.POSITION:
-            # POSITION is an acknowledgement, so the peer believes that it is subscribed. Restore its subscription. This
-            # happens when a peer leaves a group and rejoins, and its UNSUBSCRIBED message arrives late.
+        elif control.topic[0] == PATTERN:
+            self._receive_pattern_control(node_id, control, group or "")
+        elif control.topic[0] == CONFLATED:
+            self._receive_conflated_control(node_id, control, group or "")
+        elif control.kind is POSITION:
             self.subscribed(node_id, control.topic)
 
     def _receive_topic_control(self, node_id: str, control: TopicControl, topic: PublishedTopic) -> None:
@@ -357,23 +365,26 @@ class Publisher:
             for pattern in filter(topic.matches, self._patterns.of(node_id)):
                 # The peer also has a wildcard subscription that matches this topic. Send SUBSCRIBED to find out whether
                 # the peer still wants that subscription. If not, the peer replies with UNSUBSCRIBED.
-                self._confirm_pattern(node_id, topic_of(pattern))
+                self._send_without_position(node_id, TopicControlKind.SUBSCRIBED, topic_of(pattern))
         else:
             topic.send_retained(node_id, control)
         topic.update_room()
 
-    def _receive_pattern_control(self, node_id: str, control: TopicControl) -> None:
-        pattern = control.topic[1:-1].decode(errors="replace")
-        if control.topic not in (topic_of(pattern), conflated_topic_of(pattern)) or name_error(pattern):
+    def _receive_pattern_control(self, node_id: str, control: TopicControl, pattern: str) -> None:
+        if control.topic != topic_of(pattern) or name_error(pattern):
             return
-        if control.kind is TopicControlKind.POSITION:
-            # POSITION is an acknowledgement, so the peer believes that it is subscribed. Restore its subscription, in
-            # case an outdated UNSUBSCRIBED message has removed it.
-            self._subscribe_pattern(node_id, control.topic)
-        elif control.kind is TopicControlKind.UNSUBSCRIBED and control.topic[0] == CONFLATED:
-            self.conflating_publisher.unsubscribe(node_id, control.topic)
+        if control.kind is POSITION:
+            self._subscribe_pattern(node_id, pattern)
         elif control.kind is TopicControlKind.UNSUBSCRIBED:
             self._patterns.discard(node_id, pattern)
+
+    def _receive_conflated_control(self, node_id: str, control: TopicControl, group: str) -> None:
+        if control.topic != conflated_topic_of(group) or name_error(group):
+            return
+        if control.kind is POSITION:
+            self._subscribe_conflated(node_id, control.topic)
+        elif control.kind is TopicControlKind.UNSUBSCRIBED:
+            self.conflating_publisher.unsubscribe(node_id, control.topic)
 
     # -- peers that leave or restart -----------------------------------------------------------------------------------
 
@@ -382,7 +393,7 @@ class Publisher:
         self.announcement.peer_away(node_id)
         if not may_return:
             self._throttles.forget_peer(node_id)
-        for topic in self._behind:
+        for topic in self._awaiting_acks:
             topic.machine.release()
             topic.update_room()
 
@@ -421,8 +432,7 @@ class Publisher:
         self.forget_peer(node_id)
         for name in names:
             # TAIL says how far the publisher has come, and a subscriber answers it with its POSITION.
-            control = TopicControl(TopicControlKind.TAIL, name, self._runtime.incarnation, NOTHING_PUBLISHED)
-            self._links.link_to_node(node_id).add_topic_control(control)
+            self._send_without_position(node_id, TopicControlKind.TAIL, name)
 
     # -- the access policy ---------------------------------------------------------------------------------------------
 
@@ -436,11 +446,7 @@ class Publisher:
         If the new policy allows a subscription that an earlier policy ended, disconnect that peer too, so that it
         reconnects and resubscribes.
         """
-        affected_peers: dict[str, None] = {}
-        for node_id, groups in self._ended_by_policy.items():
-            for group in [group for group in groups if self._may_subscribe(node_id, group)]:
-                del groups[group]
-                affected_peers[node_id] = None
+        affected_peers = dict.fromkeys(self._take_allowed_again())
         for node_id, group in self._end_forbidden():
             affected_peers[node_id] = None
             self._ended_by_policy.setdefault(node_id, {})[group] = None
@@ -451,6 +457,15 @@ class Publisher:
             self._policy = self._runtime.access.enforced
             self.history.drop_frames()
         self.invitations.invite_all_matching()
+
+    def _take_allowed_again(self) -> list[str]:
+        """Remove the subscriptions that are allowed again from ``_ended_by_policy``, and return their peers."""
+        peers = []
+        for node_id, groups in self._ended_by_policy.items():
+            for group in [group for group in groups if self._may_subscribe(node_id, group)]:
+                del groups[group]
+                peers.append(node_id)
+        return peers
 
     def _end_forbidden(self) -> list[tuple[str, str]]:
         """End the forbidden subscriptions, and return them as (node, group or pattern)."""
@@ -500,7 +515,7 @@ class Publisher:
     def _forget(self, topic: PublishedTopic) -> None:
         del self._topics[topic.topic]
         self.published.pop(topic.origin.group, None)
-        self._behind.pop(topic, None)
+        self._awaiting_acks.pop(topic, None)
         self._evicted.add(topic.topic, topic.machine.past())
 
     def _make_room_for_topic(self) -> bool:
@@ -551,7 +566,7 @@ class Publisher:
         """Whether any reachable subscriber has yet to receive a published message."""
         busy = self._large.busy_nodes() + self.conflating_publisher.busy_nodes()
         nodes = [node_id for node_id in busy if node_id not in self._away]
-        nodes += {node_id: None for topic in self._behind for node_id in topic.machine.awaited()}
+        nodes += {node_id: None for topic in self._awaiting_acks for node_id in topic.machine.awaited()}
         links = [self._links.get(node_id) for node_id in nodes]
         # A subscriber is unreachable if its connection was lost, or has not come up within ``SUBSCRIBE_TIMEOUT_S``.
         opened_before = self._runtime.clock() - SUBSCRIBE_TIMEOUT_S
@@ -559,7 +574,7 @@ class Publisher:
 
     def unconfirmed(self) -> Iterator[tuple[str, str, range]]:
         """Yield each subscriber that has not confirmed all messages of a topic, their id prefix and their numbers."""
-        for topic in self._behind:
+        for topic in self._awaiting_acks:
             for node_id, subscriber in topic.machine.subscribers.items():
                 if subscriber.position < topic.machine.next_record:
                     yield node_id, topic.receipt_prefix, range(subscriber.position, topic.machine.next_record)
@@ -613,7 +628,7 @@ class Publisher:
         """Keep waiting for a subscriber that reports that it is busy with its messages, if the throttles allow that."""
         now = self._runtime.clock()
         patterns = self._patterns.of(node_id)
-        for topic in self._behind:
+        for topic in self._awaiting_acks:
             if node_id in topic.machine.awaited():
                 # The node receives the topic through its first matching pattern, or else by the group's name.
                 subscription = next(filter(topic.matches, patterns), topic.origin.group)
@@ -630,15 +645,15 @@ class Publisher:
         for node_id, name in self._large.poll_progress():
             if name in self._topics:
                 self._topics[name].machine.keep_waiting(now, node_id)
-        for topic in [topic for topic, at in self._behind.items() if at <= now]:
+        for topic in [topic for topic, at in self._awaiting_acks.items() if at <= now]:
             topic.notify_subscribers(topic.machine.handle_timeout(now))
             due = topic.machine.next_deadline()
             if due is None:
-                del self._behind[topic]
+                del self._awaiting_acks[topic]
             else:
                 # Check again within the acknowledgement timeout, ``TAIL_WAIT.first_s``. A message that is published
                 # from now on could time out before ``due``, and publishing does not schedule a check.
-                self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
+                self._awaiting_acks[topic] = min(due, now + TAIL_WAIT.first_s)
 
         is_refusing = "subscriptions" in self._runtime.incidents.sources(IncidentKind.TOO_MANY_GROUPS)
         if now >= self._incidents_check_at:
@@ -657,7 +672,7 @@ class Publisher:
 
         throttles_due = self._throttles.tick(now) if self._throttles.groups else inf
         incidents_due = self._incidents_check_at if has_incident else inf
-        return min(min(self._behind.values(), default=inf), history_due, throttles_due, incidents_due)
+        return min(min(self._awaiting_acks.values(), default=inf), history_due, throttles_due, incidents_due)
 
     def _check_subscription_limits(self) -> None:
         """End the incident about refused subscriptions once there is room for both kinds again."""
@@ -680,7 +695,7 @@ class Publisher:
         incidents = self._runtime.incidents
         kind = IncidentKind.LAGGING_SUBSCRIBER
         for node_id in [problem.source for problem in incidents.problems() if problem.kind == kind]:
-            subscribers = (topic.machine.subscribers.get(node_id) for topic in self._behind)
+            subscribers = (topic.machine.subscribers.get(node_id) for topic in self._awaiting_acks)
             lagging = (subscriber.lagging for subscriber in subscribers if subscriber is not None)
             if node_id in self._away or not any(lagging):
                 incidents.end(kind, source=node_id)

@@ -81,8 +81,6 @@ MAX_TOPICS_PER_PEER: Final = 20_000
 # Once this node tracks this many topics of one peer, it evicts the idle ones. Some must be idle, because a peer can
 # publish to only 10,000 topics at once.
 CROWDED_FEEDS: Final = 12_000
-# A subscription must be idle for this long before it is evicted, so that its last control messages have time to arrive.
-IDLE_FEED_S: Final = 2.0
 # The log gives one of these two reasons for a gap, unless it knows a more specific one.
 TOO_SLOW: Final = "this node fell behind, because a subscriber reads too slowly"
 OUTAGE: Final = "the publisher could not reach this node for a while, and no longer has them"
@@ -281,9 +279,9 @@ class Subscriptions:
         if held_bytes:
             feed.hold(held_bytes, self._members.count(feed.topic))
         if self._observers.by_id and feed.origin.group is not None:
-            # Skip the members' table, which comes first. For a current peer, that leaves nothing.
-            observer_tables = self._member_tables(feed.node_id)[1:]
-            for observers in observer_tables:
+            peer = self.peers.get(feed.node_id)
+            if peer is not None and not peer.supports_observers:
+                observers = self._observers.members
                 held_bytes = observers.deliver(feed.topic, feed.origin, frame, feed, feed.replays)
                 if held_bytes:
                     feed.hold(held_bytes, self._members.count(feed.topic) + observers.count(feed.topic))
@@ -338,7 +336,7 @@ class Subscriptions:
             # After a quick leave and join, a request may have arrived while the publisher had no subscription.
             self._conflating_subscribers.renew(peer.node_id)
             self._conflating_subscribers.ask_retained(peer.node_id, control.topic)
-        peer.confirmed(feed)
+        peer.mark_confirmed(feed)
 
         # If messages are missing, ``_record_loss`` still needs the flag, to name the access policy as the cause.
         has_missed_messages = control.position > (feed.subscriber.expected or 0)
@@ -459,7 +457,7 @@ class Subscriptions:
         """
         peer = self.peers.get(node_id)
         if peer is not None and peer.incarnation == incarnation:
-            peer.move(address)
+            peer.set_address(address)
             return
         self.disconnect(node_id)
         peer = self.peers[node_id] = PeerSubscription(
@@ -487,7 +485,7 @@ class Subscriptions:
         """Stop waiting for a dead or departed peer to confirm subscriptions. Calling ``connect`` undoes this."""
         peer = self.peers.get(node_id)
         if peer is not None:
-            peer.go_away()
+            peer.mark_away()
 
     def disconnect(self, node_id: str) -> None:
         """Remove a peer that is permanently gone, or has a new incarnation."""
@@ -518,7 +516,7 @@ class Subscriptions:
         """Subscribe to everything again at a peer that may have forgotten this node."""
         peer = self.peers.get(node_id)
         if peer is not None:
-            peer.ask_again()
+            peer.request_all_again()
             self._announce_observers(peer)
         self._conflating_subscribers.renew(node_id)
 
@@ -530,7 +528,7 @@ class Subscriptions:
                 if feed.origin.group is not None and not may(Act.WATCH, feed.origin.group):
                     feed.was_forbidden = True
             if any(feed.was_forbidden for feed in peer.feeds.values()):
-                peer.ask_again()
+                peer.request_all_again()
             self._tick_soon(peer)
 
     # -- broadcasts, which come along trees in a large mesh ------------------------------------------------------------
@@ -616,19 +614,8 @@ class Subscriptions:
         # Topics that an agent has joined by their exact name are never evicted.
         joined = {*self._members.topics, *map(peer.topic_for, self._conflating_subscribers.by_topic)}
         joined.update(self._observers.members.topics)
-        if now < peer.next_idle_scan_at:
-            return
-        idle = {
-            topic: feed.subscriber.expected
-            for topic, feed in peer.feeds.items()
-            if topic[0] == GROUP and topic not in joined and feed.is_idle
-        }
-        idle_since_last_scan = [topic for topic, position in idle.items() if peer.idle_positions.get(topic) == position]
-        for topic in idle_since_last_scan:
+        for topic in peer.idle_scan.run_if_due(now, peer.feeds, keep=joined):
             peer.unsubscribe(topic)
-            del idle[topic]
-        peer.idle_positions = idle
-        peer.next_idle_scan_at = now + IDLE_FEED_S
 
     def feeds_of(self, topic: bytes) -> list[TopicFeed]:
         """Return the subscriptions to a topic at the live peers."""
@@ -671,7 +658,7 @@ class Subscriptions:
 
     # -- retained messages, for agents that join late ------------------------------------------------------------------
 
-    def replay(self, topic: bytes, agent_id: int, last: int, *, is_observer: bool = False) -> None:
+    def start_replays(self, topic: bytes, agent_id: int, last: int, *, is_observer: bool = False) -> None:
         """Fetch retained messages for an agent that is joining ``topic``, up to ``last`` per publisher and group.
 
         This covers only the groups that this node already subscribes to. ``_subscribe`` handles new groups.
@@ -688,7 +675,7 @@ class Subscriptions:
                     is_new = not self._members.is_received_by(agent_id, feed.topic)
                     self.replays.start(feed, agent_id, last, is_new=is_new)
 
-    def stop_replays(self, agent_id: int) -> None:
+    def stop_unwanted_replays(self, agent_id: int) -> None:
         """Stop fetching retained messages for the groups that an agent has left."""
         is_received_by = self._members.is_received_by
         unwanted = [replay for replay in self.replays.of(agent_id) if not is_received_by(agent_id, replay.feed.topic)]
@@ -724,7 +711,7 @@ class Subscriptions:
             confirmed.set()
             # Let the peer start publishing, unless it has restarted or gone meanwhile.
             if self.peers.get(peer.node_id) is peer:
-                peer.ask_for_broadcasts()
+                peer.request_broadcasts_if_ready()
                 if not self._subscribes_to_broadcasts and not peer.feeds:
                     self.decline_broadcasts(peer.node_id, peer.incarnation)
 

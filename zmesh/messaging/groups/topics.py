@@ -143,7 +143,7 @@ class TopicParts(Struct, frozen=True):
     throttles: Throttles  # the limits that slow subscribers have asked for
     # These topics may have unacknowledged messages. Each value is the next time to check for slow subscribers. The
     # first check comes after ``TAIL_WAIT.first_s``, when a silent subscriber is told how far the topic has got.
-    behind: dict[PublishedTopic, float]
+    awaiting_acks: dict[PublishedTopic, float]
     away: Collection[str]  # the peers that are dead or have left
 
 
@@ -172,8 +172,8 @@ class PublishedTopic(SendQueue):
     __slots__ = (
         "_encoding",
         "_frame_options",
-        "_last_critical",
-        "_last_urgent",
+        "_last_critical_number",
+        "_last_urgent_number",
         "_local_backlog_bytes",
         "_longest_ttl_s",
         "_next_number",
@@ -229,8 +229,8 @@ class PublishedTopic(SendQueue):
         self._encoding = BYTES
 
         # The numbers of the latest HIGH or CRITICAL frame, and of the latest CRITICAL frame. 0 means none.
-        self._last_urgent = 0
-        self._last_critical = 0
+        self._last_urgent_number = 0
+        self._last_critical_number = 0
         # This counts the bytes of urgent frames that were sent since the flow control window became full.
         self._urgent_excess_bytes = 0
         self._next_number = past.next_record
@@ -329,9 +329,9 @@ class PublishedTopic(SendQueue):
         if self._priority < HIGH:
             after = 0
         elif self._priority == HIGH:
-            after = self._last_urgent
+            after = self._last_urgent_number
         else:
-            after = self._last_critical
+            after = self._last_critical_number
 
         record_group: TopicRecordGroup
         if encoding is not BYTES:
@@ -450,9 +450,9 @@ class PublishedTopic(SendQueue):
             self._enlist_retain_and_offer(group, frame)
 
         if frame.priority >= HIGH:
-            self._last_urgent = first
+            self._last_urgent_number = first
             if frame.priority > HIGH:
-                self._last_critical = first
+                self._last_critical_number = first
             self._urgent_excess_bytes += max(size, URGENT_FRAME_BYTES)
         statistics.messages_published += count
         is_burst = self.budget <= 0 and count >= BURST_MESSAGES
@@ -470,7 +470,7 @@ class PublishedTopic(SendQueue):
             self.meter.add(now, count, size, record_groups)
             if parts.observers.feeds:
                 parts.observers.offer(group, first, count, data)
-        parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
+        parts.awaiting_acks.setdefault(self, now + TAIL_WAIT.first_s)
         runtime.timers.wake(TimerGroup.TOPICS)
 
         # Send the frame over the links, on the PUB socket, or both.
@@ -516,7 +516,7 @@ class PublishedTopic(SendQueue):
             for node_id in parts.patterns.matching(group):
                 self.enlist(node_id)
         if self.retained is not None:
-            self._retain(self.retained, frame.record_groups, frame.first, frame.timestamp)
+            self._retain(self.retained, frame)
         if parts.conflating_publisher.buffers and not frame.is_durable:
             parts.conflating_publisher.offer(group, self.receipt_prefix, frame)
 
@@ -585,7 +585,7 @@ class PublishedTopic(SendQueue):
         batch.room_bytes -= size
         for node_id in machine.subscribers:
             frames[node_id].append(data)
-        parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
+        parts.awaiting_acks.setdefault(self, now + TAIL_WAIT.first_s)
         runtime.statistics.messages_published += count
         runtime.statistics.bytes_sent += size
 
@@ -626,11 +626,12 @@ class PublishedTopic(SendQueue):
         """Record that a subscriber has every message below ``position``."""
         is_all_acknowledged = self.machine.receive_position(now, node_id, position)
         if is_all_acknowledged:
-            self._parts.behind.pop(self, None)
+            self._parts.awaiting_acks.pop(self, None)
         else:
-            self._parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
+            self._parts.awaiting_acks.setdefault(self, now + TAIL_WAIT.first_s)
             self.skip_too_large(node_id, position)
         is_short_of_credit = self.budget_base < self.frame_bytes
+        # ``_ticket`` is 0 if no sender has ever waited.
         may_have_waiters = self._ticket or self._receipts.waiting
         if is_short_of_credit or may_have_waiters:
             self.update_room()
@@ -647,8 +648,8 @@ class PublishedTopic(SendQueue):
 
     def notify_subscribers(self, effects: Iterable[PublisherEffect], priority: int = NORMAL) -> None:
         """Send control messages and retransmissions to subscribers. ``priority`` applies to the retransmissions."""
-        if self not in self._parts.behind:
-            self._parts.behind[self] = 0.0
+        if self not in self._parts.awaiting_acks:
+            self._parts.awaiting_acks[self] = 0.0
             self._runtime.timers.wake(TimerGroup.TOPICS)
         for effect in effects:
             link = self._parts.links.link_to_node(effect.node_id)
@@ -716,8 +717,8 @@ class PublishedTopic(SendQueue):
         return self.machine.receive_repair_request(now, node_id, position, history)
 
     def _has_expired(self, frame: HeldFrame, now: float) -> bool:
-        has_later_messages = frame.first + frame.count > self._numbers_with_ttl.stop
-        return frame.at < now - max(self._longest_ttl_s, LAG_LIMIT_S) and not has_later_messages
+        has_message_without_ttl = frame.first + frame.count > self._numbers_with_ttl.stop
+        return frame.at < now - max(self._longest_ttl_s, LAG_LIMIT_S) and not has_message_without_ttl
 
     def set_ttl(self, number: int, ttl_s: float) -> None:
         """Record that a message expires, so that a subscriber does not get it too late after an outage."""
@@ -730,31 +731,28 @@ class PublishedTopic(SendQueue):
 
     # -- retained messages ---------------------------------------------------------------------------------------------
 
-    def _retain(
-        self, retained: RetainedStore, record_groups: Iterable[TopicRecordGroup], first: int, timestamp: int
-    ) -> None:
+    def _retain(self, retained: RetainedStore, frame: PublishedMessages) -> None:
         """Store a frame's messages for agents that join later."""
         evicted = retained.evicted
         messages = []
-        number = first
-        for record_group in record_groups:
+        first = frame.first
+        for record_group in frame.record_groups:
             payloads = record_group.payloads
             keys = record_group.keys or [""] * len(payloads)
-            indexes: Iterable[int]
             if retained.last > 1:
-                indexes = range(len(keys))
+                indexes: Iterable[int] = range(len(keys))
             else:
-                # Skip the messages that a later one in the same frame would replace.
+                # Skip the messages that a later one in the same record group would replace.
                 last_index_by_key = {key: index for index, key in enumerate(keys)}
                 indexes = sorted(last_index_by_key.values())
             sender = record_group.from_agent
             encoding = record_group.encoding
             classes = (trace_of(record_group) or {}).get(CLASSES_HEADER, "")
             messages += [
-                RetainedMessage(number + index, timestamp, sender, keys[index], payloads[index], encoding, classes)
+                RetainedMessage(first + index, frame.timestamp, sender, keys[index], payloads[index], encoding, classes)
                 for index in indexes
             ]
-            number += len(keys)
+            first += len(keys)
         for message in messages:
             retained.add(message)
         self._runtime.statistics.retained_evicted += retained.evicted - evicted
@@ -816,7 +814,7 @@ class PublishedTopic(SendQueue):
         self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
         if self._receipts.waiting:
             self.request_positions()
-        # Wake any waiting tasks. ``_ticket`` is 0 if no sender has ever waited, which saves checking ``waiters``.
+        # ``_ticket`` is 0 if no sender has ever waited, which saves checking ``waiters``.
         if self._receipts.waiting or (self._ticket and self.waiters):
             self.update_room()
 

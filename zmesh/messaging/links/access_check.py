@@ -161,28 +161,36 @@ class MessageAccessCheck:
         """Decide on the records whose sender is known by now, and refuse those that have waited too long."""
         for key, waiting in list(self._waiting.items()):
             while waiting:
-                until, outbox, record_group, first, timestamp, credit_bytes, credit_window, callbacks = waiting[0]
-                verdict = self._verdict(outbox, record_group)
-                if verdict is None and now < until:
+                records = waiting[0]
+                verdict = self._verdict(records.outbox, records.record_group)
+                if verdict is None and now < records.until:
                     break
                 waiting.popleft()
-                unfinished = 0
-                length = len(record_group.payloads)
-                if verdict:
-                    unfinished = self._deliver(outbox, record_group, first, timestamp, credit_bytes, credit_window)
-                else:
-                    # The sender never became known, so it may be forged. That is not counted while this node is
-                    # *suspended*: it then refuses everything, because it cannot write its audit log.
-                    if verdict is None and not self._access.is_suspended:
-                        self._access.count_impostor(outbox.origin.node_id, record_group.from_agent)
-                    self._refuse(outbox, record_group, first)
-                # Return the credit of the finished records. The others return theirs when they are handled.
-                credit_window.release((length - unfinished) * credit_bytes)
-                for callback in callbacks:
-                    callback()
+                self._end_wait(records, verdict)
             if not waiting:
                 del self._waiting[key]
         return now if self._waiting else inf
+
+    def _end_wait(self, records: _WaitingRecords, verdict: bool | None) -> None:
+        """Deliver or refuse records that have waited. The verdict is None if their sender never became known."""
+        outbox = records.outbox
+        record_group = records.record_group
+        length = len(record_group.payloads)
+        if verdict:
+            unfinished = self._deliver(
+                outbox, record_group, records.first, records.timestamp, records.credit_bytes, records.credit_window
+            )
+        else:
+            unfinished = 0
+            # An unknown sender may be forged. That is not counted while this node is *suspended*: it then refuses
+            # everything, because it cannot write its audit log.
+            if verdict is None and not self._access.is_suspended:
+                self._access.count_impostor(outbox.origin.node_id, record_group.from_agent)
+            self._refuse(outbox, record_group, records.first)
+        # Return the credit of the finished records. The others return theirs when they are handled.
+        records.credit_window.release((length - unfinished) * records.credit_bytes)
+        for callback in records.callbacks:
+            callback()
 
 
 def _group_of(queued: bytes) -> str:

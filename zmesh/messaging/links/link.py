@@ -134,9 +134,10 @@ class Link(FrameOutbox):
         "_dispatcher",
         "_is_budget_open",
         "_large_sender",
+        "_next_record_at_release",
         "_normal_frame_bytes",
-        "_numbers_at_release",
         "_queued_repair_bytes",
+        "_received_below_at_release",
         "_reserve",
         "_runtime",
         "_sent_waiters",
@@ -213,8 +214,8 @@ class Link(FrameOutbox):
         self._uncounted_repair_bytes = 0
         # Every record below this number was sent over a connection at least once.
         self.sent_below = 1
-        # ``release`` saves the numbers of the next outgoing and the next incoming record.
-        self._numbers_at_release = (0, 0)
+        self._next_record_at_release = NO_RECORD
+        self._received_below_at_release = NO_RECORD
         # This counts the records that ``NodeRpc`` has caused on this link: its requests, and their replies.
         self.query_records = 0
         self.inbound = inbound if inbound is not None else InboundSession(0, table, node_id)
@@ -255,7 +256,7 @@ class Link(FrameOutbox):
         if self.controls and len(self.controls) > MAX_FRAME_CONTROLS:
             self._send_bare()
         if not self.record_groups or self.repairs:
-            self._flush_bare()
+            self._send_repairs_and_controls()
         if not self.record_groups:
             return
 
@@ -298,7 +299,7 @@ class Link(FrameOutbox):
     def count_appended(self) -> int:
         return self.next_record - 1
 
-    def _flush_bare(self) -> None:
+    def _send_repairs_and_controls(self) -> None:
         """Send what needs no records: repairs, a request for an acknowledgement, and control messages."""
         if self.repairs:
             self._send_repairs()
@@ -787,7 +788,8 @@ class Link(FrameOutbox):
 
     def release(self) -> None:
         """Close the connection as soon as it is idle. Any further record, in either direction, cancels this."""
-        self._numbers_at_release = (self.next_record, self.received_below)
+        self._next_record_at_release = self.next_record
+        self._received_below_at_release = self.received_below
         if self.is_resting:
             self._table.wake(self.node_id)
         self._timers.wake()
@@ -795,12 +797,12 @@ class Link(FrameOutbox):
     @property
     def is_released(self) -> bool:
         """Whether ``release`` was called, and no record has been sent or received since."""
-        return self._numbers_at_release == (self.next_record, self.received_below)
+        has_sent = self.next_record != self._next_record_at_release
+        return not has_sent and self.received_below == self._received_below_at_release
 
     def renew_release(self) -> None:
         """Keep the link released although a record has arrived. Does nothing if this node has sent records since."""
-        next_record_at_release, _ = self._numbers_at_release
-        if next_record_at_release == self.next_record:
+        if self._next_record_at_release == self.next_record:
             self.release()
 
     @property

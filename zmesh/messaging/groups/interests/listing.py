@@ -81,17 +81,21 @@ class ListedGroups:
         for entry in self._entries:
             if covers(entry, group):
                 return entry
-        # Find the most precise pattern that results from merging the group with one existing entry. It is listed
-        # instead of the group if the list is full, or has changed too often.
-        closest = max((_merged(group, entry) for entry in self._entries), key=_precision, default=group)
-        must_merge = len(self._entries) >= MAX_LISTED_GROUPS or self._changes >= MERGE_ANY_AFTER
-        literal_count, _ = _precision(closest)
-        should_merge = self._changes >= MERGE_SIMILAR_AFTER and literal_count > 0
-        added = closest if must_merge or should_merge else group
+        added = self._new_entry_for(group)
         self._entries = {entry: at for entry, at in self._entries.items() if not covers(added, entry)}
         self._entries[added] = self._runtime.clock()
         self._announce_soon()
         return added
+
+    def _new_entry_for(self, group: str) -> str:
+        """Return ``group``, or its most precise merge with one entry if the list is full or changes too often."""
+        merged = max((_merged(group, entry) for entry in self._entries), key=_precision, default=group)
+        if len(self._entries) >= MAX_LISTED_GROUPS or self._changes >= MERGE_ANY_AFTER:
+            return merged
+        literal_count, _ = _precision(merged)
+        if self._changes >= MERGE_SIMILAR_AFTER and literal_count > 0:
+            return merged
+        return group
 
     def _announce_soon(self) -> None:
         if self._timer is None and not self._is_closed:

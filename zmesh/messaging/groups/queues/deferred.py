@@ -1,8 +1,8 @@
 """``DeferredMessages``: messages to queue groups that wait on their publisher's node.
 
 A queue group is identified by the pair (group or pattern, queue name). A message occupies one of the ``QueueSender``'s
-limited *slots* from when it is sent until it ends. A deferred message has no slot. Since ``QueueSender.lose`` frees
-one, this module takes a slot before it gives up a message. ``message.tried`` lists the members not to choose again.
+limited *slots* from when it is sent until it ends. A deferred message has no slot. ``message.tried`` lists the
+members not to choose again.
 """
 
 from __future__ import annotations
@@ -84,14 +84,14 @@ class DeferredMessages:
         """Whether messages of the same queue group and priority are deferred."""
         return (message.queue, message.options.priority) in self._deferred
 
-    def queues_of(self, mailbox: Mailbox) -> Sequence[tuple[str, str]]:
+    def queues_joined_by(self, mailbox: Mailbox) -> Sequence[tuple[str, str]]:
         """Return the queue groups that the mailbox's agent has joined, as (group or pattern, queue name) pairs."""
         record = self._registry.agents_of(self._runtime.node_id).get(mailbox.agent_id)
         return () if record is None else record.queues
 
     def must_defer(self, mailbox: Mailbox, message: QueuedMessage) -> bool:
         """Whether a handler's message is for the handler's own queue group, and cannot be sent at once."""
-        if message.queue not in self.queues_of(mailbox):
+        if message.queue not in self.queues_joined_by(mailbox):
             return False
         if self.are_ahead_of(message):
             return True
@@ -103,7 +103,7 @@ class DeferredMessages:
         # An agent does not receive its own messages, so there is nothing to defer if it is the only member.
         return self._registry.table.index.all_members(message.queue) != [message.from_agent]
 
-    async def defer(self, mailbox: Mailbox, message: QueuedMessage) -> None:
+    async def defer_until_room(self, mailbox: Mailbox, message: QueuedMessage) -> None:
         """Keep a message until a member has room. Raises ``MailboxFull`` if too many are kept."""
         key = message.queue, message.options.priority
         topic, name = message.queue
@@ -156,7 +156,7 @@ class DeferredMessages:
         links = ((agent_id, self._links.get(node_id)) for agent_id, node_id, _ in self._registry.members(queue))
         return any(link is not None and agent_id in link.full_mailboxes for agent_id, link in links)
 
-    def hold(self, message: QueuedMessage) -> None:
+    def defer_until_reachable(self, message: QueuedMessage) -> None:
         """Keep a message for an unreachable queue group.
 
         If ``window_bytes`` are already kept, the message is recorded as lost instead, so that no publisher has to wait.
@@ -165,24 +165,29 @@ class DeferredMessages:
         if self.is_unreachable(message.queue) and held_bytes < self._runtime.window_bytes:
             message.tried = ()
             self._append_deferred(message)
-        else:
-            deferred = self._deferred.get((message.queue, message.options.priority))
-            if deferred is not None and not deferred.has_overflowed:
-                deferred.has_overflowed = True
-                logger.warning(
-                    "events of %r are being dropped, because no member of its queue group is reachable: publish with "
-                    "durable=True to keep them",
-                    message.group,
-                )
-            self._sender.slots.take()
-            node = f"node {message.tried[-1].node_id}" if message.tried else "the node of each member"
-            self._sender.lose(message, PeerLost(f"{node} was lost, and the buffer for redelivery is full"))
+            return
+
+        deferred = self._deferred.get((message.queue, message.options.priority))
+        if deferred is not None and not deferred.has_overflowed:
+            deferred.has_overflowed = True
+            logger.warning(
+                "events of %r are being dropped, because no member of its queue group is reachable: publish with "
+                "durable=True to keep them",
+                message.group,
+            )
+        node = f"node {message.tried[-1].node_id}" if message.tried else "the node of each member"
+        self._lose_unsent(message, PeerLost(f"{node} was lost, and the buffer for redelivery is full"))
+
+    def _lose_unsent(self, message: QueuedMessage, error: PeerLost) -> None:
+        # The message has no slot, but ``lose`` frees one.
+        self._sender.slots.take()
+        self._sender.lose(message, error)
 
     def _append_deferred(self, message: QueuedMessage) -> None:
         key = message.queue, message.options.priority
         if key not in self._deferred:
             # The sender's fast path builds new messages from these templates, and would overtake the deferred ones.
-            self._sender.models.clear()
+            self._sender.templates.clear()
             # ``OVERDRAWN`` lets a handler and its tasks send one message without credit. This task must not inherit
             # that.
             context = copy_context()
@@ -258,6 +263,5 @@ class DeferredMessages:
         for deferred in self._deferred.values():
             deferred.task.cancel()
             for message in deferred.messages:
-                self._sender.slots.take()
-                self._sender.lose(message, PeerLost("this node left the mesh while the message waited for room"))
+                self._lose_unsent(message, PeerLost("this node left the mesh while the message waited for room"))
         self._deferred.clear()

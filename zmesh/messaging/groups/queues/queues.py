@@ -30,8 +30,7 @@ class Queues:
 
     For each queue group of a topic, this class chooses one of three ways. The ``QueueSender`` sends the message now; or
     the publisher waits until it can be sent; or the message is *deferred*, which means that ``DeferredMessages`` keeps
-    it on this node and sends it later. It has two methods for that: ``defer`` keeps a message until a member has room,
-    and ``hold`` keeps it until a member is reachable.
+    it on this node and sends it later.
 
     Each sent message occupies one of the sender's limited *slots* until a member has handled it.
     """
@@ -86,7 +85,7 @@ class Queues:
             # A handler that publishes to its own queue group must not wait for room there, because room may appear only
             # when that handler returns.
             if handler_mailbox is not None and self.deferred.must_defer(handler_mailbox, message):
-                await self.deferred.defer(handler_mailbox, message)
+                await self.deferred.defer_until_room(handler_mailbox, message)
                 queued.append(message)
                 continue
 
@@ -94,13 +93,15 @@ class Queues:
             if self.deferred.are_ahead_of(message):
                 await self.deferred.wait_behind(message)
             if self.deferred.are_ahead_of(message) and self.deferred.is_unreachable(queue):
-                self.deferred.hold(message)
+                self.deferred.defer_until_reachable(message)
                 queued.append(message)
                 continue
 
-            # Take a slot. A handler whose agent has joined any queue group (``queues_of``) takes one even beyond the
-            # limit. Waiting could deadlock, because the messages in that agent's own mailbox may occupy all slots.
-            if self.sender.slots.has_free or (handler_mailbox is not None and self.deferred.queues_of(handler_mailbox)):
+            # A handler whose agent has joined any queue group takes a slot even beyond the limit. Waiting could
+            # deadlock, because the messages in that agent's own mailbox may occupy all slots.
+            if self.sender.slots.has_free or (
+                handler_mailbox is not None and self.deferred.queues_joined_by(handler_mailbox)
+            ):
                 self.sender.slots.take()
             else:
                 await self.sender.slots.wait_and_take()
@@ -116,13 +117,14 @@ class Queues:
                 is_plain = not (key or trace) and options.priority is MessagePriority.NORMAL
                 is_plain_to_only_queue = is_plain and self.of(group) == [queue]
                 if is_plain_to_only_queue and not self.deferred.are_ahead_of(message):
-                    # Let similar messages take the fast path, ``QueueSender.publish_at_once``. It copies this *model*,
-                    # whose envelope has an empty key and no payload.
-                    self.sender.models[group] = replace(message, envelope=group.encode() + b"\0\0", destination=None)
+                    # Let similar messages take the fast path, ``QueueSender.publish_at_once``, which appends their
+                    # payloads to this envelope.
+                    empty_envelope = group.encode() + b"\0\0"
+                    self.sender.templates[group] = replace(message, envelope=empty_envelope, destination=None)
             elif message.tried:
                 # Members were tried, but none could be reached. Keep the message in case one returns.
                 self.sender.slots.free(1)
-                self.deferred.hold(message)
+                self.deferred.defer_until_reachable(message)
                 queued.append(message)
             else:
                 # There is no receiver, because the publisher is the queue group's only member.

@@ -70,7 +70,7 @@ class QueuedMessage(Struct, eq=False):
     error: NetworkError | None = None  # If set, the message has failed.
     # This event is set when the message is redelivered or finished.
     changed: asyncio.Event | None = None
-    # If the queue group has just one member, the fast path caches it here, in the model of its runs.
+    # If the queue group has just one member, the fast path caches it here, in the template of its runs.
     only_member: Destination | None = None
 
     def leave_member(self) -> None:
@@ -123,7 +123,7 @@ class QueuedRun(Struct, eq=False):
     ``QueuedMessage``. A split run has no envelopes, and never grows again.
     """
 
-    model: QueuedMessage  # The messages differ from this one only in their payloads.
+    template: QueuedMessage  # The messages differ from this one only in their payloads.
     member: Destination
     route: Route
     first: int  # The run's messages before this record number have been handled.
@@ -132,9 +132,9 @@ class QueuedRun(Struct, eq=False):
 
     def split(self) -> dict[int, QueuedMessage]:
         """Give each unhandled message a state of its own, unless it has one. Returns them by record number."""
-        model = replace(self.model, tried=(self.member,), destination=self.member, outbox=self.route.outbox)
+        template = replace(self.template, tried=(self.member,), destination=self.member, outbox=self.route.outbox)
         for number, envelope in enumerate(self.envelopes, self.first):
-            self.split_messages[number] = replace(model, envelope=envelope, number=number)
+            self.split_messages[number] = replace(template, envelope=envelope, number=number)
         self.envelopes = []
         return self.split_messages
 
@@ -185,13 +185,13 @@ class QueueSender:
 
     Suppose that an agent publishes three messages to a topic in one iteration of the event loop:
 
-    1. The first goes through ``send``, into ``_sent``. ``queues.py`` then stores a copy of it in ``models``.
-    2. The other two go through ``publish_at_once``, which takes their settings from that model, into ``_runs``.
-    3. In the next iteration, ``_request_outcomes`` asks the members' nodes about all three, and drops the model.
+    1. The first goes through ``send``, into ``_singles``. ``queues.py`` then stores a copy of it in ``templates``.
+    2. The other two go through ``publish_at_once``, which takes their settings from that template, into ``_runs``.
+    3. In the next iteration, ``_request_outcomes`` asks the members' nodes about all three, and drops the template.
     4. Their answers reach ``on_outcomes``, which ends or redelivers each message.
 
-    A message that awaits its outcome is in either ``_sent`` or ``_runs``. The rare cases (a stall, a lost peer,
-    shutdown) first move it to ``_sent`` with ``_split_runs``, so that they need to know only single messages.
+    A message that awaits its outcome is in either ``_singles`` or ``_runs``. The rare cases (a stall, a lost peer,
+    shutdown) first move it to ``_singles`` with ``_split_runs``, so that they need to know only single messages.
     """
 
     def __init__(
@@ -213,14 +213,14 @@ class QueueSender:
 
         # -- the messages in flight
         # These messages were sent, and are not known to be handled yet. They are keyed by outbox and record number.
-        self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}
+        self._singles: dict[Outbox, dict[int, QueuedMessage]] = {}
         self._runs: dict[Outbox, deque[QueuedRun]] = {}  # Further messages are tracked as runs, oldest first.
         # These messages were unacknowledged when their node was declared dead. They still arrive if it returns.
         self._sent_to_dead_nodes: dict[Outbox, list[QueuedMessage]] = {}
 
         # -- the current iteration of the event loop
         # This maps a topic's name to a message of normal priority without a key, trace headers or payload.
-        self.models: dict[str | None, QueuedMessage] = {}
+        self.templates: dict[str | None, QueuedMessage] = {}
         # A receiver does not confirm that it has handled a message unless the sender asks. These are the numbers of the
         # messages that this node has yet to ask about.
         self._outcomes_to_request: defaultdict[Outbox, list[int]] = defaultdict(list)
@@ -241,7 +241,7 @@ class QueueSender:
         # These sends are waiting for room at their member, because no other member had any.
         self._blocked_sends: dict[asyncio.Timeout, QueuedMessage] = {}
         # Each member had this oldest message at the last check. The checks begin with the first published message.
-        self._oldest: dict[Destination, QueuedMessage] = {}
+        self._oldest_at_last_check: dict[Destination, QueuedMessage] = {}
         self._is_checking_members = False
         self._status.listeners.append(self)
 
@@ -275,7 +275,7 @@ class QueueSender:
             destination.outstanding += 1
             try:
                 if has_to_wait or len(message.envelope) > INLINE_BYTES:
-                    number = await self._append_later(route, message, is_blocked=has_to_wait)
+                    number = await self._wait_and_append(route, message, is_blocked=has_to_wait)
                     self._request_outcomes_soon()
                 else:
                     number = outbox.append(route, message.envelope)
@@ -294,7 +294,7 @@ class QueueSender:
             message.destination = destination
             message.outbox = outbox
             message.number = number
-            self._sent.setdefault(outbox, {})[number] = message
+            self._singles.setdefault(outbox, {})[number] = message
             self._outcomes_to_request[outbox].append(number)
             return True
 
@@ -313,7 +313,7 @@ class QueueSender:
                 excluded.append(member)
         return None
 
-    async def _append_later(self, route: Route, message: QueuedMessage, *, is_blocked: bool) -> int:
+    async def _wait_and_append(self, route: Route, message: QueuedMessage, *, is_blocked: bool) -> int:
         """Append a message once there is room, and return its record number.
 
         Raises ``PeerLost``, or ``TimeoutError`` if a blocked message should go to another member instead.
@@ -352,13 +352,13 @@ class QueueSender:
 
     # -- the fast path -------------------------------------------------------------------------------------------------
 
-    def publish_at_once(self, topic: PublishedTopic, model: QueuedMessage, payload: bytes) -> Receipt | None:
-        """Publish a message like ``model``, and add it to a run. Returns None if the caller needs the slow path."""
-        envelope = model.envelope + payload
+    def publish_at_once(self, topic: PublishedTopic, template: QueuedMessage, payload: bytes) -> Receipt | None:
+        """Publish a message like ``template``, and add it to a run. Returns None if the caller needs the slow path."""
+        envelope = template.envelope + payload
         if self.slots.taken >= MAX_UNHANDLED or len(envelope) > INLINE_BYTES:
             return None
         try:
-            member = model.only_member or self._router.choose_member(model.queue, model.from_agent)
+            member = template.only_member or self._router.choose_member(template.queue, template.from_agent)
         except UnknownAgent:
             return None
         outbox = member.outbox or self._router.outbox_to(member)
@@ -368,14 +368,14 @@ class QueueSender:
         record = outbox.next_record
         runs = self._runs.get(outbox)
         run = runs[-1] if runs else None
-        # Start a new run, unless this record directly follows the last run, with the same model and member.
-        is_alike = run is not None and run.model is model and run.member is member
+        # Start a new run, unless this record directly follows the last run, with the same template and member.
+        is_alike = run is not None and run.template is template and run.member is member
         if run is None or not is_alike or run.first + len(run.envelopes) != record:
             if self._registry.table.is_gone(member.node_id):
                 return None
-            run = QueuedRun(model, member, self._route(model, member, outbox), record, [], {})
+            run = QueuedRun(template, member, self._route(template, member, outbox), record, [], {})
             self._runs.setdefault(outbox, deque()).append(run)
-            model.only_member = None if self._router.has_choice(model.queue) else member
+            template.only_member = None if self._router.has_choice(template.queue) else member
 
         run.envelopes.append(envelope)
         self._outcomes_to_request[outbox].append(record)
@@ -384,7 +384,7 @@ class QueueSender:
         outbox.append(run.route, envelope)
 
         # The topic's ordinary subscribers get the message too.
-        number = topic.append(model.from_agent, payload, encoding=run.route.encoding)
+        number = topic.append(template.from_agent, payload, encoding=run.route.encoding)
         # The next message must not take the topic's fast path, which skips the queue groups.
         topic.sender = NO_SENDER
         return Receipt(QueuedDelivery(topic.receipt_prefix, topic, (), run, record), number)
@@ -401,7 +401,7 @@ class QueueSender:
         unasked = self._outcomes_to_request
         self._outcomes_to_request = defaultdict(list)
         self._routes = {}
-        self.models.clear()
+        self.templates.clear()
         self._is_outcome_request_scheduled = False
         if not self._is_checking_members:
             self._is_checking_members = True
@@ -427,11 +427,11 @@ class QueueSender:
                 run.member.outstanding -= count
                 self.slots.free(count)
             else:
-                self._sent.setdefault(outbox, {}).update(run.split())
+                self._singles.setdefault(outbox, {}).update(run.split())
             if not run.envelopes:
                 runs.popleft()
 
-        sent = self._sent.get(outbox, {})
+        sent = self._singles.get(outbox, {})
         # Iterate over the smaller of the two collections.
         reported = numbers if len(numbers) <= len(sent) else sorted(number for number in sent if number in numbers)
         for number in reported:
@@ -447,11 +447,11 @@ class QueueSender:
 
     def _split_runs(self, outbox: Outbox) -> dict[int, QueuedMessage]:
         """Track all messages of an outbox one by one. Returns them in the order in which they were sent."""
-        sent = self._sent.get(outbox, {})
+        sent = self._singles.get(outbox, {})
         for run in self._runs.pop(outbox, ()):
             sent |= run.split()
-        self._sent[outbox] = dict(sorted(sent.items()))
-        return self._sent[outbox]
+        self._singles[outbox] = dict(sorted(sent.items()))
+        return self._singles[outbox]
 
     # -- stalled members -----------------------------------------------------------------------------------------------
 
@@ -462,11 +462,11 @@ class QueueSender:
 
         # Collect each member's unhandled messages. A member is stalled if its oldest one is the same as last time.
         held: dict[Destination, list[QueuedMessage]] = {}
-        for outbox in self._sent | self._runs:
+        for outbox in self._singles | self._runs:
             for message in self._split_runs(outbox).values():
                 held.setdefault(message.tried[-1], []).append(message)
-        before = self._oldest
-        self._oldest = {member: its_messages[0] for member, its_messages in held.items()}
+        before = self._oldest_at_last_check
+        self._oldest_at_last_check = {member: its_messages[0] for member, its_messages in held.items()}
         for member, its_messages in held.items():
             if before.get(member) is its_messages[0]:
                 self._reclaim(member, its_messages)
@@ -535,7 +535,7 @@ class QueueSender:
         """Handle the failure of an outbox by sending its unconfirmed messages to other queue members."""
         self._outcomes_to_request.pop(outbox, None)
         self._split_runs(outbox)
-        for message in self._sent.pop(outbox, {}).values():
+        for message in self._singles.pop(outbox, {}).values():
             self._redeliver_soon(message, type(error)(*error.args))
 
     @property
@@ -549,7 +549,7 @@ class QueueSender:
     def unacknowledged(self) -> Counter[str]:
         """Count, for each node, the messages that it has not acknowledged."""
         counts: Counter[str] = Counter()
-        for outbox in self._sent | self._runs | self._sent_to_dead_nodes:
+        for outbox in self._singles | self._runs | self._sent_to_dead_nodes:
             counts.update(outbox.origin.node_id for _ in self._unacknowledged_in(outbox))
         return counts
 
@@ -569,7 +569,7 @@ class QueueSender:
         # First forget the messages that earlier dead nodes have acknowledged since.
         remaining = {outbox: self._unacknowledged_in(outbox) for outbox in self._sent_to_dead_nodes}
         self._sent_to_dead_nodes = {outbox: messages for outbox, messages in remaining.items() if messages}
-        for outbox in [outbox for outbox in self._sent | self._runs if outbox.origin.node_id == node_id]:
+        for outbox in [outbox for outbox in self._singles | self._runs if outbox.origin.node_id == node_id]:
             self._sent_to_dead_nodes[outbox] = self._unacknowledged_in(outbox)
             self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
 
@@ -585,18 +585,12 @@ class QueueSender:
 
     async def _redeliver(self, message: QueuedMessage, error: NetworkError) -> None:
         """Send a message to another queue member. If there is none, the message fails with ``error``."""
-        was_reclaimed = message.is_reclaimed
-        message.is_reclaimed = False
-        if was_reclaimed:
-            # Returning a message is no failed attempt. Any member except the stalled one may get it.
-            message.tried = message.tried[-1:]
-        else:
-            message.attempts += 1
         try:
-            is_sent = not self.has_left and await self.send(message)
-            if was_reclaimed and not (is_sent or self.has_left):  # The other members have gone meanwhile.
-                message.tried = ()
-                is_sent = await self.send(message)
+            if message.is_reclaimed:
+                is_sent = await self._resend_reclaimed(message)
+            else:
+                message.attempts += 1
+                is_sent = not self.has_left and await self.send(message)
         except Exception:
             self.end(message, error)
             raise
@@ -605,6 +599,20 @@ class QueueSender:
             message.notify_change()
         else:
             self.lose(message, error)
+
+    async def _resend_reclaimed(self, message: QueuedMessage) -> bool:
+        """Send a message that a stalled member has returned. That does not count as a failed attempt."""
+        message.is_reclaimed = False
+        # Any member except the stalled one may get the message.
+        message.tried = message.tried[-1:]
+        if self.has_left:
+            return False
+        is_sent = await self.send(message)
+        if is_sent or self.has_left:
+            return is_sent
+        # The other members have gone meanwhile, so allow the stalled one again.
+        message.tried = ()
+        return await self.send(message)
 
     def lose(self, message: QueuedMessage, error: NetworkError) -> None:
         """End a message for which no member is left, and record its loss."""
@@ -628,8 +636,8 @@ class QueueSender:
 
     def close(self) -> None:
         """Stop tracking messages at shutdown. No error is set, because the receivers may still handle the messages."""
-        sent = [self._split_runs(outbox) for outbox in self._sent | self._runs]
-        self._sent = {}
+        sent = [self._split_runs(outbox) for outbox in self._singles | self._runs]
+        self._singles = {}
         self._outcomes_to_request.clear()
         self.has_left = True
         for messages in sent:
