@@ -371,7 +371,8 @@ class Versioned:
             raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
 
         present = crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())
-        # The write replaces the values that ``clock`` covers.
+        # The write replaces the values that ``clock`` covers. For example, A, B and C are present. The writer has seen
+        # A, and wrote B itself. ``clock`` then covers A, ``own`` has B, and only C stays beside the new value.
         if seen is not None:
             clock = joined_clocks(seen)
             # A program may increment this node's entry of the vector clock itself. The clock would then cover the new
@@ -407,21 +408,19 @@ class Versioned:
         return self._state_of(key, item)
 
     def _earlier_writes(self, node: str, state: DistributedState, present: list[CrdtItem]) -> list[Dot]:
-        """Return the dots of this writer's own earlier values, which a write of ``state`` replaces.
-
-        If ``state`` comes from a read, that is the last write based on the same read. Otherwise it is the values that
-        the same agent has written on this node. Without an agent id, the program's own clock entries must also show
-        that ``state`` is later.
-        """
+        """Return the dots of this writer's own earlier values, which a write of ``state`` replaces."""
         basis = state.vector_clock
         if isinstance(basis, ReadClock):
+            # ``state`` comes from a read, so it replaces the last write that was based on the same read.
             last = basis.written.get((node, state.agent_id))
             return [] if last is None else [last]
 
+        # The program has built ``state`` itself, so it replaces what the same agent has written on this node.
         earlier = []
         for item in present:
             if writer_of(item.dot.replica_id) != node:
                 continue
+            # Without an agent id, only the clock entries that the program maintains can tell writers apart.
             if not state.agent_id and not _is_later_by_user_entries(basis, item):
                 continue
             if self._state_of(state.state_id, item).agent_id != state.agent_id:

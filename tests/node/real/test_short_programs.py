@@ -52,7 +52,8 @@ async def test_who_has_been_there_longest_begins_the_strong_store(
     home: Path, monkeypatch: pytest.MonkeyPatch, voter: bool | None, founder: str
 ) -> None:
     """Unless it wants no vote. The youngest may be a program of a second."""
-    monkeypatch.setattr(members, "SEEK_S", PATIENCE_S)  # or the other node is asked when the first one is slow
+    # Otherwise the other node is asked when the first one is slow.
+    monkeypatch.setattr(members, "BOOTSTRAP_RETRY_S", PATIENCE_S)
     async with Mesh(home) as mesh:
         await mesh.node("a", voter=voter)
         b = await mesh.node("b")

@@ -45,9 +45,9 @@ logger = logging.getLogger("zmesh.strong")
 # When no node is running a replica, the preferred host starts it immediately. Other nodes wait this long before they
 # try.
 PRECEDENCE_S: Final = 1.0
-# Before a node hands a replica over, it pings the new host. ``ASK_AGAIN`` is the retry backoff if the new host does not
-# answer. ``OFFER_AGAIN`` is the retry backoff if the new host answers but never starts the replica.
-ASK_AGAIN: Final = Backoff(4.0, 60.0)
+# Before a node hands a replica over, it pings the new host. This backoff applies if that host does not answer.
+PING_AGAIN: Final = Backoff(4.0, 60.0)
+# This backoff applies if the new host answers, but never starts the replica.
 OFFER_AGAIN: Final = Backoff(4.0, 3600.0)
 # After this long without a leader, a node starts every replica in its home directory, not only the known voters. The
 # list of voters may be outdated, so the election may need a replica that is not on it.
@@ -60,13 +60,13 @@ HAND_OVER_S: Final = 0.5
 
 
 @dataclass
-class _Offer:
+class _HandOverRetry:
     """The retry state for handing a replica over to another node."""
 
     # This is the target node's incarnation. The backoff is reset when the target node restarts.
     incarnation: int
     next_at: float = 0.0
-    ask_again_s: float = 0.0
+    ping_again_s: float = 0.0
     offer_again_s: float = 0.0
 
 
@@ -98,6 +98,89 @@ class _HomeScan:
                 self._scanned_for = local_nodes, placement.hosts
 
 
+class HostingRules:
+    """Answers which nodes of this home directory may run a replica, and which of them should. It changes nothing."""
+
+    def __init__(self, own: str, home: _HomeScan, placement: PlacementCache, access: AccessControl) -> None:
+        self._own = own
+        self._home = home
+        self._placement = placement
+        self._access = access
+
+    def may_host(self, record: NodeRecord, name: str) -> bool:
+        if record.node_id == name:
+            return True
+        if not may_take_over(record, name) or not self._access.may_replicate_state(record.node_id):
+            return False
+        if name in self._placement.current.nodes and not self._placement.current.supports_hosting(name):
+            # Taking over is unsafe: the node ``name`` runs an older zmesh release, which ignores the replica's lock.
+            return False
+        # An access policy grants rights by machine name. So under a policy, the node and the replica must have the same
+        # machine name.
+        return self._access.enforced is None or machine_of(record.node_id) == machine_of(name)
+
+    def other_hosts(self, name: str) -> list[NodeRecord]:
+        """Return the other live nodes that can access the files of the replica ``name``, and are allowed to run it."""
+        nodes = self._placement.current.nodes
+        others = [nodes[node_id] for node_id in self._home.storage_by_node if node_id in nodes and node_id != self._own]
+        return [record for record in others if self.may_host(record, name)]
+
+    def better_hosts(self, own: NodeRecord, name: str) -> list[str]:
+        """Return the nodes that should run the replica rather than this one. A lower rank is better."""
+        placement = self._placement.current
+        rank = placement.rank(own, name)
+        return [record.node_id for record in self.other_hosts(name) if placement.rank(record, name) < rank]
+
+    def has_replacement_host(self, name: str) -> bool:
+        """Whether another node could take over the replica ``name``.
+
+        Nodes with a worse ``voter_preference`` than this node do not count, because they tend to exit sooner.
+        """
+        own = self._placement.current.nodes.get(self._own)
+        return own is not None and any(host.voter_preference <= own.voter_preference for host in self.other_hosts(name))
+
+    @property
+    def has_siblings(self) -> bool:
+        """Whether another live node uses the same zmesh home directory as this node."""
+        return any(
+            node_id != self._own and node_id in self._placement.current.nodes for node_id in self._home.storage_by_node
+        )
+
+    def is_stored(self, name: str) -> bool:
+        """Whether this node has found the files of the replica ``name`` on disk, and is allowed to run that replica."""
+        own = self._placement.current.nodes.get(self._own)
+        return own is not None and name in self._home.replicas and self.may_host(own, name)
+
+
+class _AwaitedReplicas:
+    """The replicas of this home directory that should be running, but have no host."""
+
+    def __init__(self, placement: PlacementCache, quorum_monitor: QuorumMonitor, incidents: IncidentLog) -> None:
+        # Each replica maps to the time when this node first missed it.
+        self.since: dict[str, float] = {}
+        # Another process held the file locks of these replicas at this node's last attempt.
+        self.locked_out: dict[str, ReplicaStorage] = {}
+        self._placement = placement
+        self._quorum_monitor = quorum_monitor
+        self._incidents = incidents
+
+    def report_locks(self, now: float) -> None:
+        """Report an incident if another process, such as a suspended one, has locked a replica but does not run it."""
+        self.locked_out = {name: storage for name, storage in self.locked_out.items() if name in self.since}
+        locked = {}
+        for name, storage in self.locked_out.items():
+            holder = storage.lock_holder()
+            # Do not report a live node that holds the lock, because it is probably still opening the file.
+            if holder is not None and holder.node_id not in self._placement.current.nodes:
+                locked[name] = str(holder)
+        for name in self._quorum_monitor.lock_holders.keys() - locked.keys():
+            self._incidents.end(IncidentKind.STRONG_FAILED, source=name)
+        for name, process in locked.items():
+            if now - self.since[name] > LOCKED_S:
+                self._incidents.begin(IncidentKind.STRONG_FAILED, source=name, reason=explain_locked(name, process))
+        self._quorum_monitor.lock_holders = locked
+
+
 class HostedReplica:
     """A Raft replica that this node has locked. A node can lock a replica before it creates the replica's file."""
 
@@ -122,12 +205,12 @@ class ReplicaHost:
 
     Several nodes on a machine can access the replica's files. A file lock ensures that only one node runs the replica.
     When that node exits, another node takes the lock and continues from the same files. To Raft, this looks like an
-    ordinary restart. A node also releases the replica when a better host starts (see ``ReplicaPlacement.rank``).
+    ordinary restart. A node also releases the replica when a better host starts (see ``HostingRules``).
 
     ``reconcile`` drives a replica through these steps:
 
     1. ``_HomeScan`` finds its files.
-    2. If it is needed and has no host, ``take`` locks it, and its ``ReplicaLifecycle`` opens the file.
+    2. If it is needed and has no host, ``_try_lock`` locks it, and its ``ReplicaLifecycle`` opens the file.
     3. While it is in ``hosted``, ``send`` and ``receive`` carry its Raft messages.
     4. ``_release`` stops and unlocks it, if a better host has answered a ping, or this node must not run it any more.
 
@@ -164,10 +247,10 @@ class ReplicaHost:
         """
         self.hosted: dict[str, HostedReplica] = {}
         # If true, ``reconcile`` must be called again soon, because it is waiting for a lock, a file or a timeout.
-        self.is_waiting = False
+        self.needs_reconcile = False
         self.is_leaving = False
-        # These replicas have reported damaged files. This node, as the leader, must remove them from the Raft group.
-        self.damaged: dict[str, None] = {}
+        # These members are damaged or are shutting down. This node, as the leader, must remove them from the group.
+        self.members_to_remove: dict[str, None] = {}
         self._settings = settings
         self._own = settings.own
         self._channel = channel
@@ -183,19 +266,17 @@ class ReplicaHost:
         self._tasks = Tasks(incidents)
 
         # This is a copy of ``placement.hosts`` from the last check, to detect replicas that have moved between nodes.
-        self._hosts: Mapping[str, tuple[str, ...]] = {}
+        self._previous_hosts: Mapping[str, tuple[str, ...]] = {}
 
         self._home = _HomeScan()
+        self.rules = HostingRules(self._own, self._home, placement, access)
+        self._awaited = _AwaitedReplicas(placement, quorum_monitor, incidents)
 
-        # This maps each replica that should run, but has no host, to the time when that was first noticed.
-        self._unhosted_since: dict[str, float] = {}
-        # This tracks attempts to hand a replica over to another node. The keys are (replica name, target node id).
-        self._offers: dict[tuple[str, str], _Offer] = {}
-        # This node could not take these replicas at its last attempt, because another process held their file locks.
-        self._locked_out: dict[str, ReplicaStorage] = {}
+        # The keys are (replica name, target node id).
+        self._offers: dict[tuple[str, str], _HandOverRetry] = {}
         self._releasing: dict[str, asyncio.Task[None]] = {}
         # These replicas belong to a different Raft group, so this node never starts them again.
-        self._foreign: dict[str, None] = {}
+        self._of_other_groups: dict[str, None] = {}
         # This time is infinite while the Raft group has a leader.
         self._leaderless_since = inf
         self._reopen_at = 0.0
@@ -221,7 +302,7 @@ class ReplicaHost:
         return primary.lifecycle.replica if primary is not None else None
 
     @property
-    def member(self) -> str:
+    def primary_name(self) -> str:
         """The name of the primary replica in the group, or else this node's."""
         primary = self.primary
         return primary.name if primary is not None else self._own
@@ -232,7 +313,7 @@ class ReplicaHost:
         return primary.lifecycle.group_id if primary is not None else b""
 
     @property
-    def names(self) -> tuple[str, ...]:
+    def announced_names(self) -> tuple[str, ...]:
         """The names of the replicas that this node announces to the mesh.
 
         Damaged replicas are included, because the Raft leader must be able to reach them in order to reset them.
@@ -241,7 +322,7 @@ class ReplicaHost:
 
     def host_of(self, member: str) -> str:
         """The node that runs a member. This node knows of its own replicas before its record lists them."""
-        return self._own if member in self.names else self._placement.current.host_of(member)
+        return self._own if member in self.announced_names else self._placement.current.host_of(member)
 
     def knows_members(self) -> bool:
         """Whether this node, or another that is up, runs a replica."""
@@ -257,8 +338,8 @@ class ReplicaHost:
     def reconcile(self, now: float, candidates: Container[str]) -> None:
         """Start the replicas that this node should run, and release the others.
 
-        Call this when the mesh changes, and about every 250 ms while ``is_waiting`` is true. ``candidates`` names the
-        replicas that are eligible for the Raft group, one per machine.
+        Call this when the mesh changes, and about every 250 ms while ``needs_reconcile`` is true. ``candidates`` names
+        the replicas that are eligible for the Raft group, one per machine.
         """
         placement = self.placement
         self._notify_of_moves(placement)
@@ -268,31 +349,34 @@ class ReplicaHost:
 
         own = placement.nodes.get(self._own)
         if own is None or self._settings.storage is None or self.is_leaving:
-            self.is_waiting = False
+            self.needs_reconcile = False
             return
         if not self._has_met_peers():
-            self.is_waiting = True
+            self.needs_reconcile = True
             return
 
-        if may_take_over(own, self._own) or self.names:
+        if may_take_over(own, self._own) or self.announced_names:
             self._home.rescan_if_outdated(placement, own, self._settings.storage)
         else:
             # A machine may have many workers, which never take over replicas. They do not read each other's folders.
             self._home.check_one_folder(self._own, self._settings.storage)
+
+        # A local replica may know of a leader that no membership record shows.
         has_leader = placement.has_leader
         if not has_leader and self.hosted:
             replica = self.replica
             has_leader = replica is not None and bool(replica.status().leader)
         self._leaderless_since = inf if has_leader else min(self._leaderless_since, now)
+
         self._release_or_offer(now, own, candidates)
         self._reopen(now)
 
-        free = [name for name in self._home.replicas if self._is_unhosted(name) and self._may_host(own, name)]
-        self._resume_in_turn(now, own, self._replicas_to_start(now, free))
-        self._report_locks(now)
+        unhosted = [name for name in self._home.replicas if self._is_unhosted(name) and self.rules.may_host(own, name)]
+        self._resume_in_turn(now, own, self._replicas_to_start(now, unhosted))
+        self._awaited.report_locks(now)
 
-        may_need_more_replicas = bool(free) and not has_leader
-        self.is_waiting = bool(self._unhosted_since) or self._may_need_reopening() or may_need_more_replicas
+        may_need_more_replicas = bool(unhosted) and not has_leader
+        self.needs_reconcile = bool(self._awaited.since) or self._may_need_reopening() or may_need_more_replicas
 
     def _reopen(self, now: float) -> None:
         """Retry opening the replica files that failed to open, for example because another process was using them."""
@@ -307,47 +391,50 @@ class ReplicaHost:
         return has_unopened and any(name in self._home.replicas for name in self.hosted)
 
     def _is_unhosted(self, name: str) -> bool:
-        return name not in self.hosted and name not in self._foreign and name not in self.placement.hosts
+        return name not in self.hosted and name not in self._of_other_groups and name not in self.placement.hosts
 
-    def _replicas_to_start(self, now: float, free: list[str]) -> list[str]:
-        """Return the replicas to start. ``free`` lists the replicas that no node is running.
+    def _replicas_to_start(self, now: float, unhosted: list[str]) -> list[str]:
+        """Return those of the ``unhosted`` replicas that should run.
 
         Voters are always started. A non-voter is started if the machine would otherwise have no replica. After
         ``LEADERLESS_S`` without a leader, all replicas are started.
         """
         if now - self._leaderless_since >= LEADERLESS_S:
-            return free
-        voters = [name for name in free if name in self._quorum_monitor.voters_or_members]
+            return unhosted
+        voters = [name for name in unhosted if name in self._quorum_monitor.voters_or_members]
         machine = machine_of(self._own)
-        if voters or any(machine_of(name) == machine for name in (*self.placement.hosts, *self.hosted)):
+        if voters:
             return voters
-        return [name for name in free if machine_of(name) == machine][:1]
+        machine_runs_replica = any(machine_of(name) == machine for name in (*self.placement.hosts, *self.hosted))
+        if machine_runs_replica:
+            return []
+        return [name for name in unhosted if machine_of(name) == machine][:1]
 
     def _resume_in_turn(self, now: float, own: NodeRecord, needed: list[str]) -> None:
         """Start the replicas that are needed, but give better hosts ``PRECEDENCE_S`` to take each of them first."""
-        self._unhosted_since = {name: self._unhosted_since.get(name, now) for name in needed}
-        for name, since in self._unhosted_since.items():
-            if now - since >= PRECEDENCE_S or not self._better_hosts(own, name):
+        self._awaited.since = {name: self._awaited.since.get(name, now) for name in needed}
+        for name, since in self._awaited.since.items():
+            if now - since >= PRECEDENCE_S or not self.rules.better_hosts(own, name):
                 self._resume(name)
 
     def _resume(self, name: str) -> None:
-        hosted = self.take(name)
+        hosted = self._try_lock(name)
         if hosted is not None:
             hosted.lifecycle.start()
             if name != self._own:
                 logger.info("this node takes over the Raft replica %s", name)
 
-    def take(self, name: str) -> HostedReplica | None:
+    def _try_lock(self, name: str) -> HostedReplica | None:
         """Acquire a Raft replica's file lock, without opening its file. Returns None if that is not possible."""
         if name in self.hosted:
             return self.hosted[name]
-        self._locked_out.pop(name, None)
+        self._awaited.locked_out.pop(name, None)
         storage = self._settings.storage if name == self._own else self._home.storage_by_node.get(name)
         if storage is None or self.is_leaving or len(self.hosted) >= MAX_VOTERS:
             return None
         try:
             if not storage.try_lock(self._own):
-                self._locked_out[name] = storage
+                self._awaited.locked_out[name] = storage
                 return None
         except KeystoreError as error:
             reason = f"this node cannot run the Raft replica: {error}"
@@ -385,84 +472,23 @@ class ReplicaHost:
             # because another node may be about to run this replica.
             if self._settings.storage is None or self._settings.storage.exists():
                 return None
-            return self.take(name)
+            return self._try_lock(name)
 
         storage = self._home.storage_by_node.get(name)
         placement = self.placement
         is_founder_up = name in placement.nodes
         if storage is None or is_founder_up:
             return None
-        if not self._may_host(placement.nodes[self._own], name):
+        if not self.rules.may_host(placement.nodes[self._own], name):
             return None
         # The marker records that this machine has created a group, even if the replica's files are gone.
         was_founded = storage.exists() or storage.read_founder_marker()
-        return None if was_founded else self.take(name)
-
-    def _report_locks(self, now: float) -> None:
-        """Report an incident if another process, such as a suspended one, has locked a replica but does not run it."""
-        self._locked_out = {name: storage for name, storage in self._locked_out.items() if name in self._unhosted_since}
-        locked = {}
-        for name, storage in self._locked_out.items():
-            holder = storage.lock_holder()
-            # Do not report a live node that holds the lock, because it is probably still opening the file.
-            if holder is not None and holder.node_id not in self.placement.nodes:
-                locked[name] = str(holder)
-        for name in self._quorum_monitor.lock_holders.keys() - locked.keys():
-            self._incidents.end(IncidentKind.STRONG_FAILED, source=name)
-        for name, process in locked.items():
-            if now - self._unhosted_since[name] > LOCKED_S:
-                self._incidents.begin(IncidentKind.STRONG_FAILED, source=name, reason=explain_locked(name, process))
-        self._quorum_monitor.lock_holders = locked
-
-    # -- which node should run a replica -------------------------------------------------------------------------------
-
-    def is_stored(self, name: str) -> bool:
-        """Whether this node has found the files of the replica ``name`` on disk, and is allowed to run that replica."""
-        own = self.placement.nodes.get(self._own)
-        return own is not None and name in self._home.replicas and self._may_host(own, name)
-
-    def _may_host(self, record: NodeRecord, name: str) -> bool:
-        if record.node_id == name:
-            return True
-        if not may_take_over(record, name) or not self._access.may_replicate_state(record.node_id):
-            return False
-        if name in self.placement.nodes and not self.placement.supports_hosting(name):
-            # Taking over is unsafe: the node ``name`` runs an older zmesh release, which ignores the replica's lock.
-            return False
-        # An access policy grants rights by machine name. So under a policy, the node and the replica must have the same
-        # machine name.
-        return self._access.enforced is None or machine_of(record.node_id) == machine_of(name)
-
-    def _other_hosts(self, name: str) -> list[NodeRecord]:
-        """Return the other live nodes that can access the files of the replica ``name``, and are allowed to run it."""
-        nodes = self.placement.nodes
-        others = [nodes[node_id] for node_id in self._home.storage_by_node if node_id in nodes and node_id != self._own]
-        return [record for record in others if self._may_host(record, name)]
-
-    def _better_hosts(self, own: NodeRecord, name: str) -> list[str]:
-        """Return the nodes that should run the replica rather than this one. A lower rank is better."""
-        placement = self.placement
-        rank = placement.rank(own, name)
-        return [record.node_id for record in self._other_hosts(name) if placement.rank(record, name) < rank]
-
-    def has_replacement_host(self, name: str) -> bool:
-        """Whether another node could take over the replica ``name``.
-
-        Nodes with a worse ``voter_preference`` than this node do not count, because they tend to exit sooner.
-        """
-        own = self.placement.nodes.get(self._own)
-        return own is not None and any(
-            host.voter_preference <= own.voter_preference for host in self._other_hosts(name)
-        )
-
-    @property
-    def has_siblings(self) -> bool:
-        """Whether another live node uses the same zmesh home directory as this node."""
-        return any(node_id != self._own and node_id in self.placement.nodes for node_id in self._home.storage_by_node)
+        return None if was_founded else self._try_lock(name)
 
     # -- releasing replicas --------------------------------------------------------------------------------------------
 
     def _release_or_offer(self, now: float, own: NodeRecord, candidates: Container[str]) -> None:
+        """Release the replicas that this node has taken over but should not keep. Offer needed ones to better hosts."""
         for hosted in list(self.hosted.values()):
             if hosted.name in self._releasing:
                 continue
@@ -472,12 +498,12 @@ class ReplicaHost:
                 # The replica has no files. The node that owns it needs the lock to create new ones.
                 self._begin_release(hosted)
             elif is_taken_over and self._is_of_another_group(hosted):
-                self._foreign[hosted.name] = None
+                self._of_other_groups[hosted.name] = None
                 self._begin_release(hosted)
             elif is_taken_over and self._is_surplus_or_forbidden(hosted.name, own, is_needed=is_needed):
                 self._begin_release(hosted)
             elif is_needed and hosted.lifecycle.has_file:
-                for host in self._better_hosts(own, hosted.name):
+                for host in self.rules.better_hosts(own, hosted.name):
                     self._offer(now, hosted, host)
 
     def _is_of_another_group(self, hosted: HostedReplica) -> bool:
@@ -495,29 +521,29 @@ class ReplicaHost:
         # A new policy can forbid this machine to store state. The machine's replica must still keep running, because
         # the Raft group may need its vote and its log to move the store to other machines.
         must_keep = not self._access.may_replicate_state(self._own) and machine_of(name) == machine_of(self._own)
-        return is_surplus or (not must_keep and not self._may_host(own, name))
+        return is_surplus or (not must_keep and not self.rules.may_host(own, name))
 
     def _offer(self, now: float, hosted: HostedReplica, host: str) -> None:
         """Start handing a replica over to the node ``host``. Repeated attempts use exponential backoff."""
         incarnation = self.placement.nodes[host].incarnation
         offer = self._offers.get((hosted.name, host))
         if offer is None or offer.incarnation != incarnation:
-            offer = _Offer(incarnation)
+            offer = _HandOverRetry(incarnation)
             self._offers[hosted.name, host] = offer
         if now >= offer.next_at:
             # No other attempt may start until this one has set the time of the next.
             offer.next_at = inf
             self._tasks.spawn(self._release_if_responsive(hosted, host, offer), "offering a Raft replica")
 
-    async def _release_if_responsive(self, hosted: HostedReplica, host: str, offer: _Offer) -> None:
+    async def _release_if_responsive(self, hosted: HostedReplica, host: str, offer: _HandOverRetry) -> None:
         """Ping the node ``host``. If it answers, release the replica so that ``host`` can take over.
 
         Releasing a replica briefly interrupts the store, and restarts its lease timers. The ping avoids that cost if
         ``host`` is hung, and could not take over anyway.
         """
         if not await self._responds(host):
-            offer.ask_again_s = ASK_AGAIN.longer(offer.ask_again_s)
-            offer.next_at = self._clock() + offer.ask_again_s
+            offer.ping_again_s = PING_AGAIN.longer(offer.ping_again_s)
+            offer.next_at = self._clock() + offer.ping_again_s
             return
         offer.offer_again_s = OFFER_AGAIN.longer(offer.offer_again_s)
         offer.next_at = self._clock() + offer.offer_again_s
@@ -560,7 +586,7 @@ class ReplicaHost:
                 replica.perform(replica.machine.transfer(self._clock()))
                 await hosted.server.wait_until_led_by_another(self._clock() + HAND_OVER_S)
         await hosted.lifecycle.leave()
-        if replica is not None and (not self.is_leaving or self._other_hosts(hosted.name)):
+        if replica is not None and (not self.is_leaving or self.rules.other_hosts(hosted.name)):
             # Stop serving clients, so that they reopen their watches on the node that runs the replica next.
             hosted.server.stop()
 
@@ -572,7 +598,7 @@ class ReplicaHost:
         for hosted in list(self.hosted.values()):
             if hosted.name not in self.hosted or hosted.name in self._releasing:
                 continue
-            if self._other_hosts(hosted.name):
+            if self.rules.other_hosts(hosted.name):
                 self._begin_release(hosted)
             else:
                 await self._stop_replica(hosted)
@@ -640,7 +666,7 @@ class ReplicaHost:
             storage = self._settings.storage
             if storage is not None and not storage.exists():
                 # The leader is adding this node to the Raft group, so the node needs a new replica.
-                hosted = self.take(self._own)
+                hosted = self._try_lock(self._own)
         if hosted is None:
             return
 
@@ -667,7 +693,7 @@ class ReplicaHost:
             if self._access.may_replicate_state(node_id):
                 hosted.lifecycle.readmit(notice.group_id, notice.term, message.sender)
         elif replica is not None and replica.is_leader:
-            self.damaged[message.sender] = None
+            self.members_to_remove[message.sender] = None
             self._changed()
 
     def _accepts_sender(self, node_id: str, member: str, hosted: HostedReplica) -> bool:
@@ -699,37 +725,37 @@ class ReplicaHost:
 
     # -- other members' processes --------------------------------------------------------------------------------------
 
-    def node_changed(self, node_id: str) -> None:
-        """Tell the local replicas that ``node_id`` may have restarted. Call this when a session with that node ends."""
+    def resend_histories(self, node_id: str) -> None:
+        """Let the next Raft messages to a node that may have restarted carry the data for its rollback check."""
         if not self.hosted:
             return
         for member in self.placement.members_on(node_id):
             for hosted in self.hosted.values():
-                hosted.lifecycle.peer_changed(member)
+                hosted.lifecycle.resend_histories(member)
 
-    def node_lost(self, node_id: str, *, only_if_matched: bool = False) -> None:
+    def forget_progress(self, node_id: str, *, only_if_acknowledged: bool = False) -> None:
         """Forget how much of the Raft log the replicas on ``node_id`` have, because that node may have restarted.
 
-        If ``only_if_matched`` is true, the progress is reset only for replicas that have acknowledged a log entry.
+        If ``only_if_acknowledged`` is true, the replicas that have acknowledged no log entry are skipped.
         """
         if not self.hosted:
             return
         for member in self.placement.members_on(node_id):
-            self._member_lost(member, only_if_matched=only_if_matched)
+            self._forget_member_progress(member, only_if_acknowledged=only_if_acknowledged)
 
-    def _member_lost(self, member: str, *, only_if_matched: bool) -> None:
+    def _forget_member_progress(self, member: str, *, only_if_acknowledged: bool) -> None:
         for hosted in self.hosted.values():
-            hosted.lifecycle.peer_changed(member)
+            hosted.lifecycle.resend_histories(member)
             replica = hosted.lifecycle.replica
             if replica is None or hosted.name == member:
                 continue
-            if not only_if_matched or any(peer.name == member and peer.match for peer in replica.status().peers):
+            if not only_if_acknowledged or any(peer.name == member and peer.match for peer in replica.status().peers):
                 replica.peer_lost(member)
 
     def _notify_of_moves(self, placement: ReplicaPlacement) -> None:
         """Treat a replica that has moved to another node as restarted, even if no connection has broken."""
-        before = self._hosts
-        self._hosts = placement.hosts
+        before = self._previous_hosts
+        self._previous_hosts = placement.hosts
         for member, hosts in placement.hosts.items():
             if hosts != before.get(member, (member,)):
-                self._member_lost(member, only_if_matched=True)
+                self._forget_member_progress(member, only_if_acknowledged=True)

@@ -5,8 +5,7 @@ replica, which any node of its machine may run (see ``placement``). The rules fo
 
 A member is a *voter*, or a *learner* that only receives the log. The classes share these collaborators:
 
-- ``ReplicaHost`` runs this node's replicas. Its ``member`` names the main one, and ``host_of`` maps any member's name
-  to the node that runs it.
+- ``ReplicaHost`` runs this node's replicas. Its ``host_of`` maps a member's name to the node that runs it.
 - ``QuorumMonitor`` tracks which members are up.
 - A node's *record* is what it announces about itself to the mesh. The *placement* is derived from all records.
 """
@@ -71,7 +70,7 @@ SHORTLIST_REFRESH_S: Final = 2.0
 # Every request to create the store has this ticket.
 BOOTSTRAP_TICKET: Final = 0
 # Requests to create the store are sent at this interval.
-SEEK_S: Final = 0.5
+BOOTSTRAP_RETRY_S: Final = 0.5
 # If the remaining voters would have no majority, a voter that shuts down tries for ``GIVE_UP_VOTE_S`` to hand its vote
 # over. It checks the progress every ``GIVE_UP_STEP_S``.
 GIVE_UP_VOTE_S: Final = 3.0
@@ -134,21 +133,12 @@ class GroupFounder:
         self._absent_founder = ""
 
     def request_bootstrap(self) -> None:
-        """Ask the node that is likeliest to stay to create the store. If it does not, ask the next one.
-
-        If no node can create the store, ask all other nodes in turn: they may know members that this node cannot reach.
-        Worker processes are never asked, because their supervisor answers for the machine. If workers asked each other,
-        a slow start would connect every pair of them.
-        """
+        """Ask the node that is likeliest to stay to create the store. If it does not, ask the next one."""
         now = self._clock()
         if now < self._next_request_at or not self._has_met_peers():
             return
-        self._next_request_at = now + SEEK_S
-        others = [record for record in self._registry.records_up() if not (record.client or _is_worker(record))]
-        founders = [record for record in others if record.strong is StrongPart.FOUNDER]
-        candidates = founders
-        if not founders and not self._quorum_monitor.voters_or_members:
-            candidates = [record for record in others if record.node_id != self._settings.own]
+        self._next_request_at = now + BOOTSTRAP_RETRY_S
+        candidates = self._nodes_to_ask()
         if not candidates:
             return
 
@@ -156,6 +146,17 @@ class GroupFounder:
         target = candidates[self._requests_sent % len(candidates)]
         self._send(target.node_id, ManageGroup(BOOTSTRAP_TICKET, GroupAction.FOUND))
         self._requests_sent += 1
+
+    def _nodes_to_ask(self) -> list[NodeRecord]:
+        # A worker's supervisor answers for it. If workers asked each other, a slow start would connect every pair.
+        nodes = [record for record in self._registry.records_up() if not (record.client or _is_worker(record))]
+        founders = [record for record in nodes if record.strong is StrongPart.FOUNDER]
+        if founders:
+            return founders
+        if self._quorum_monitor.voters_or_members:
+            return []
+        # No node can create the store, but any other may know members that this node cannot reach.
+        return [record for record in nodes if record.node_id != self._settings.own]
 
     def bootstrap(self, node_id: str) -> None:
         """Create the group if this node can. Otherwise answer with the known members, if there are any."""
@@ -182,7 +183,7 @@ class GroupFounder:
             self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._settings.storage), reason=reason)
             return
         if hosted is not None:
-            hosted.lifecycle.begin(self._bootstrap_member(hosted, group_id, asked_by))
+            hosted.lifecycle.open_in_background(self._bootstrap_member(hosted, group_id, asked_by))
         elif not self._may_return(name) and self._clock() - self._began_at > MEETING_S:
             self._report_absent_founder(name, asked_by)
 
@@ -198,7 +199,7 @@ class GroupFounder:
         self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(self._quorum_monitor.voters_or_members or [name])))
 
     def _may_return(self, founder: str) -> bool:
-        return self._quorum_monitor.is_up(founder) or self._host.is_stored(founder)
+        return self._quorum_monitor.is_up(founder) or self._host.rules.is_stored(founder)
 
     async def _bootstrap_member(self, hosted: HostedReplica, group_id: bytes, asked_by: str) -> None:
         is_member = await hosted.lifecycle.bootstrap(group_id)
@@ -226,8 +227,14 @@ class _CachedShortlist:
 class MemberSelector:
     """Tracks the nodes that could be members. On the leader, it makes the changes that ``VoterPlanner`` proposes.
 
-    An operator may choose among all ``candidates``, while the leader considers only the ``available`` nodes. Those
-    other than this node are its ``successors``. The ``trusted_successors`` also exclude nodes that may be short-lived.
+    For example, the nodes a, a/2, b and c run on three machines. This node is a, and c is a script that has just begun:
+
+    | method                 | result       | purpose                                          |
+    |------------------------|--------------|--------------------------------------------------|
+    | ``eligible_nodes``     | a, a/2, b, c | an operator may give any of them a vote          |
+    | ``available``          | a, b, c      | the leader chooses among one node per machine    |
+    | ``successors``         | b, c         | they could hold the store without this node      |
+    | ``trusted_successors`` | b            | it is likely to stay, so a may leave it the vote |
     """
 
     def __init__(
@@ -255,7 +262,7 @@ class MemberSelector:
         self._voter_records = VoterRecords()
         self._shortlist = _CachedShortlist()
 
-    def candidates(self) -> list[AvailableNode]:
+    def eligible_nodes(self) -> list[AvailableNode]:
         """The members and nodes that are up, and to which an operator may give a vote."""
         nodes = self._available_of(self._placement.current.possible_members())
         return [node for node in nodes if self._may_hold(node.name)]
@@ -307,9 +314,9 @@ class MemberSelector:
         """Return the nodes to which this one may leave its vote at shutdown."""
         available = self.available()
         successors = self.successors()
-        own = next((node for node in available if node.name == self._host.member), None)
+        own = next((node for node in available if node.name == self._host.primary_name), None)
         if own is None:
-            own = AvailableNode.of(self._placement.current.up[self._own])._replace(name=self._host.member)
+            own = AvailableNode.of(self._placement.current.up[self._own])._replace(name=self._host.primary_name)
         others = [node for node in available if node.name in successors]
         return self._planner.trusted_successors(self._clock(), own, others, voters, _voter_records_in(replica))
 
@@ -330,18 +337,26 @@ class MemberSelector:
             self._incidents.begin(IncidentKind.STRONG_VOTERS_DIFFER, source="", reason=reason)
 
     def change_members(self, now: float, replica: RaftReplica, successors: Sequence[str] | None = None) -> None:
-        """As the leader, make the next change towards the members that the group should have."""
+        """As the leader, make the next change towards the members that the group should have.
+
+        A leader that is shutting down passes ``successors``, the only nodes that may then get a vote.
+        """
         if replica.is_behind:
             return
         status = replica.status()
         voter_records = _voter_records_in(replica)
         self._voter_records = voter_records
         if not status.configuration.is_joint:
-            self._readmit(status)
+            self._confirm_removals(status)
         available = self.available()
         is_ready = {peer.name: peer.is_ready_to_vote for peer in status.peers}
-        unfit = [*self._host.damaged, *(node.name for node in available if not self._may_hold(node.name))]
-        plan = self._planner.plan_next(now, status.configuration, available, is_ready, unfit, voter_records, successors)
+        must_leave = [
+            *self._host.members_to_remove,
+            *(node.name for node in available if not self._may_hold(node.name)),
+        ]
+        plan = self._planner.plan_next(
+            now, status.configuration, available, is_ready, must_leave, voter_records, successors
+        )
 
         # The past voters are kept in the store, so that the next leader prefers the same nodes.
         past_voters = self._planner.past_voters(voter_records.past_voters)
@@ -356,10 +371,11 @@ class MemberSelector:
             logger.info("the Raft voters are changing to %s, and the learners to %s", plan.voters, plan.learners)
         replica.perform(effects)
 
-    def _readmit(self, status: RaftStatus) -> None:
-        """Notify nodes with damaged files that they are out of the group, so that they start with empty ones."""
-        for name in [name for name in self._host.damaged if name not in status.configuration.members]:
-            del self._host.damaged[name]
+    def _confirm_removals(self, status: RaftStatus) -> None:
+        """Notify the ``members_to_remove`` that are out of the group. Damaged ones then start with empty files."""
+        removed = [name for name in self._host.members_to_remove if name not in status.configuration.members]
+        for name in removed:
+            del self._host.members_to_remove[name]
             notice = Readmit(self._host.group_id, status.term)
             self._host.send(status.leader, name, Service.STRONG, encode_strong(notice))
 
@@ -379,7 +395,7 @@ class ReplicaAnnouncer:
         self._relayed: tuple[str, ...] = ()
 
     def announce_replicas(self) -> None:
-        replicas = self._host.names
+        replicas = self._host.announced_names
         part = self._part if self._host.replica is None else StrongPart.MEMBER
         group_id = self._host.group_id
         if (replicas, part, group_id) != self._replicas:
@@ -442,14 +458,14 @@ class GroupDeparture:
         zmesh home directory.
         """
         replica = self._host.replica
-        member = self._host.member
+        member = self._host.primary_name
         if replica is not None and member in replica.status().configuration.electorate:
             wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
             with suppress(NetworkError, TimeoutError):
                 async with asyncio.timeout(wait_s):
                     if not await self._will_be_taken_over(member):
                         await self._give_up_vote(replica, member, wait_s)
-        elif replica is not None or self._host.has_siblings:
+        elif replica is not None or self._host.rules.has_siblings:
             # A vote that this node got now would be lost with it.
             self._announcer.decline_vote()
         is_sole_voter = replica is not None and replica.status().configuration.voters == (member,)
@@ -458,10 +474,10 @@ class GroupDeparture:
 
     async def _will_be_taken_over(self, member: str) -> bool:
         """Whether another node of this machine will take over the member's replica."""
-        if self._host.has_replacement_host(member) and self._selector.successors():
+        if self._host.rules.has_replacement_host(member) and self._selector.successors():
             # Wait briefly, because the whole machine may be shutting down.
             await asyncio.sleep(OTHER_SHUTDOWNS_WAIT_S)
-        return self._host.has_replacement_host(member)
+        return self._host.rules.has_replacement_host(member)
 
     async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> None:
         """Have ``member`` removed from the voters, if the voters that stay would otherwise have no majority.
@@ -501,7 +517,7 @@ class GroupDeparture:
         The leader removes a damaged member as soon as the others can vote.
         """
         if replica.is_leader:
-            self._host.damaged.update(dict.fromkeys(leaving))
+            self._host.members_to_remove.update(dict.fromkeys(leaving))
             self._selector.change_members(self._clock(), replica, staying)
         elif leader := replica.status().leader:
             self._host.send(member, leader, Service.STRONG, encode_strong(MemberDamaged(self._host.group_id)))
@@ -544,7 +560,7 @@ class ForbiddenReplicaEraser:
 
     def reconcile(self) -> None:
         """Begin to leave the group if the policy does not allow this node to hold a replica."""
-        names = self._host.names
+        names = self._host.announced_names
         if names and not self._host.is_leaving and not self._access.may_replicate_state(self._own):
             if self._erasing is None or self._erasing.done():
                 erasing = self._erase_when_removed(self._host.hosted[names[0]])
@@ -556,7 +572,7 @@ class ForbiddenReplicaEraser:
         """Delete a replica that the policy forbids, once another leader has committed the replica's removal."""
         late_at = self._clock() + ERASE_LATE_S
         removal = _RemovalTracker()
-        while hosted.name in self._host.names and not self._access.may_replicate_state(self._own):
+        while hosted.name in self._host.announced_names and not self._access.may_replicate_state(self._own):
             with suppress(NetworkError):
                 status = await self._client.status(max(TIMEOUT_S, self._least_wait_s))
                 removal.observe(hosted, status)

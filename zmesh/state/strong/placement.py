@@ -42,8 +42,16 @@ class ReplicaPlacement:
         self._earlier_versions: set[str] = set()
         # Each node is listed here twice: under its machine's name, and under its machine's id.
         self._by_machine: dict[str, dict[str, NodeRecord]] = {}
-        # This call creates the attributes ``recovered``, ``hosts`` and ``_members``.
-        self.find_hosts()
+
+        # ``find_hosts`` derives the remaining attributes from ``involved``.
+        self._members: list[NodeRecord] = []
+        # This maps each Raft replica to the nodes that claim to run it. There is normally one, but two can overlap
+        # briefly when the replica moves.
+        self.hosts: dict[str, tuple[str, ...]] = {}
+        # These nodes report that an operator has recovered the Raft store after a loss of quorum. Only nodes that are
+        # allowed to hold a replica are trusted to report this.
+        self.recovered: list[NodeRecord] = []
+
         for record in records:
             self.update(record.node_id, record)
 
@@ -72,16 +80,12 @@ class ReplicaPlacement:
     def find_hosts(self) -> None:
         """Work out where the replicas run. Call this when the policy has changed."""
         access = self._access
-        # These nodes report that an operator has recovered the Raft store after a loss of quorum. Only nodes that are
-        # allowed to hold a replica are trusted to report this.
         self.recovered = [
             record
             for record in self.involved.values()
             if is_recovered(record.strong_group) and may_hold_store(record, access)
         ]
-        # This maps each Raft replica to the nodes that claim to run it. There is normally one, but two can overlap
-        # briefly when the replica moves.
-        self.hosts: dict[str, tuple[str, ...]] = {}
+        self.hosts = {}
         for record in self.involved.values():
             for member in _replicas_of(record):
                 if _may_list(record, member, access):

@@ -358,7 +358,7 @@ class RaftReplica:
             self._apply(effect)
             return
         if not self._backlog:
-            self._loop.call_soon(self._catch_up)
+            self._loop.call_soon(self._apply_backlog)
         first = effect.first
         for term, kind, payloads in effect.batches:
             for start in range(0, len(payloads), APPLIED_AT_ONCE):
@@ -366,7 +366,7 @@ class RaftReplica:
                 self._backlog.append(Apply(first + start, (batch,)))
             first += len(payloads)
 
-    def _catch_up(self) -> None:
+    def _apply_backlog(self) -> None:
         """Apply a part of the backlog. Heartbeats and votes are handled before the next part."""
         left = APPLIED_AT_ONCE
         while self._backlog and left > 0 and not self._is_closed:
@@ -377,7 +377,7 @@ class RaftReplica:
             else:
                 self.pending.readable(effect.ticket, True)
         if self._backlog and not self._is_closed:
-            self._loop.call_soon(self._catch_up)
+            self._loop.call_soon(self._apply_backlog)
 
     def _apply(self, effect: Apply) -> None:
         index = effect.first
@@ -432,13 +432,12 @@ class RaftReplica:
             self._compaction.is_running = False
             return
         point = self.machine.snapshot_point()
-        self._compaction.store_bytes_at_snapshot = self.store.used_bytes
         # Only a snapshot frees the disk space of deleted values.
         needs_room = self._compaction.needs_room
-        self._compaction.needs_room = False
+        self._compaction.snapshot_began(self.store.used_bytes)
         try:
             await self.contents.save(self._file, point, self.store.freeze())
-            self._compaction.spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
+            self._compaction.snapshot_saved()
             if not self._is_closed:
                 self.perform(self.machine.snapshot_stored(self._clock(), point, needs_room=needs_room))
         except JournalError as error:
@@ -446,8 +445,7 @@ class RaftReplica:
             # full disk.
             logger.warning("could not write a Raft snapshot: %s", error.with_traceback(None))
         finally:
-            self._compaction.is_running = False
-            self._compaction.retry_at = self._clock() + RECLAIM_INTERVAL_S
+            self._compaction.snapshot_ended()
         if not self._is_closed:
             self._delete_unused()
             # Values that were deleted meanwhile must not wait for another write.
@@ -554,7 +552,7 @@ class _CompactionSchedule:
         # This is true if a write has failed since the last snapshot began. Another follows from ``retry_at`` on.
         self.needs_room = False
         self.retry_at = 0.0
-        self.spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
+        self._spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
         self.store_bytes_at_snapshot = file.contents.store.used_bytes
         self._clock = clock
         self._machine = machine
@@ -576,14 +574,27 @@ class _CompactionSchedule:
             return _CompactionKind.SNAPSHOT
         if self.needs_room and now >= self.retry_at:
             return _CompactionKind.SNAPSHOT
-        if log_bytes > self.spill_at_bytes:
-            self.spill_at_bytes = log_bytes + SPILL_BYTES
+        if log_bytes > self._spill_at_bytes:
+            self._spill_at_bytes = log_bytes + SPILL_BYTES
             return _CompactionKind.SPILL
         if now >= self._log_check_at:
             self._log_check_at = now + LOG_CHECK_S
             if self._is_snapshot_cheap(now) and not self._postpone_for_follower(now):
                 return _CompactionKind.SNAPSHOT
         return None
+
+    def snapshot_began(self, store_bytes: int) -> None:
+        """Count deleted values and failed writes from here on."""
+        self.store_bytes_at_snapshot = store_bytes
+        self.needs_room = False
+
+    def snapshot_saved(self) -> None:
+        self._spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
+
+    def snapshot_ended(self) -> None:
+        """Allow the next compaction, whether or not the snapshot was saved."""
+        self.is_running = False
+        self.retry_at = self._clock() + RECLAIM_INTERVAL_S
 
     def _postpone_for_follower(self, now: float) -> bool:
         """Postpone snapshots if a follower needs entries that they would drop. Returns whether they are postponed."""

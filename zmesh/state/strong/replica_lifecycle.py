@@ -9,10 +9,6 @@ A replica that begins with an empty log has a *floor*: the end of the leader's l
 replica votes only for candidates whose logs reach that floor.
 
 A member's history says how far its disk had got in each of its last runs. A ``table`` maps members to their histories.
-
-If a majority is lost for good, an operator starts a *recovery*: one replica continues as a new group, whose id
-*supersedes* the old one. The *founder marker* is a file on the machine that created the group. It outlasts the
-replica's files, so that a founder that has lost them does not create a second group.
 """
 
 from __future__ import annotations
@@ -104,18 +100,24 @@ class _StartCheck:
         self.heard: dict[str, RaftMessage] = {}
         # Each silent member maps to the time when it is asked again.
         self.ask_at: dict[str, float] = {}
-        # Silent members are awaited until ``START_CHECK_S`` after the first answer. A sole voter counts from the start.
         self.deadline = float("inf")
+
+    def start_countdown(self, now: float) -> None:
+        """Give the silent members ``START_CHECK_S`` from the first call of this method."""
+        self.deadline = min(self.deadline, now + START_CHECK_S)
 
 
 class _LostLogReport:
     """Decides how long an incident says that this member has lost its log. It has no effect on voting."""
 
     def __init__(self) -> None:
-        # Each sign that the group still counts on the member extends this time.
         self.report_until = 0.0
         # The member was readmitted, and its new log has not reached its floor yet.
         self.is_catching_up = False
+
+    def extend(self, now: float) -> None:
+        """Keep reporting, because there is a new sign that the group counts on the member."""
+        self.report_until = now + REPORT_MISSING_S
 
     def clear(self) -> None:
         self.report_until = 0.0
@@ -228,10 +230,10 @@ class ReplicaLifecycle:
     def start(self) -> None:
         """Continue as a member if this node was one before."""
         if self._storage.exists():
-            self.begin(self._resume())
+            self.open_in_background(self._resume())
 
-    def begin(self, work: Coroutine[Any, Any, None]) -> None:
-        """Work on the file in the background, unless other work is running, or this node is a member."""
+    def open_in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run ``work``, which may start the replica. Discard it if a replica or a file task runs, or at shutdown."""
         if self.replica is None and self._may_start_file_task:
             self._start_file_task(work, "opening the Raft store")
         else:
@@ -276,6 +278,7 @@ class ReplicaLifecycle:
             self._begin_start_check()
 
     def _write_founder_marker(self, founder: Callable[[], tuple[bytes, str]]) -> None:
+        """Record the group's id in a file that outlasts the replica, so that its loss leads to no second group."""
         if not self._storage.read_founder_marker():
             group_id, _ = founder()
             self._storage.write_founder_marker(group_id)
@@ -291,11 +294,11 @@ class ReplicaLifecycle:
             StoredHistories(format=1, group_id=file.group_id, floor=floor, table=dict(table)), self.replica
         )
         self._server.serve(self.replica)
-        self._set_floor(floor)
+        self._enforce_floor(floor)
         self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
         self._changed()
 
-    def _set_floor(self, floor: RaftLogEnd) -> None:
+    def _enforce_floor(self, floor: RaftLogEnd) -> None:
         if self.replica is not None:
             self.replica.perform(self.replica.machine.set_floor(self._clock(), floor))
 
@@ -310,7 +313,7 @@ class ReplicaLifecycle:
         if self._damage:
             return False
         if self._members_up() or await in_thread(self._storage.read_founder_marker) == group_id:
-            self._lost_log.report_until = self._clock() + REPORT_MISSING_S
+            self._lost_log.extend(self._clock())
             return False
         file = await self._open()
         if not file.group_id:
@@ -324,6 +327,7 @@ class ReplicaLifecycle:
         if file.group_id or self._damage:
             await self._resume()
         elif self._own in table:
+            # The leader has a history of this member, so the member has run before.
             self._mark_damaged("this node was a Raft member, but its file is missing")
         else:
             floor = _floor_of(message)
@@ -371,6 +375,7 @@ class ReplicaLifecycle:
         if table is not None:
             self._histories.detector.merge(node_id, table)
 
+        # ``_encode_history_request`` disguises such a request as a vote request for term 0.
         is_history_request = isinstance(message, VoteRequest) and not message.term
         if is_history_request:
             self._send(node_id, _encode_history_answer(group_id), is_election=True)
@@ -388,9 +393,11 @@ class ReplicaLifecycle:
         # A readmitted replica learns its floor from the leader's first message.
         if floor.entries == UNKNOWN and isinstance(message, Append | SnapshotPiece) and message.term >= floor.term:
             histories.change_floor(_floor_of(message))
-            self._set_floor(histories.floor)
+            self._enforce_floor(histories.floor)
         if self._lost_log.is_catching_up:
-            self._lost_log.report_until = self._clock() + REPORT_MISSING_S
+            self._lost_log.extend(self._clock())
+
+        # The first accepted message adds this run to the member's own history. Any member's new start is saved soon.
         if not histories.detector.has_begun:
             histories.record_start()
         replica.receive(node_id, message)
@@ -406,20 +413,20 @@ class ReplicaLifecycle:
             if isinstance(message, Append | SnapshotPiece):
                 self._ask_for_readmission(node_id, message.group_id)
         elif isinstance(message, Append | SnapshotPiece):
-            self.begin(self._join(node_id, message, table))
+            self.open_in_background(self._join(node_id, message, table))
         elif self._file is None and self._storage.exists():
             # The file could not be opened before, so this is another attempt.
-            self.begin(self._resume())
+            self.open_in_background(self._resume())
         elif isinstance(message, VoteRequest | TimeoutNow) and not self._has_file_task:
             # The group counts this node as a voter, so the node must have lost its file.
-            self._lost_log.report_until = self._clock() + REPORT_MISSING_S
+            self._lost_log.extend(self._clock())
 
     def _send(self, node_id: str, data: bytes, *, is_election: bool, is_ordered: bool = False) -> None:
         if self.replica is not None:
             data = self._histories.attach(node_id, data, self.replica, is_election=is_election)
         self._send_to_member(node_id, Service.RAFT, data, LOG_STREAM if is_ordered else 0)
 
-    def peer_changed(self, node_id: str) -> None:
+    def resend_histories(self, node_id: str) -> None:
         """Send the histories with the next message to a node, which may be a new process."""
         self._histories.resend_to(node_id)
 
@@ -433,7 +440,7 @@ class ReplicaLifecycle:
             )
         elif self.replica is not None and (self._other_members(self.replica) or not self._has_met_peers()):
             self._start_check = _StartCheck()
-            self._set_floor(UNREACHABLE_FLOOR)
+            self._enforce_floor(UNREACHABLE_FLOOR)
 
     def _other_members(self, replica: RaftReplica) -> list[str]:
         """The other members. A disk that was rolled back does not know those that were added since."""
@@ -448,7 +455,7 @@ class ReplicaLifecycle:
         # Only a sole voter may continue without any answer.
         may_end = bool(check.heard) or is_only_voter
         if may_end:
-            check.deadline = min(check.deadline, now + START_CHECK_S)
+            check.start_countdown(now)
 
         have_all_answered = may_end and not unheard
         if now >= check.deadline or (have_all_answered and self._has_met_peers()):
@@ -462,7 +469,7 @@ class ReplicaLifecycle:
     def _end_start_check(self, check: _StartCheck, replica: RaftReplica) -> None:
         """Allow votes again, and deliver the messages that have waited."""
         self._start_check = None
-        self._set_floor(self._histories.floor)
+        self._enforce_floor(self._histories.floor)
         for node_id, message in check.heard.items():
             self._deliver(node_id, message, replica)
 
@@ -494,7 +501,7 @@ class ReplicaLifecycle:
     def readmit(self, group_id: bytes, term: int, leader: str) -> None:
         """Start with an empty file. The leader has removed this member because it asked for that."""
         if self._damage and self._file is not None:
-            self.begin(self._reset(self._file, group_id, term, leader))
+            self.open_in_background(self._reset(self._file, group_id, term, leader))
 
     async def _reset(self, file: ReplicaDisk, group_id: bytes, term: int, leader: str) -> None:
         # The floor stays unknown until the leader has said how long its log is.
@@ -503,7 +510,7 @@ class ReplicaLifecycle:
         await file.reset(group_id, self._own, term, leader)
         self._damage = ""
         self._lost_log.is_catching_up = True
-        self._lost_log.report_until = self._clock() + REPORT_MISSING_S
+        self._lost_log.extend(self._clock())
         self._start_replica(file, {}, floor)
         # This start is recorded at once, because it is later than all that others remember.
         self._histories.record_start()
@@ -544,6 +551,9 @@ class ReplicaLifecycle:
         self._changed()
 
     # -- recovery ------------------------------------------------------------------------------------------------------
+
+    # If a majority is lost for good, an operator starts a *recovery*: one replica continues as a new group, whose id
+    # *supersedes* the old one. The other replicas set their files aside when they see the new id.
 
     async def describe(self) -> ReplicaState | None:
         """What a recovery needs to know about this replica; None if it has no usable log."""

@@ -41,7 +41,7 @@ from zmesh.state.value_references import ValueIndex
 T = TypeVar("T")
 
 # Damage is marked per part of a file. This file has only one part.
-_WHOLE: Final = 0
+_WHOLE_FILE: Final = 0
 
 
 class RaftLog:
@@ -56,15 +56,15 @@ class RaftLog:
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self._chain = DependentWrites(journal)
-        self.snapshots = SnapshotTable(journal, self._submit_alone, _OWN_SNAPSHOT_NUMBERS)
-        self.incoming = SnapshotTable(journal, self._submit, _INCOMING_SNAPSHOT_NUMBERS)
+        self._dependent_writes = DependentWrites(journal)
+        self.snapshots = SnapshotTable(journal, self._submit_independent, _OWN_SNAPSHOT_NUMBERS)
+        self.incoming = SnapshotTable(journal, self._submit_dependent, _INCOMING_SNAPSHOT_NUMBERS)
         self.values = ValueTable(journal)
         # These describe the last submitted row, for the fast path of ``write``: its position and head, and the index
         # after its entries. They are only a guess of where the log ends, because that write may fail or be truncated.
         self._last_row = (0, b"")
         self._last_row_end: int | None = None
-        self.damage = journal.run(lambda connection: read_marks(connection, parts=1)).get(_WHOLE, "")
+        self.damage = journal.run(lambda connection: read_marks(connection, parts=1)).get(_WHOLE_FILE, "")
 
     @property
     def is_damaged(self) -> bool:
@@ -73,7 +73,7 @@ class RaftLog:
 
     def mark_invalid(self, reason: str) -> None:
         """Mark the file as damaged for a reason that its contents do not show, such as a rollback. Blocks."""
-        self._journal.run(lambda connection: mark_damaged(connection, [_WHOLE], reason))
+        self._journal.run(lambda connection: mark_damaged(connection, [_WHOLE_FILE], reason))
         self.damage = reason
 
     def write(
@@ -120,7 +120,7 @@ class RaftLog:
                     append(connection, rows)
 
         # Every write is all or nothing. ``is_atomic`` only tells the journal that one statement makes all changes.
-        self._chain.submit(partial(self._unless_damaged, write), done, is_atomic=is_single_insert)
+        self._dependent_writes.submit(partial(self._unless_damaged, write), done, is_atomic=is_single_insert)
 
     def compact(self, index: int, done: Done[None] | None = None) -> None:
         """Delete the entries up to ``index`` that the snapshot contains. The journal may delay this write."""
@@ -155,17 +155,17 @@ class RaftLog:
         """
 
         def write(connection: sqlite3.Connection) -> None:
-            stored, _ = _verify(connection)
+            stored, _ = _verify_and_repair(connection)
             state = stored or StoredHardState(0, "", 0, group_id, node)
             write_hard_state(connection, StoredHardState(state.term + 1, "", state.commit, group_id, node))
 
         self._write_and_clear_damage(write, done)
 
-    def _submit(self, work: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
+    def _submit_dependent(self, work: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
         """Write in order: after a failure, the writes behind it fail too."""
-        self._chain.submit(partial(self._unless_damaged, work), done)
+        self._dependent_writes.submit(partial(self._unless_damaged, work), done)
 
-    def _submit_alone(self, work: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
+    def _submit_independent(self, work: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
         """Write regardless of earlier failures. This node's own snapshots need that, to make room on a full disk."""
         self._journal.submit(partial(self._unless_damaged, work), done)
 
@@ -185,7 +185,7 @@ class RaftLog:
 
         def admit(connection: sqlite3.Connection) -> None:
             self._run_explaining_damage(write, connection)
-            unmark(connection, [_WHOLE])
+            unmark(connection, [_WHOLE_FILE])
             self.damage = ""
 
         def on_done(value: None, error: Exception | None) -> None:
@@ -194,7 +194,7 @@ class RaftLog:
             if done is not None:
                 done(value, error)
 
-        self._chain.submit(admit, on_done)
+        self._dependent_writes.submit(admit, on_done)
 
     def _load(self, connection: sqlite3.Connection) -> StoredLog:
         return StoredLog(None, None, []) if self.is_damaged else self._run_explaining_damage(_read, connection)
@@ -224,15 +224,15 @@ def _end_of_snapshot(connection: sqlite3.Connection) -> int:
 def _read(connection: sqlite3.Connection) -> StoredLog:
     _, snapshot = read_snapshot(connection)
     entries = read_entries(connection, 0 if snapshot is None else snapshot.last_index)
-    hard_state, _ = read_hard_state(connection)
+    hard_state, _ = read_and_repair_hard_state(connection)
     return StoredLog(hard_state, snapshot, entries)
 
 
-def _verify(connection: sqlite3.Connection) -> tuple[StoredHardState | None, bool]:
-    """Check every row. Returns the result of ``read_hard_state``. Raises ``Unreadable``."""
+def _verify_and_repair(connection: sqlite3.Connection) -> tuple[StoredHardState | None, bool]:
+    """Check every row. Returns the result of ``read_and_repair_hard_state``. Raises ``Unreadable``."""
     _verify_pieces(connection)
     read_entries(connection, _end_of_snapshot(connection))
-    return read_hard_state(connection)
+    return read_and_repair_hard_state(connection)
 
 
 def _check_log(connection: sqlite3.Connection) -> list[JournalLoss]:
@@ -240,9 +240,9 @@ def _check_log(connection: sqlite3.Connection) -> list[JournalLoss]:
     if read_marks(connection, parts=1):
         return []
     try:
-        _, is_repaired = _verify(connection)
+        _, is_repaired = _verify_and_repair(connection)
     except Unreadable as error:
-        mark_damaged(connection, [_WHOLE], str(error))
+        mark_damaged(connection, [_WHOLE_FILE], str(error))
         return [JournalLoss("corrupt_log", f"{error}: this node will not vote until the Raft leader adds it again")]
     if is_repaired:
         return [JournalLoss("repaired_hard_state", "one of the two copies of the Raft term and vote was corrupt")]
@@ -259,7 +259,7 @@ ENTRIES_TABLE: Final = "CREATE TABLE entries (position INTEGER PRIMARY KEY, head
 # A row's head has the term, kind and number of its entries, and the checksum.
 _HEAD: Final = struct.Struct("<QBII")
 # Beside the data, the checksum covers the position, term, kind and number.
-_COVERED: Final = struct.Struct("<QQBI")
+_CHECKSUM_PREFIX: Final = struct.Struct("<QQBI")
 _INSERT: Final = BulkStatement("INSERT INTO entries VALUES ", "(?, ?, ?)")
 # This inserts a row only if the log ends with the given position and head. Nearly every write is this statement alone.
 _INSERT_BEHIND: Final = (
@@ -291,7 +291,7 @@ def _pack_entries(batch: StoredEntries) -> Row:
     first, term, kind, payloads = batch
     count = len(payloads)
     data = b"".join([struct.pack(f"<{count}I", *map(len, payloads)), *payloads])
-    checksum = crc32(data, crc32(_COVERED.pack(first, term, kind, count)))
+    checksum = crc32(data, crc32(_CHECKSUM_PREFIX.pack(first, term, kind, count)))
     return first, _HEAD.pack(term, kind, count, checksum), data
 
 
@@ -397,7 +397,7 @@ def _unpack_entries(position: int, head: object, data: object) -> StoredEntries 
     if not (isinstance(head, bytes) and isinstance(data, bytes) and len(head) == _HEAD.size and position >= 0):
         return None
     term, kind, count, checksum = _HEAD.unpack(head)
-    if crc32(data, crc32(_COVERED.pack(position, term, kind, count))) != checksum:
+    if crc32(data, crc32(_CHECKSUM_PREFIX.pack(position, term, kind, count))) != checksum:
         return None
     ends = list(accumulate(struct.unpack_from(f"<{count}I", data), initial=_SIZE_BYTES * count))
     return StoredEntries(position, term, kind, [data[start:end] for start, end in pairwise(ends)])
@@ -439,7 +439,7 @@ def write_hard_state(connection: sqlite3.Connection, state: StoredHardState) -> 
         connection.execute(statement, (body, crc32(body)))
 
 
-def read_hard_state(connection: sqlite3.Connection) -> tuple[StoredHardState | None, bool]:
+def read_and_repair_hard_state(connection: sqlite3.Connection) -> tuple[StoredHardState | None, bool]:
     """The last state written, or None, and whether a damaged copy was restored from the other one.
 
     Raises ``Unreadable`` if both copies are damaged.
@@ -492,7 +492,7 @@ Submit = Callable[[Callable[[sqlite3.Connection], None], Done[None] | None], Non
 
 # A piece's row id has the piece's number in this many low bits, and the snapshot's number above them.
 _PIECE_BITS: Final = 24
-_COUNT: Final = "SELECT count(*) FROM pieces WHERE row >= ? AND row < ?"
+_COUNT_PIECES: Final = "SELECT count(*) FROM pieces WHERE row >= ? AND row < ?"
 _DELETE_PIECES: Final = "DELETE FROM pieces WHERE row >= ? AND row < ?"
 # The snapshot's number, last index, last term and count of pieces. The configuration follows.
 _SNAPSHOT_HEAD: Final = struct.Struct("<QQQQ")
@@ -552,7 +552,7 @@ class SnapshotTable:
 
         def write(connection: sqlite3.Connection) -> None:
             number, _ = read_snapshot(connection)
-            _insert(self._journal, {_piece_row(number, piece): data}, values, connection)
+            _insert_pieces_and_values(self._journal, {_piece_row(number, piece): data}, values, connection)
 
         self._journal.run(write)
 
@@ -587,22 +587,19 @@ class SnapshotTable:
         check(draft.number, "a chunk was written to a Raft snapshot that was never started")
         rows = {_piece_row(draft.number, piece): data for piece, data in pieces.items()}
         # A snapshot may use the disk's last free space, because only a snapshot frees the space of deleted values.
-        _insert(self._journal, rows, values, connection, may_use_headroom=True)
+        _insert_pieces_and_values(self._journal, rows, values, connection, may_use_headroom=True)
 
     def _finish(self, draft: _Draft, snapshot: StoredSnapshot, connection: sqlite3.Connection) -> None:
         number = draft.number
-        ((count,),) = connection.execute(_COUNT, _rows_of(number)).fetchall()
+        ((count,),) = connection.execute(_COUNT_PIECES, _rows_of(number)).fetchall()
         check(
             number and count == snapshot.pieces,
             "a Raft snapshot was finished, but was never started or is missing chunks",
         )
 
-        old, present = read_snapshot(connection)
-        old_index = 0
-        old_term = 0
-        if present is not None:
-            old_index = present.last_index
-            old_term = present.last_term
+        old_number, present = read_snapshot(connection)
+        old_index = 0 if present is None else present.last_index
+        old_term = 0 if present is None else present.last_term
         if old_index > snapshot.last_index:
             _delete_pieces(connection, number)
             return
@@ -613,7 +610,7 @@ class SnapshotTable:
         )
         connection.execute("DELETE FROM snapshot")
         connection.execute("INSERT INTO snapshot VALUES (?, ?, ?)", (number, head, crc32(head)))
-        _delete_pieces(connection, old)
+        _delete_pieces(connection, old_number)
 
         # The present snapshot's last entry may be gone from the log. Keep the log if the new snapshot ends with the
         # same entry.
@@ -648,7 +645,7 @@ def _verify_pieces(connection: sqlite3.Connection) -> None:
     for piece in range(0 if snapshot is None else snapshot.pieces):
         _read_piece(connection, _piece_row(number, piece))
     for value in _value_sizes(connection):
-        _read_piece(connection, _VALUES + value)
+        _read_piece(connection, _VALUE_ROW_OFFSET + value)
 
 
 def _read_piece(connection: sqlite3.Connection, row: int) -> bytes:
@@ -656,7 +653,7 @@ def _read_piece(connection: sqlite3.Connection, row: int) -> bytes:
         if isinstance(data, bytes) and _checksum(row, data) == checksum:
             return data
     piece = row % (1 << _PIECE_BITS)
-    name = f"large value {row - _VALUES}" if row > _VALUES else f"chunk {piece}"
+    name = f"large value {row - _VALUE_ROW_OFFSET}" if row > _VALUE_ROW_OFFSET else f"chunk {piece}"
     raise Unreadable(f"{name} of the Raft snapshot is corrupt or missing")
 
 
@@ -684,7 +681,7 @@ def _checksum(row: int, data: bytes) -> int:
 # references for empty values, then refuses the file.
 
 # A value's row id is this offset plus its number.
-_VALUES: Final = 1 << 32
+_VALUE_ROW_OFFSET: Final = 1 << 32
 _VERSION_WITH_VALUES: Final = 2
 _INSERT_PIECES: Final = BulkStatement("INSERT OR REPLACE INTO pieces VALUES ", "(?, ?, ?)")
 _DELETE_VALUES: Final = BulkStatement("DELETE FROM pieces WHERE row IN (", "?", ")")
@@ -697,13 +694,13 @@ class ValueTable:
         self._journal = journal
 
     def write(self, values: Mapping[int, bytes], done: Done[None]) -> None:
-        self._journal.submit(partial(_insert, self._journal, {}, values), done)
+        self._journal.submit(partial(_insert_pieces_and_values, self._journal, {}, values), done)
 
     def read(self, numbers: Sequence[int], done: Done[dict[int, bytes]]) -> None:
         self._journal.submit(partial(_read_values, numbers), done, is_atomic=True)
 
     def delete(self, numbers: Sequence[int], done: Done[int]) -> None:
-        self._journal.remove(_DELETE_VALUES.run, [(_VALUES + number,) for number in numbers], done)
+        self._journal.remove(_DELETE_VALUES.run, [(_VALUE_ROW_OFFSET + number,) for number in numbers], done)
 
     def load_now(self) -> ValueIndex:
         """List the values, without reading them. Blocks."""
@@ -711,7 +708,7 @@ class ValueTable:
         return ValueIndex(run(_value_sizes), lambda number: run(partial(_read_values, [number]))[number])
 
 
-def _insert(
+def _insert_pieces_and_values(
     journal: Journal,
     pieces: Mapping[int, bytes],
     values: Mapping[int, bytes],
@@ -719,7 +716,7 @@ def _insert(
     *,
     may_use_headroom: bool = False,
 ) -> None:
-    rows = {**pieces, **{_VALUES + number: value for number, value in values.items()}}
+    rows = {**pieces, **{_VALUE_ROW_OFFSET + number: value for number, value in values.items()}}
     journal.claim(sum(map(len, rows.values())), may_use_headroom=may_use_headroom)
     _INSERT_PIECES.run(connection, [(row, data, _checksum(row, data)) for row, data in rows.items()])
     if values:
@@ -728,7 +725,7 @@ def _insert(
 
 def _read_values(numbers: Sequence[int], connection: sqlite3.Connection) -> dict[int, bytes]:
     try:
-        return {number: _read_piece(connection, _VALUES + number) for number in numbers}
+        return {number: _read_piece(connection, _VALUE_ROW_OFFSET + number) for number in numbers}
     except sqlite3.Error as error:
         if is_of_contents(error):
             raise Unreadable(f"SQLite reports corruption: {error}") from error
@@ -736,8 +733,8 @@ def _read_values(numbers: Sequence[int], connection: sqlite3.Connection) -> dict
 
 
 def _value_sizes(connection: sqlite3.Connection) -> dict[int, int]:
-    rows = connection.execute("SELECT row, length(data) FROM pieces WHERE row > ?", (_VALUES,))
-    return {row - _VALUES: size for row, size in rows}
+    rows = connection.execute("SELECT row, length(data) FROM pieces WHERE row > ?", (_VALUE_ROW_OFFSET,))
+    return {row - _VALUE_ROW_OFFSET: size for row, size in rows}
 
 
 _TABLES: Final = (META_TABLE, *HARD_STATE_TABLES, ENTRIES_TABLE, *SNAPSHOT_TABLES, MARKS_TABLE)

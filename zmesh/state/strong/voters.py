@@ -258,6 +258,7 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_records: VoterRecords, c
         # Every added node should vote, so four of them make five voters. The fifth is preferably on another machine.
         size = max(size, _round_down_to_odd(len(added) + 1))
         best_first += _one_of_each_machine(candidates, voter_records, size)
+    # The remaining nodes only fill the places that are still empty.
     best_first += allowed
 
     names = list(dict.fromkeys([node.name for node in best_first]))
@@ -484,7 +485,9 @@ class VoterPlanner:
         """Add the missing learners. If none is missing, move the votes and drop the members that are not needed."""
         present = situation.present
 
-        # Look ahead to who will vote later, because those nodes need replicas first.
+        # Look ahead to who will vote later, because those nodes need replicas first. For example, A votes, B and C are
+        # catching up, and D and E are on probation. The best voters are A now, A to C after the catch-up, and all five
+        # after the probation.
         voters_after_catch_up = choose_voters(past_probation, situation.voter_records, situation.max_voters)
         voters_after_probation = choose_voters(settled, situation.voter_records, situation.max_voters)
         members = self._choose_members(situation, [*voters_after_catch_up, *voters_after_probation], settled)
@@ -515,8 +518,10 @@ class VoterPlanner:
         unchanged = situation.present.voters
         if self._should_wait(situation, best, voters_after_catch_up):
             return unchanged
-        if len(best) < MIN_VOTERS and self._expects_spare(situation) and self._spares.keep_waiting(situation.now):
-            return unchanged
+        if len(best) < MIN_VOTERS and self._expects_spare(situation):
+            self._spares.note_wait(situation.now)
+            if situation.now - self._spares.waiting_since < self._settings.await_spare_s:
+                return unchanged
 
         # Grow from one voter to three first, and let those settle. A majority of five would depend on more nodes that
         # have never voted, whereas a majority of three needs only one of them.
@@ -535,24 +540,27 @@ class VoterPlanner:
         if situation.leaving_voters or any(map(voter_records.is_removed, gone)):
             return False
 
-        # If no voter is down, or an operator asks for the change, only a needless reduction has to wait.
-        is_reduction = len(voters) < len(present.voters)
-        are_more_voters_coming = is_reduction and len(voters_after_catch_up) > len(voters)
         is_operator_request = any(map(voter_records.is_removed, present.voters)) or any(
             voter_records.is_added(name) and name not in present.voters for name in voters
         )
-        if not gone or is_operator_request:
-            return are_more_voters_coming
+        if gone and not is_operator_request:
+            gone_s = situation.now - max(self._gone_since[name] for name in gone)
+            return gone_s < self._grace_period_s(present=len(present.voters), gone=len(gone), planned=len(voters))
 
-        # Otherwise, give the voter that went down last some time to return.
-        gone_s = situation.now - max(self._gone_since[name] for name in gone)
+        # A reduction is needless if more voters are about to catch up.
+        is_reduction = len(voters) < len(present.voters)
+        return is_reduction and len(voters_after_catch_up) > len(voters)
+
+    def _grace_period_s(self, *, present: int, gone: int, planned: int) -> float:
+        """How long to wait for the return of the voter that went down last. The arguments are numbers of voters."""
+        if planned >= present:
+            return self._settings.replace_after_s
         # Fewer voters can be safer: three voters that are all up survive another failure, but five voters of which two
         # are down do not.
-        is_next_failure_fatal = 2 * (len(gone) + 1) > len(present.voters)
-        is_safer = len(voters) >= MIN_VOTERS and is_next_failure_fatal
-        if is_reduction and not is_safer:
-            return gone_s < self._settings.drop_after_s
-        return gone_s < self._settings.replace_after_s
+        is_next_failure_fatal = 2 * (gone + 1) > present
+        if planned >= MIN_VOTERS and is_next_failure_fatal:
+            return self._settings.replace_after_s
+        return self._settings.drop_after_s
 
     def _expects_spare(self, situation: _Situation) -> bool:
         """Whether a spare node may avert a reduction to one voter, which would commit each write on a single disk."""
@@ -747,7 +755,8 @@ class _RelayedNodes:
     """Tracks which nodes count as relayed, with delays that keep votes from moving back and forth.
 
     A voter counts as relayed only after ``relayed_s``. A non-voter that becomes directly reachable still counts as
-    relayed for as long as it had been relayed, but at most for ``stay_s``.
+    relayed for as long as it had been relayed, but at most for ``stay_s``. For example, a learner that needs a relay
+    from 0 s to 30 s counts as relayed until 60 s.
     """
 
     def __init__(self, settings: VoterSettings) -> None:
@@ -802,7 +811,7 @@ class _SpareNodes:
     def __init__(self, settings: VoterSettings) -> None:
         self._settings = settings
         self._last_seen: dict[str, tuple[AvailableNode, float]] = {}
-        self._waiting_since = -inf
+        self.waiting_since = -inf
         self._last_waited_at = -inf
 
     def update_nodes(self, now: float, available: Sequence[AvailableNode], voters: Collection[str]) -> None:
@@ -819,13 +828,12 @@ class _SpareNodes:
     def nodes(self) -> list[AvailableNode]:
         return [node for node, _ in self._last_seen.values()]
 
-    def keep_waiting(self, now: float) -> bool:
-        """Record that the leader is waiting for a spare node. Returns False once that wait has timed out."""
+    def note_wait(self, now: float) -> None:
+        """Record that the leader is waiting for a spare node."""
         # After such a long gap, the previous wait has ended, and a new one begins.
         if now - self._last_waited_at > self._settings.replace_after_s:
-            self._waiting_since = now
+            self.waiting_since = now
         self._last_waited_at = now
-        return now - self._waiting_since < self._settings.await_spare_s
 
 
 # -- checking an operator's choice -------------------------------------------------------------------------------------
