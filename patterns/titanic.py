@@ -345,18 +345,69 @@ STATES: Final = StateTable(
 Effects = list[Effect[DiskJob]]
 
 
-class _Caller:
-    """A Majordomo client that forwards one stored request at a time.
+class _UnansweredRequests:
+    """The ids of the requests that still need an answer, with a queue for each service.
 
-    It asks the broker whether the service has workers, unless that is known. The request is then loaded from the disk
-    and sent, and the answer is saved. ``request_id`` is empty while the caller is idle.
+    A request is in ``states`` until it is answered or deleted. The id of a deleted request may remain in its queue,
+    where ``take`` skips it.
     """
+
+    def __init__(self) -> None:
+        self.states: dict[bytes, StoredRequestState] = {}
+        # This maps each service to its queue. The services take turns in the order of the keys.
+        self.waiting: dict[bytes, deque[bytes]] = {}
+
+    def add(self, request_id: bytes, service: bytes) -> None:
+        self.states[request_id] = STATES.first
+        self.waiting.setdefault(service, deque()).append(request_id)
+
+    def take(self, service: bytes) -> bytes:
+        """Remove and return the id of the service's next request, or b"" if there is none.
+
+        The service moves to the end of the round-robin order.
+        """
+        requests = self.waiting.pop(service)
+        while requests and requests[0] not in self.states:
+            requests.popleft()
+        if not requests:
+            return b""
+        request_id = requests.popleft()
+        if requests:
+            self.waiting[service] = requests
+        self.change_state(request_id, StoredRequestEvent.ASK)
+        return request_id
+
+    def put_back(self, request_id: bytes, service: bytes) -> None:
+        """Return a taken request to the front of its queue, unless it has been deleted meanwhile."""
+        if request_id in self.states:
+            self.change_state(request_id, StoredRequestEvent.FAIL)
+            self.waiting.setdefault(service, deque()).appendleft(request_id)
+
+    def forget_expired(self, request_ids: Frames) -> None:
+        for request_id in request_ids:
+            if request_id in self.states:
+                self.change_state(request_id, StoredRequestEvent.CLOSE)
+        for service, requests in list(self.waiting.items()):
+            self.waiting[service] = deque(queued_id for queued_id in requests if queued_id in self.states)
+            if not self.waiting[service]:
+                del self.waiting[service]
+
+    def change_state(self, request_id: bytes, event: StoredRequestEvent) -> None:
+        state = STATES.after(self.states[request_id], event)
+        if state in (StoredRequestState.ANSWERED, StoredRequestState.CLOSED):
+            del self.states[request_id]
+        else:
+            self.states[request_id] = state
+
+
+class _Caller:
+    """A Majordomo client that forwards one stored request at a time. ``request_id`` is empty while it is idle."""
 
     def __init__(self, work_s: float) -> None:
         self.client = MajordomoClientMachine(version=1, timeout_s=work_s, tries=1)
         self.request_id = b""
         self.service = b""
-        self.is_checking = False  # True while the broker is being asked whether the service has workers.
+        self.is_asking_broker = False
         self.answer: list[bytes] = []
 
 
@@ -366,7 +417,15 @@ class TitanicMachine(PatternMachine[DiskJob]):
     It contains three Majordomo workers, one for each ``titanic.*`` service, and several Majordomo clients that forward
     the stored requests. ``callers`` is the number of those clients.
 
-    Request bodies are kept on disk only. A service that does not reply is retried after ``retry_s``.
+    Request bodies are kept on disk only. A request takes these steps:
+
+    1. ``_serve`` receives it from a client. After the job SAVE_REQUEST, ``finish_job`` queues it and sends its id.
+    2. ``_start_forwarding`` gives it to an idle caller, which asks the broker whether the service has workers, unless
+       that is known.
+    3. After the job LOAD_REQUEST, ``_send_loaded_request`` sends it to the service.
+    4. ``_receive_answer`` gets the reply. After the job SAVE_ANSWER, ``_finish_forwarding`` frees the caller.
+
+    If step 2, 3 or 4 fails, the request returns to its queue, and its service is skipped for ``retry_s``.
     """
 
     def __init__(
@@ -385,66 +444,64 @@ class TitanicMachine(PatternMachine[DiskJob]):
             name: WorkerMachine(MajordomoCodec(version=1), rng, service=name.encode(), pulse=pulse) for name in SERVICES
         }
         self._callers = {f"caller {number}": _Caller(work_s) for number in range(callers)}
-        self._parts: dict[str, PatternMachine[list[bytes]]] = {
+        self._inner_machines: dict[str, PatternMachine[list[bytes]]] = {
             **self._workers,
             **{name: caller.client for name, caller in self._callers.items()},
         }
-        self._states: dict[bytes, StoredRequestState] = {}  # Only unanswered requests are tracked.
-        # This maps each service to the ids of its waiting requests. The services take turns in the order of the keys.
-        self._waiting: dict[bytes, deque[bytes]] = {}
+        self._requests = _UnansweredRequests()
         self._retry_at: dict[bytes, float] = {}  # Maps each unresponsive service to its retry time.
         # These services answered their last request, so there is no need to ask the broker whether they have workers.
-        self._available: dict[bytes, None] = {}
+        self._responsive_services: dict[bytes, None] = {}
         self._delete_old_at = 0.0
 
     @property
     def sockets(self) -> list[str]:
         """The names of the server's DEALER sockets: one connection to the broker per Majordomo worker and client."""
-        return list(self._parts)
+        return list(self._inner_machines)
 
     def restore(self, requests: Iterable[tuple[bytes, bytes]]) -> None:
         """Queue the unanswered requests from the disk, given as (id, service) pairs. Call this before ``start``."""
         for request_id, service in requests:
-            if request_id not in self._states:  # A reopened server already knows some requests.
-                self._add(request_id, service)
+            if request_id not in self._requests.states:  # A reopened server already knows some requests.
+                self._requests.add(request_id, service)
 
     def start(self, now: float) -> Effects:
         self._delete_old_at = now
         effects: Effects = []
-        for name, part in self._parts.items():
-            effects += self._translate(now, name, part.start(now))
+        for name, inner in self._inner_machines.items():
+            effects += self._translate(now, name, inner.start(now))
         # Requeue the requests that were being forwarded when the server was last closed. Their replies cannot arrive on
         # the new connections.
         for name, caller in self._callers.items():
             effects += self._translate(now, name, caller.client.cancel(now, NO_TICKET))
             self._put_back(caller)
-        return [*effects, *self._ask_services(now)]
+        return [*effects, *self._start_forwarding(now)]
 
     def receive(self, now: float, socket: str, frames: Frames) -> Effects:
-        part = self._parts[socket]
+        inner = self._inner_machines[socket]
         # ``refused`` counts invalid messages. The driver sees only this machine, so add those of the inner one.
-        refused = part.refused
-        effects = part.receive(now, socket, frames)
-        self.refused += part.refused - refused
+        refused = inner.refused
+        effects = inner.receive(now, socket, frames)
+        self.refused += inner.refused - refused
         return self._translate(now, socket, effects)
 
     def progress(self, now: float, progress: Progress) -> None:
         # Each inner machine knows its only socket by the name ``SERVER``.
-        self._parts[progress.socket].progress(now, progress._replace(socket=SERVER))
+        self._inner_machines[progress.socket].progress(now, progress._replace(socket=SERVER))
 
     def handle_timeout(self, now: float) -> Effects:
         effects: Effects = []
-        for name, part in self._parts.items():
-            effects += self._translate(now, name, part.handle_timeout(now))
+        for name, inner in self._inner_machines.items():
+            effects += self._translate(now, name, inner.handle_timeout(now))
         if now >= self._delete_old_at:
             self._delete_old_at = now + DELETE_OLD_EVERY_S
             effects.append(DeliverItem(DiskJob(JobKind.DELETE_OLD)))
         for service in [service for service, until in self._retry_at.items() if until <= now]:
             del self._retry_at[service]
-        return [*effects, *self._ask_services(now)]
+        return [*effects, *self._start_forwarding(now)]
 
     def next_deadline(self) -> float | None:
-        deadlines = [part.next_deadline() for part in self._parts.values()]
+        deadlines = [inner.next_deadline() for inner in self._inner_machines.values()]
         return min([self._delete_old_at, *self._retry_at.values(), *(at for at in deadlines if at is not None)])
 
     def leave(self, now: float) -> Effects:
@@ -457,17 +514,21 @@ class TitanicMachine(PatternMachine[DiskJob]):
     def finish_job(self, now: float, job: DiskJob, status: bytes, frames: Frames) -> Effects:
         """Handle the result of a storage operation."""
         if job.kind is JobKind.DELETE_OLD:
-            self._forget_expired(frames)
+            self._requests.forget_expired(frames)
             return []
-        if job.socket in self._callers:
-            return self._finish_callers_job(now, job, status, frames)
+        if job.kind is JobKind.LOAD_REQUEST:
+            return self._send_loaded_request(now, job, status, frames)
+        if job.kind is JobKind.SAVE_ANSWER:
+            return self._finish_forwarding(now, job, status)
+
+        # The other jobs come from the ``titanic.*`` services, whose client waits for the result.
         if status == OK and job.kind is JobKind.SAVE_REQUEST:
             # A request's first frame names its service.
-            self._add(job.request_id, job.frames[0])
-        elif status == OK and job.kind is JobKind.DELETE and job.request_id in self._states:
-            self._change_state(job.request_id, StoredRequestEvent.CLOSE)
+            self._requests.add(job.request_id, job.frames[0])
+        elif status == OK and job.kind is JobKind.DELETE and job.request_id in self._requests.states:
+            self._requests.change_state(job.request_id, StoredRequestEvent.CLOSE)
         reply = self._workers[job.socket].reply(now, [status, *frames])
-        return [*self._translate(now, job.socket, reply), *self._ask_services(now)]
+        return [*self._translate(now, job.socket, reply), *self._start_forwarding(now)]
 
     def abandon(self, now: float, item: DiskJob) -> Effects:
         return self.finish_job(now, item, ERROR, ())
@@ -501,56 +562,44 @@ class TitanicMachine(PatternMachine[DiskJob]):
             return [DeliverItem(DiskJob(kind, body[0], (), name))]
         return self._translate(now, name, self._workers[name].reply(now, [UNKNOWN]))
 
-    def _ask_services(self, now: float) -> Effects:
+    # -- forwarding stored requests ------------------------------------------------------------------------------------
+
+    def _start_forwarding(self, now: float) -> Effects:
         """Assign a waiting request to each idle ``_Caller``, which forwards the request to its service."""
         effects: Effects = []
         for name, caller in self._callers.items():
             if caller.request_id:
                 continue
-            has_request = self._choose_request(caller)
-            if has_request:
-                if caller.service in self._available:
-                    effects.append(DeliverItem(DiskJob(JobKind.LOAD_REQUEST, caller.request_id, (), name)))
-                else:
-                    caller.is_checking = True
-                    # The broker itself answers ``mmi.service``, with whether the named service has workers.
-                    question = caller.client.ask(now, b"mmi.service", [caller.service])
-                    effects += self._translate(now, name, question)
+            has_request = self._assign_request(caller)
+            if not has_request:
+                continue
+            if caller.service in self._responsive_services:
+                effects.append(DeliverItem(DiskJob(JobKind.LOAD_REQUEST, caller.request_id, (), name)))
+            else:
+                caller.is_asking_broker = True
+                # The broker itself answers ``mmi.service``, with whether the named service has workers.
+                question = caller.client.ask(now, b"mmi.service", [caller.service])
+                effects += self._translate(now, name, question)
         return effects
 
-    def _choose_request(self, caller: _Caller) -> bool:
+    def _assign_request(self, caller: _Caller) -> bool:
         """Give an idle caller the next request of a service that is not backing off. Returns False if there is none."""
         while not caller.request_id:
-            service = next((name for name in self._waiting if name not in self._retry_at), None)
+            service = next((name for name in self._requests.waiting if name not in self._retry_at), None)
             if service is None:
                 return False
-            caller.request_id = self._take_request(service)
+            caller.request_id = self._requests.take(service)
             caller.service = service
         return True
-
-    def _take_request(self, service: bytes) -> bytes:
-        """Remove and return the id of the service's next request, or b"" if there is none.
-
-        The service moves to the end of the round-robin order.
-        """
-        requests = self._waiting.pop(service)
-        while requests and requests[0] not in self._states:
-            requests.popleft()
-        if not requests:
-            return b""
-        request_id = requests.popleft()
-        if requests:
-            self._waiting[service] = requests
-        self._change_state(request_id, StoredRequestEvent.ASK)
-        return request_id
 
     def _receive_answer(
         self, now: float, name: str, caller: _Caller, effect: DeliverItem[list[bytes]] | ReportError
     ) -> Effects:
         """Handle a reply or an error that a caller has received, from the broker's check or from the service."""
         if isinstance(effect, ReportError):
-            if caller.is_checking or not isinstance(effect.error, HandlerFailed):
+            if caller.is_asking_broker or not isinstance(effect.error, HandlerFailed):
                 return self._retry_later(now, caller)
+            # The error of the service's handler is a final answer, which is stored like any other.
             failure = ErrorReply.of(effect.error.error_type, effect.error.error_text)
             return [DeliverItem(DiskJob(JobKind.SAVE_ANSWER, caller.request_id, failure, name))]
         # The reply arrives in parts, and an empty item marks its end.
@@ -559,60 +608,45 @@ class TitanicMachine(PatternMachine[DiskJob]):
             return []
         answer = caller.answer
         caller.answer = []
-        if not caller.is_checking:
-            self._available[caller.service] = None
+        if not caller.is_asking_broker:
+            self._responsive_services[caller.service] = None
             return [DeliverItem(DiskJob(JobKind.SAVE_ANSWER, caller.request_id, answer, name))]
-        caller.is_checking = False
+        caller.is_asking_broker = False
         if answer == [b"404"]:  # The service has no workers.
             return self._retry_later(now, caller)
         return [DeliverItem(DiskJob(JobKind.LOAD_REQUEST, caller.request_id, (), name))]
 
-    def _finish_callers_job(self, now: float, job: DiskJob, status: bytes, frames: Frames) -> Effects:
+    def _send_loaded_request(self, now: float, job: DiskJob, status: bytes, frames: Frames) -> Effects:
+        if status != OK:
+            return self._finish_forwarding(now, job, status)
         caller = self._callers[job.socket]
-        if job.kind is JobKind.LOAD_REQUEST and status == OK:
-            return self._translate(now, job.socket, caller.client.ask(now, frames[0], frames[1:]))
+        return self._translate(now, job.socket, caller.client.ask(now, frames[0], frames[1:]))
+
+    def _finish_forwarding(self, now: float, job: DiskJob, status: bytes) -> Effects:
+        """Free a caller, because its answer is saved (OK), its request was deleted (UNKNOWN), or the disk failed."""
+        caller = self._callers[job.socket]
         if status not in (OK, UNKNOWN):
             return self._retry_later(now, caller)
-        if job.request_id in self._states:
+        if job.request_id in self._requests.states:
             is_answered = job.kind is JobKind.SAVE_ANSWER
-            self._change_state(job.request_id, StoredRequestEvent.ANSWER if is_answered else StoredRequestEvent.CLOSE)
+            self._requests.change_state(
+                job.request_id, StoredRequestEvent.ANSWER if is_answered else StoredRequestEvent.CLOSE
+            )
         caller.request_id = b""
-        return self._ask_services(now)
+        return self._start_forwarding(now)
 
     def _retry_later(self, now: float, caller: _Caller) -> Effects:
         self._retry_at[caller.service] = now + self._retry_s
-        self._available.pop(caller.service, None)
+        self._responsive_services.pop(caller.service, None)
         self._put_back(caller)
-        return self._ask_services(now)
+        return self._start_forwarding(now)
 
     def _put_back(self, caller: _Caller) -> None:
         """Return the caller's request to the front of its queue, and make the caller idle."""
-        if caller.request_id in self._states:
-            self._change_state(caller.request_id, StoredRequestEvent.FAIL)
-            self._waiting.setdefault(caller.service, deque()).appendleft(caller.request_id)
+        self._requests.put_back(caller.request_id, caller.service)
         caller.request_id = b""
-        caller.is_checking = False
+        caller.is_asking_broker = False
         caller.answer = []
-
-    def _forget_expired(self, request_ids: Frames) -> None:
-        for request_id in request_ids:
-            if request_id in self._states:
-                self._change_state(request_id, StoredRequestEvent.CLOSE)
-        for service, requests in list(self._waiting.items()):
-            self._waiting[service] = deque(queued_id for queued_id in requests if queued_id in self._states)
-            if not self._waiting[service]:
-                del self._waiting[service]
-
-    def _add(self, request_id: bytes, service: bytes) -> None:
-        self._states[request_id] = STATES.first
-        self._waiting.setdefault(service, deque()).append(request_id)
-
-    def _change_state(self, request_id: bytes, event: StoredRequestEvent) -> None:
-        state = STATES.after(self._states[request_id], event)
-        if state in (StoredRequestState.ANSWERED, StoredRequestState.CLOSED):
-            del self._states[request_id]
-        else:
-            self._states[request_id] = state
 
 
 # -- the disk ----------------------------------------------------------------------------------------------------------

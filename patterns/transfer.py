@@ -360,7 +360,11 @@ STATES: Final = StateTable(
 
 
 class TransferClientMachine(PatternMachine[Chunk]):
-    """Runs one transfer at a time. The caller must pass each chunk to ``take``, which grants more credit."""
+    """Runs one transfer at a time. The caller must pass each chunk to ``take``, which grants more credit.
+
+    The timeout runs only while the user has read all received chunks, because the server may otherwise be waiting for
+    credit. So each arriving chunk clears the deadline, and ``take`` sets it again after the last unread one.
+    """
 
     def __init__(self, window: Window | None = None, *, timeout_s: float = TIMEOUT_S, tries: int = TRIES) -> None:
         self._window = setting("window", window, Window())
@@ -410,6 +414,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
                 self._deadline = None
                 return [DeliverItem(Chunk(frames[1]))]
 
+        # The only other valid messages end the transfer. They have the number that the next chunk would have had.
         message = decode_message(frames)
         if self.state is TransferClientState.FETCHING and message is not None:
             header, arguments = message
@@ -457,7 +462,6 @@ class TransferClientMachine(PatternMachine[Chunk]):
         return [ReopenSocket(SERVER), ReportError(error)]
 
     def next_deadline(self) -> float | None:
-        # There is no deadline while chunks are unread, because the server may be waiting for credit.
         return self._deadline
 
     @property
@@ -532,15 +536,16 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
                 return []
             self._transfers[client] = _Transfer(ChunkRequest(client, header.attempt, arguments[0], header.number))
 
+        # From here on, a FETCH is treated as a CREDIT for the transfer that it has just created.
         transfer = self._transfers.get(client)
         grant = decode_credit(arguments)
         if transfer is None or transfer.next_chunk.attempt != header.attempt:
-            return self._refuse_message()
+            return self._count_invalid_message()
         if header.kind == STOP:
             del self._transfers[client]
             return []
         if header.kind not in (FETCH, CREDIT) or grant is None:
-            return self._refuse_message()
+            return self._count_invalid_message()
         transfer.source.granted(grant.items, grant.size)
         return self._request_next(now, transfer)
 
@@ -611,6 +616,6 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
     def _send(self, request: ChunkRequest, kind: bytes, *arguments: bytes) -> SendMessage:
         return SendMessage(CLIENTS, [request.client, _HEADER.pack(kind, request.attempt, request.number), *arguments])
 
-    def _refuse_message(self) -> list[Effect[ChunkRequest]]:
+    def _count_invalid_message(self) -> list[Effect[ChunkRequest]]:
         self.refused += 1
         return []

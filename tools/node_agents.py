@@ -113,15 +113,11 @@ def load_application(specs: Sequence[str]) -> Application:
     definitions: list[AgentDefinition] = []
     lifespans: dict[Lifespan, None] = {}
     middleware: dict[Middleware, None] = {}
-    seen_hooks: list[object] = []
     for spec in specs:
         for definition in load_definitions(spec):
             if definition.is_actor and any(other.handler is definition.handler for other in definitions):
                 continue
-            # An object's ``start`` and ``stop`` hooks must run only once, even if several specs name the object.
-            is_repeated = (definition.start, definition.stop) in seen_hooks
-            seen_hooks.append((definition.start, definition.stop))
-            definitions.append(replace(definition, start=None, stop=None) if is_repeated else definition)
+            definitions.append(_without_repeated_hooks(definition, definitions))
         module_name, _, _ = _split_spec(spec)
         module = _import_module(module_name, spec)
         lifespans.update(dict.fromkeys(_lifespans_in(module)))
@@ -131,6 +127,13 @@ def load_application(specs: Sequence[str]) -> Application:
     if _decorators_if_loaded():
         _warn_of_unserved_schedules(definitions)
     return Application(tuple(definitions), tuple(lifespans))
+
+
+def _without_repeated_hooks(definition: AgentDefinition, earlier: Sequence[AgentDefinition]) -> AgentDefinition:
+    """Remove the hooks if an earlier agent has the same, so that they run once even if several specs name an object."""
+    if any((other.start, other.stop) == (definition.start, definition.stop) for other in earlier):
+        return replace(definition, start=None, stop=None)
+    return definition
 
 
 def load_definitions(spec: str) -> list[AgentDefinition]:
@@ -168,25 +171,31 @@ def _definitions_of_object(target: Any, spec: str) -> list[AgentDefinition]:
     if _is_decorated(target):
         definition = AgentDefinition(spec, target, _read_agent_id(target, spec), health=health, is_function=True)
         return [_with_hooks_of(_bound_instance(target), definition)]
-    definitions = [
+    methods = [
         AgentDefinition(f"{spec}.{name}", method, health=health, is_function=True)
         for name, method in _decorated_methods(target)
     ]
-    if hasattr(target, "handle") or not definitions:
-        handler = getattr(target, "handle", target)
-        _check_handler(handler, spec)
-        handler_definition = AgentDefinition(
-            spec,
-            handler,
-            agent_id=_read_agent_id(target, spec),
-            capabilities=_read_capabilities(target, spec),
-            metadata=_read_metadata(target, spec),
-            health=health,
-        )
-        definitions.insert(0, handler_definition)
+    if not hasattr(target, "handle") and methods:
+        first, *others = methods
+    else:
+        first = _handler_definition(target, spec, health)
+        others = methods
     # Only the first agent gets the object's hooks, so that they run once.
-    first, *others = definitions
     return [_with_hooks_of(_bound_instance(target) or target, first), *others]
+
+
+def _handler_definition(target: Any, spec: str, health: HealthCheck | None) -> AgentDefinition:
+    """The agent that passes raw messages to ``target.handle``, or to ``target`` itself if it has no such method."""
+    handler = getattr(target, "handle", target)
+    _check_handler(handler, spec)
+    return AgentDefinition(
+        spec,
+        handler,
+        agent_id=_read_agent_id(target, spec),
+        capabilities=_read_capabilities(target, spec),
+        metadata=_read_metadata(target, spec),
+        health=health,
+    )
 
 
 def _bound_instance(function: object) -> object | None:
@@ -283,11 +292,8 @@ def _decorators_if_loaded() -> Any:
 
 def _lifespans_in(module: ModuleType) -> list[Lifespan]:
     """The lifespans that a module defines or imports, in the order of their appearance."""
-    return [
-        value
-        for value in vars(module).values()
-        if _decorators_if_loaded() and _decorators_if_loaded().is_lifespan(value)
-    ]
+    decorators = _decorators_if_loaded()
+    return [value for value in vars(module).values() if decorators and decorators.is_lifespan(value)]
 
 
 def _middleware_in(module: ModuleType) -> list[Middleware]:

@@ -137,7 +137,9 @@ class CloneServerMachine(PatternMachine[Any]):
         subtree = frames[2]
         is_from_passive_server = frames[3:] == [WITH_PROPERTIES]
         values = [(key, value) for key, value in self.values.items() if key.startswith(subtree)]
-        properties = {key: self._properties(now, key) for key in self._expires_at} if is_from_passive_server else {}
+        properties = (
+            {key: self._encode_remaining_ttl(now, key) for key in self._expires_at} if is_from_passive_server else {}
+        )
         number = self._number
 
         def messages() -> Iterator[SendMessage]:
@@ -156,7 +158,7 @@ class CloneServerMachine(PatternMachine[Any]):
             del self._snapshots[client]
         return page
 
-    def _properties(self, now: float, key: bytes) -> bytes:
+    def _encode_remaining_ttl(self, now: float, key: bytes) -> bytes:
         """Encode the key's remaining time to live. It is kept above 0, which would mean that the key never expires."""
         at = self._expires_at.get(key)
         return encode_lifetime(None if at is None else max(at - now, 0.001))
@@ -169,7 +171,7 @@ class CloneServerMachine(PatternMachine[Any]):
         if update.uuid and update.uuid in self._applied:
             # The client missed the confirmation and retried. Publish the current value, without changing it again.
             value = self.values.get(update.key, b"")
-            return [self._publish(update._replace(value=value, properties=self._properties(now, update.key)))]
+            return [self._publish(update._replace(value=value, properties=self._encode_remaining_ttl(now, update.key)))]
         adds_key = update.value and update.key not in self.values
         if adds_key and len(self.values) >= self._max_keys:
             self.dropped += 1
@@ -285,27 +287,27 @@ class ClonePairMachine(PatternMachine[Any]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
         if socket in (PEER_STATUS, OWN_STATUS):
-            return self._switch_role(now, self.star.receive(now, socket, frames))
+            return self._switch_role_if_changed(now, self.star.receive(now, socket, frames))
         effects: list[Effect[Any]] = []
         if now >= self.star.next_deadline():
             # If this process was suspended, the other server may have taken over. Handle the overdue timeout first, so
             # that this server steps down before it serves a client.
-            effects = self._switch_role(now, self.star.handle_timeout(now))
+            effects = self._switch_role_if_changed(now, self.star.handle_timeout(now))
         if not self.is_active:
             self._track_pending(now, socket, frames)
-        if socket not in (SNAPSHOTS, UPDATES, CHANGES):
-            # The message is from the other server, for the replica.
+        is_for_replica = socket not in (SNAPSHOTS, UPDATES, CHANGES)
+        if is_for_replica:
             if self.is_active:
-                return effects
+                return effects  # An active server does not follow its peer.
             return [*effects, *self.client.receive(now, socket, frames)]
 
         # A passive server without a replica must not take over, or its empty map would erase the clients' replicas.
         may_take_over = self.star.state is not BinaryStarState.PASSIVE or self.client.is_complete
-        is_from_client = socket == SNAPSHOTS and WITH_PROPERTIES not in frames[3:]
+        client_wants_snapshot = socket == SNAPSHOTS and WITH_PROPERTIES not in frames[3:]
         # The other server's silence alone could be a broken link. So Binary Star takes over only when a client also
         # asks this server for an answer.
-        if is_from_client and may_take_over:
-            effects += self._switch_role(now, self.star.take_over_if_silent(now))
+        if client_wants_snapshot and may_take_over:
+            effects += self._switch_role_if_changed(now, self.star.take_over_if_silent(now))
         if not self.is_active:
             return effects
         return [*effects, *self.server.receive(now, socket, frames)]
@@ -325,7 +327,7 @@ class ClonePairMachine(PatternMachine[Any]):
     def handle_timeout(self, now: float) -> list[Effect[Any]]:
         effects: list[Effect[Any]] = []
         if now >= self.star.next_deadline():
-            effects = self._switch_role(now, self.star.handle_timeout(now))
+            effects = self._switch_role_if_changed(now, self.star.handle_timeout(now))
         machine = self.server if self.is_active else self.client
         if now < machine.next_deadline():
             return effects
@@ -345,16 +347,24 @@ class ClonePairMachine(PatternMachine[Any]):
             # is applied twice after a takeover.
             self._pending.clear()
 
-    def _switch_role(self, now: float, effects: list[Effect[Any]]) -> list[Effect[Any]]:
-        """Start or stop serving if the Binary Star's state has changed. Call this after each input to ``star``."""
+    def _switch_role_if_changed(self, now: float, star_effects: list[Effect[Any]]) -> list[Effect[Any]]:
+        """Start or stop serving if an input to ``star`` has changed its state. That input's effects come first."""
         if self.is_active == self._was_active:
-            return effects
+            return star_effects
         self._was_active = self.is_active
-        if not self.is_active:
-            return [*effects, ReopenSocket(snapshot_socket(0)), *self.client.start(now)]
+        if self.is_active:
+            return [*star_effects, *self._become_active(now)]
+        return [*star_effects, *self._become_passive(now)]
+
+    def _become_passive(self, now: float) -> list[Effect[Any]]:
+        """Load a fresh replica from the peer."""
+        return [ReopenSocket(snapshot_socket(0)), *self.client.start(now)]
+
+    def _become_active(self, now: float) -> list[Effect[Any]]:
+        """Serve the replica, if it is complete, and apply the changes that the peer has not published."""
         if self.client.is_complete:
             self.server.take_over(self.client.values, self.client.expires_at, self.client.number)
-        effects = [*effects, *self.server.start(now)]
+        effects = self.server.start(now)
         for change in self._pending.take_all():
             effects += self.server.receive(now, CHANGES, change)
         return effects

@@ -86,11 +86,7 @@ class Driver(ABC, Generic[Item]):
         self._sockets: dict[str, PatternSocket] = {}  # Only open sockets are listed.
         self._has_sampled_socket = False
         self._sampled_at = 0.0
-        self._unlogged_oversized = 0
-        # This holds the time and the error text of the last message that was dropped as too large. That message may
-        # have been a reply, so the next timeout error mentions it.
-        self._last_oversized: tuple[float, str] | None = None
-        self._log_oversized_at = -math.inf
+        self._oversized = _OversizedMessages()
         self._log_overflow_at = -math.inf
         # A *ticket* is the id of a call that waits for its own result.
         self._last_ticket = 0
@@ -444,11 +440,9 @@ class Driver(ABC, Generic[Item]):
         faults = dict.fromkeys(fault for pattern_socket in self._sockets.values() for fault in pattern_socket.faults())
         if faults:
             error.args = (f"{error}. Last connection error: {'; '.join(faults)}",)
-        if self._last_oversized is not None:
-            dropped_at, reason = self._last_oversized
-            self._last_oversized = None
-            if self._now() < dropped_at + RECENT_S:
-                error.args = (f"{error}. A recent message, perhaps the answer, was dropped: {reason}",)
+        drop_reason = self._oversized.take_recent_reason(self._now())
+        if drop_reason is not None:
+            error.args = (f"{error}. A recent message, perhaps the answer, was dropped: {drop_reason}",)
 
     def _report_overflow(self, name: str, overflow: BacklogOverflow) -> None:
         now = self._now()
@@ -465,15 +459,39 @@ class Driver(ABC, Generic[Item]):
         self.perform(self._machine.overflowed(now, name))
 
     def _report_oversized(self, name: str, error: MessageTooLarge) -> None:
-        self._unlogged_oversized += 1
         now = self._now()
-        self._last_oversized = (now, str(error))
-        if now < self._log_oversized_at:
+        self._oversized.add(now, str(error))
+        if now < self._oversized.log_at:
             return
-        dropped = "a message was" if self._unlogged_oversized == 1 else f"{self._unlogged_oversized} messages were"
+        count = self._oversized.unlogged
+        dropped = "a message was" if count == 1 else f"{count} messages were"
         logger.warning("%s dropped on %s: %s", dropped, self.endpoint(name), error)
-        self._unlogged_oversized = 0
-        self._log_oversized_at = now + LOG_AGAIN_S
+        self._oversized.mark_logged(now)
+
+
+class _OversizedMessages:
+    """The messages that were dropped as too large. One may have been a reply, so the next timeout error mentions it."""
+
+    def __init__(self) -> None:
+        self.unlogged = 0
+        self.log_at = -math.inf
+        self._last_dropped_at = -math.inf
+        self._last_reason: str | None = None
+
+    def add(self, now: float, reason: str) -> None:
+        self.unlogged += 1
+        self._last_dropped_at = now
+        self._last_reason = reason
+
+    def mark_logged(self, now: float) -> None:
+        self.unlogged = 0
+        self.log_at = now + LOG_AGAIN_S
+
+    def take_recent_reason(self, now: float) -> str | None:
+        """Return why the last message was dropped, if that was within ``RECENT_S``. Each reason is returned once."""
+        reason = self._last_reason
+        self._last_reason = None
+        return reason if now < self._last_dropped_at + RECENT_S else None
 
 
 # Garbage collection of a ZeroMQ context with open sockets blocks forever, and ignores Ctrl-C. ``weakref.finalize``

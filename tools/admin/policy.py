@@ -253,27 +253,31 @@ def _refusal_reports(status: PolicyStatus) -> list[Report]:
     refusals = sorted(status.refusals, key=lambda refusal: refusal.observed, reverse=True)
     rows = table([[f"{_verb(refusal, status)} {refusal.count:,} x", _who_did_what(refusal)] for refusal in refusals])
     reports = [
-        Report("refusal", [row], {**msgspec.to_builtins(refusal), "is_observed": _was_allowed(refusal, status)})
+        Report("refusal", [row], {**msgspec.to_builtins(refusal), "is_observed": _is_dry_run_only(refusal, status)})
         for refusal, row in zip(refusals, rows, strict=True)
     ]
+    note = _no_refusals_note(status)
+    return [*reports, Report("", [note])] if note else reports
+
+
+def _no_refusals_note(status: PolicyStatus) -> str:
+    """Say that the observed policy, or else the enforced one, has refused nothing. Returns "" if it has."""
     if not status.text:
-        reports.append(Report("", [ALL_ALLOWED]))
-    elif not status.observed_text:
-        if not refusals:
-            reports.append(Report("", ["nothing refused so far"]))
-    elif not any(_was_allowed(refusal, status) for refusal in refusals):
-        line = "nothing would be refused so far" if status.is_observed else "nothing more would be refused so far"
-        reports.append(Report("", [line]))
-    return reports
+        return ALL_ALLOWED
+    if not status.observed_text:
+        return "" if status.refusals else "nothing refused so far"
+    if any(_is_dry_run_only(refusal, status) for refusal in status.refusals):
+        return ""
+    return "nothing would be refused so far" if status.is_observed else "nothing more would be refused so far"
 
 
-def _was_allowed(refusal: Refusal, status: PolicyStatus) -> bool:
+def _is_dry_run_only(refusal: Refusal, status: PolicyStatus) -> bool:
     """Whether the action went ahead, because only the observed policy would have refused it."""
     return status.is_observed or refusal.observed == "refuses"
 
 
 def _verb(refusal: Refusal, status: PolicyStatus) -> str:
-    if _was_allowed(refusal, status):
+    if _is_dry_run_only(refusal, status):
         return "would be refused"
     return "would be allowed" if refusal.observed else "refused"
 
@@ -310,30 +314,38 @@ async def _unreported_nodes(context: CommandContext, status: PolicyStatus) -> Re
 async def show(context: CommandContext, version: str | None = None) -> Reports:
     """Print the policy. A pipe or file gets only the policy itself. Nodes that differ are named on standard error."""
     if version is not None:
-        text = await _text_of(context, version)
-        shown = text.decode("utf-8-sig", "replace")
-        fields = {"version": version_of(text), "text": shown}
-        yield Report("policy_version", shown.expandtabs().splitlines() or [ALL_ALLOWED], fields, data=text or None)
+        yield _version_report(await _text_of(context, version))
         return
     await context.wait_for_sync()
     status = await context.network.policy_status()
-    others = [node.node_id for node in status.nodes if node.differs]
-    elsewhere = f"the policy differs on {zmesh.security.some_of(others)}: run 'zmesh doctor' for advice"
+    differing = [node.node_id for node in status.nodes if node.differs]
+    difference_note = f"the policy differs on {zmesh.security.some_of(differing)}: run 'zmesh doctor' for advice"
     if not status.number or not status.text:
-        lines = [f"this node has no access policy, but {elsewhere}" if others else ALL_ALLOWED]
+        lines = [f"this node has no access policy, but {difference_note}" if differing else ALL_ALLOWED]
         yield Report("policy_status", lines, _fields(status))
         return
+    yield Report("", _heading_lines(status, differing), beside_output=True)
+    if differing:
+        yield Report("", [f"# {difference_note}"], beside_output=True, is_for_logs=True)
+    yield Report("policy_status", status.text.expandtabs().splitlines(), _fields(status), data=status.text.encode())
+
+
+def _version_report(text: bytes) -> Report:
+    shown = text.decode("utf-8-sig", "replace")
+    fields = {"version": version_of(text), "text": shown}
+    return Report("policy_version", shown.expandtabs().splitlines() or [ALL_ALLOWED], fields, data=text or None)
+
+
+def _heading_lines(status: PolicyStatus, differing: list[str]) -> list[str]:
+    """The comments above a shown policy. The nodes in ``differing`` have another one, and are named separately."""
     what = "observed, and not enforced," if status.is_observed else "in force"
     about = [f"# {what}, as signed on {status.by} at {clock_time(status.at_ms)}"]
     if status.observed_text and not status.is_observed:
         about.append("# a dry run of another policy is in progress: 'zmesh policy diff observed' compares the two")
-    if waiting := [name for name in status.missing if name not in others]:
+    if waiting := [name for name in status.missing if name not in differing]:
         about.append(f"# not enforced yet on {zmesh.security.some_of(waiting)}")
     about += [f"# {line}" for line in _outdated_node_lines(status)]
-    yield Report("", about, beside_output=True)
-    if others:
-        yield Report("", [f"# {elsewhere}"], beside_output=True, is_for_logs=True)
-    yield Report("policy_status", status.text.expandtabs().splitlines(), _fields(status), data=status.text.encode())
+    return about
 
 
 # -- earlier policies --------------------------------------------------------------------------------------------------

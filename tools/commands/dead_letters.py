@@ -66,68 +66,6 @@ EVERYWHERE_HINT: Final = Report("", [EVERYWHERE_ADVICE], is_for_logs=True)
 NO_LETTERS: Final = [Report("", ["no dead letters"]), EVERYWHERE_HINT]
 
 
-# -- at the prompt -----------------------------------------------------------------------------------------------------
-
-
-@network_command(
-    "dead-letters",
-    "list this node's dead letters: durable messages that its handlers could not process",
-    listed_as="letters",
-    in_shell=False,
-)
-async def dead_letters(context: CommandContext) -> Reports:
-    for report in _letter_reports(await context.network.dead_letters()):
-        yield report
-
-
-def _parse_letter_and_receiver(words: str) -> tuple[int | None, int | Capability | None]:
-    """The number of a dead letter or None for all, and the new receiver if one is given."""
-    if not 1 <= len(words.split()) <= 2:
-        raise UsageError(
-            f"expected the number of a dead letter, optionally followed by the agent to send it to, not {words!r}"
-        )
-    letter, *receivers = words.split()
-    number = None if letter == "all" else whole_number(letter)
-    receiver = parse_destination(receivers[0]) if receivers else None
-    return number, receiver
-
-
-@network_command(
-    "replay",
-    "redeliver a dead letter to its handler or to another agent, as in 'replay 3', 'replay 3 12' or 'replay all'",
-    Argument(
-        "which",
-        "a number from 'dead-letters', and optionally the id or capability of the agent to send it to",
-        "N|all [TO]",
-        _parse_letter_and_receiver,
-    ),
-    in_shell=False,
-)
-async def replay(context: CommandContext, which: tuple[int | None, int | Capability | None]) -> Reports:
-    letter, to = which
-    letters = [] if letter is None else [letter]
-    async for report in replay_in_node(context, None, letters, to, every=letter is None):
-        yield report
-
-
-@network_command(
-    "purge",
-    "delete one dead letter or all of them, as in 'purge 3' or 'purge all'",
-    Argument(
-        "letter",
-        "a number from 'dead-letters', or all",
-        "N|all",
-        lambda word: None if word == "all" else whole_number(word),
-    ),
-    in_shell=False,
-)
-async def purge(context: CommandContext, letter: int | None) -> Reports:
-    """Delete a dead letter. ``letter`` is None for all of them."""
-    letters = [] if letter is None else [letter]
-    async for report in purge_in_node(context, None, letters, every=letter is None):
-        yield report
-
-
 # -- in the node that executes the command -----------------------------------------------------------------------------
 
 
@@ -261,8 +199,10 @@ def _subcommand(
 )
 def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = False) -> list[Report]:
     if waiting:
-        return _with_stopped_node(settings, node, lambda stored: _waiting_reports(stored.waiting() if stored else {}))
-    return _with_node(
+        return _with_undelivered_messages(
+            settings, node, lambda stored: _waiting_reports(stored.waiting() if stored else {})
+        )
+    return _with_journal_or_client(
         settings,
         node,
         on_stopped=lambda stored: _letter_reports(stored.all() if stored else []),
@@ -302,7 +242,7 @@ def replay_on_disk(
         replayed, receiver_exists = running.replay(numbers, to)
         return list(_replay_reports(numbers, to, replayed, receiver_exists))
 
-    return _with_node(settings, node, replay_stopped, replay_running)
+    return _with_journal_or_client(settings, node, replay_stopped, replay_running)
 
 
 @_subcommand(
@@ -328,7 +268,7 @@ def purge_on_disk(
                 "--waiting deletes all undelivered messages, or with --to AGENT those for one agent: omit the other "
                 "arguments"
             )
-        return _with_stopped_node(settings, node, lambda stored: _purge_waiting(stored, to))
+        return _with_undelivered_messages(settings, node, lambda stored: _purge_waiting(stored, to))
     if to is not None:
         raise UsageError("--to only applies to undelivered messages: add --waiting")
     selection = _parse_selection("purge", letters, every)
@@ -341,7 +281,7 @@ def purge_on_disk(
         _check_exist(selection or [], running.dead_letters())
         return _purge_reports(selection, running.purge(selection))
 
-    return _with_node(settings, node, purge_stopped, purge_running)
+    return _with_journal_or_client(settings, node, purge_stopped, purge_running)
 
 
 def _purge_waiting(stored: StoredDeadLetters | None, to: int | None) -> list[Report]:
@@ -353,7 +293,24 @@ def _purge_waiting(stored: StoredDeadLetters | None, to: int | None) -> list[Rep
 # -- finding the node and its journal ----------------------------------------------------------------------------------
 
 
-def _with_node(
+def _with_journal(
+    settings: ClientSettings, node: str | None, act: Callable[[StoredDeadLetters | None], list[Report]]
+) -> list[Report]:
+    """Act on the dead letters of a stopped node, or on None if it has never stored a message.
+
+    Damage found in the file is reported first. Raises ``UsageError``, ``JournalError``.
+    """
+    config = settings.network_config()
+    path = _unlocked_journal_path(keystore_of(config), node)
+    if path is None:
+        return act(None)
+    with zmesh.StoredDeadLetters(path) as stored:
+        reports = act(stored)
+    # The list of losses is complete only after the journal is closed.
+    return [*damage_reports(stored.losses, path), *reports]
+
+
+def _with_journal_or_client(
     settings: ClientSettings,
     node: str | None,
     on_stopped: Callable[[StoredDeadLetters | None], list[Report]],
@@ -373,7 +330,7 @@ def _with_node(
     except NodeIsRunning as error:
         name = error.node_id
     config = settings.network_config()
-    pid = next((process.pid for process in keystore_of(config).running() if process.node_id == name), None)
+    pid = _running_pid(keystore_of(config), name)
     if pid is None:
         # The node has stopped in the meantime, so its journal is free now.
         return _with_journal(settings, node, on_stopped)
@@ -386,6 +343,10 @@ def _with_node(
         raise NodeIsRunning(name, text) from None
     with closing(client):
         return on_running(client)
+
+
+def _running_pid(keystore: Keystore, name: str) -> int | None:
+    return next((process.pid for process in keystore.running() if process.node_id == name), None)
 
 
 def _node_with_letters(settings: ClientSettings) -> str | None:
@@ -410,7 +371,7 @@ def _has_no_letters(settings: ClientSettings, node: str) -> bool:
         return False
 
 
-def _with_stopped_node(
+def _with_undelivered_messages(
     settings: ClientSettings, node: str | None, act: Callable[[StoredDeadLetters | None], list[Report]]
 ) -> list[Report]:
     """Like ``_with_journal``, for ``--waiting``, which works only while the node is stopped."""
@@ -428,40 +389,23 @@ def _stop_delivery_process(keystore: Keystore, name: str, timeout_s: float) -> b
 
     Returns whether the node is now stopped. ``zmesh-node`` restarts such a process after a few seconds.
     """
-    # Only a delivery process has this file. Without it, ``pid`` stays 0, which matches no running node.
-    pid = 0
+    # Only a delivery process has this file. Without it, ``delivery_pid`` stays 0, which matches no running node.
+    delivery_pid = 0
     with suppress(KeyError, OSError, ValueError):
-        pid = int(keystore.journals()[name].with_name(DELIVERY_PID_FILE).read_text())
+        delivery_pid = int(keystore.journals()[name].with_name(DELIVERY_PID_FILE).read_text())
     deadline = time.monotonic() + timeout_s
     is_signalled = False
     while True:
-        running = next((process for process in keystore.running() if process.node_id == name), None)
-        if running is None:
+        running_pid = _running_pid(keystore, name)
+        if running_pid is None:
             return True
-        if running.pid != pid or time.monotonic() > deadline:
+        if running_pid != delivery_pid or time.monotonic() > deadline:
             return False
         if not is_signalled:
             is_signalled = True
             with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGTERM)
+                os.kill(delivery_pid, signal.SIGTERM)
         time.sleep(EXIT_POLL_S)
-
-
-def _with_journal(
-    settings: ClientSettings, node: str | None, act: Callable[[StoredDeadLetters | None], list[Report]]
-) -> list[Report]:
-    """Act on the dead letters of a stopped node, or on None if it has never stored a message.
-
-    Damage found in the file is reported first. Raises ``UsageError``, ``JournalError``.
-    """
-    config = settings.network_config()
-    path = _journal_of(keystore_of(config), node)
-    if path is None:
-        return act(None)
-    with zmesh.StoredDeadLetters(path) as stored:
-        reports = act(stored)
-    # The list of losses is complete only after the journal is closed.
-    return [*damage_reports(stored.losses, path), *reports]
 
 
 def _used_journals(keystore: Keystore) -> dict[str, Path]:
@@ -472,25 +416,95 @@ def _used_journals(keystore: Keystore) -> dict[str, Path]:
     return {name: path for name, path in journals.items() if name in running or may_have_rows(path, *USED_TABLES)}
 
 
-def _journal_of(keystore: Keystore, name: str | None) -> Path | None:
+def _unlocked_journal_path(keystore: Keystore, node: str | None) -> Path | None:
     """The journal of the named node, or of the only node with stored messages. Raises ``NodeIsRunning`` if it runs."""
-    running = {node.node_id: node.pid for node in keystore.running()}
+    running = {process.node_id: process.pid for process in keystore.running()}
     journals = keystore.journals()
-    if name is None:
+    if node is None:
         journals = _used_journals(keystore)
-        if len(journals) > 1:
-            raise UsageError(
-                f"several nodes on this machine have stored messages: choose one with --node, {' or '.join(journals)}"
-                f" ({EVERYWHERE_ADVICE})"
-            )
-        name = next(iter(journals), None)
-    elif name not in journals and name not in keystore.names():
+        if not journals:
+            return None
+        name = _only_node(journals)
+    elif node in journals or node in keystore.names():
+        name = node
+    else:
         raise UsageError(
-            f"there is no node {name!r} on this machine (--node; known: {', '.join(keystore.names()) or 'none'})"
+            f"there is no node {node!r} on this machine (--node; known: {', '.join(keystore.names()) or 'none'})"
         )
     if name in running:
         raise NodeIsRunning(name, f"the node {name!r} is running (process {running[name]}): stop it first")
-    return None if name is None else journals.get(name)
+    return journals.get(name)
+
+
+def _only_node(journals: Mapping[str, Path]) -> str:
+    if len(journals) > 1:
+        raise UsageError(
+            f"several nodes on this machine have stored messages: choose one with --node, {' or '.join(journals)}"
+            f" ({EVERYWHERE_ADVICE})"
+        )
+    return next(iter(journals))
+
+
+# -- at the prompt -----------------------------------------------------------------------------------------------------
+
+
+@network_command(
+    "dead-letters",
+    "list this node's dead letters: durable messages that its handlers could not process",
+    listed_as="letters",
+    in_shell=False,
+)
+async def dead_letters(context: CommandContext) -> Reports:
+    for report in _letter_reports(await context.network.dead_letters()):
+        yield report
+
+
+def _parse_letter_and_receiver(words: str) -> tuple[int | None, int | Capability | None]:
+    """The number of a dead letter or None for all, and the new receiver if one is given."""
+    if not 1 <= len(words.split()) <= 2:
+        raise UsageError(
+            f"expected the number of a dead letter, optionally followed by the agent to send it to, not {words!r}"
+        )
+    letter, *receivers = words.split()
+    number = None if letter == "all" else whole_number(letter)
+    receiver = parse_destination(receivers[0]) if receivers else None
+    return number, receiver
+
+
+@network_command(
+    "replay",
+    "redeliver a dead letter to its handler or to another agent, as in 'replay 3', 'replay 3 12' or 'replay all'",
+    Argument(
+        "which",
+        "a number from 'dead-letters', and optionally the id or capability of the agent to send it to",
+        "N|all [TO]",
+        _parse_letter_and_receiver,
+    ),
+    in_shell=False,
+)
+async def replay(context: CommandContext, which: tuple[int | None, int | Capability | None]) -> Reports:
+    letter, to = which
+    letters = [] if letter is None else [letter]
+    async for report in replay_in_node(context, node=None, letters=letters, to=to, every=letter is None):
+        yield report
+
+
+@network_command(
+    "purge",
+    "delete one dead letter or all of them, as in 'purge 3' or 'purge all'",
+    Argument(
+        "letter",
+        "a number from 'dead-letters', or all",
+        "N|all",
+        lambda word: None if word == "all" else whole_number(word),
+    ),
+    in_shell=False,
+)
+async def purge(context: CommandContext, letter: int | None) -> Reports:
+    """Delete a dead letter. ``letter`` is None for all of them."""
+    letters = [] if letter is None else [letter]
+    async for report in purge_in_node(context, node=None, letters=letters, every=letter is None):
+        yield report
 
 
 # -- selections --------------------------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, fields
 from datetime import timedelta
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 import msgspec
 
@@ -220,21 +220,21 @@ class Parser(argparse.ArgumentParser):
             self.add_argument("--version", action="version", version=f"zmesh-agents {__version__}")
 
     def error(self, message: str) -> Any:
-        """Raise the message as a ``ConfigurationError``."""
-        # ``_refuse_unknown_option`` calls this method again. Clearing the words ends that recursion.
-        words = self._words
-        self._words = []
+        """Raise argparse's message as a ``ConfigurationError``, corrected where a leading dash has misled it."""
         # argparse mistakes a positional argument such as "-x" for an option, and then reports a missing argument.
         # Report "-x" as unknown instead, which is more helpful.
         if "arguments are required" in message:
-            for word in words:
+            for word in self._words:
                 if word == "--":
                     break
                 self._refuse_unknown_option(word)
         # In the same way, argparse mistakes the value in "--key -x" for an option.
-        for option, value in pairwise(words):
+        for option, value in pairwise(self._words):
             if message == f"argument {option}: expected one argument" and value.startswith("-"):
                 message += f"; write a value that begins with - as {option}={value}"
+        self._fail(message)
+
+    def _fail(self, message: str) -> NoReturn:
         advice = f" ('{self.prog} --help' lists all)" if self.add_help else ""
         raise ConfigurationError(f"{message}{advice}")
 
@@ -246,7 +246,12 @@ class Parser(argparse.ArgumentParser):
         if self._subparsers is not None and args and args[0].startswith("-"):
             self._refuse_unknown_option(args[0])
         arguments, unknown = super().parse_known_args(args, namespace)
-        self._move_to_positional_list(arguments, unknown)
+        # argparse stops filling a positional list at the first option, and treats the words after that as unknown.
+        list_action = self._positional_list()
+        if list_action is not None:
+            while unknown and not unknown[0].startswith("-"):
+                value = self._get_value_or_fail(list_action, unknown.pop(0))
+                setattr(arguments, list_action.dest, [*getattr(arguments, list_action.dest), value])
         if unknown:
             self._refuse_unknown_option(unknown[0])
             self.error(f"unknown argument {unknown[0]!r}{self._positional_hint(unknown[0])}")
@@ -261,17 +266,9 @@ class Parser(argparse.ArgumentParser):
         asks_for_help = bool(args) and args[0] in ("-h", "--help")
         return args if names_command or asks_for_help else [default_command, *args]
 
-    def _move_to_positional_list(self, arguments: argparse.Namespace, unknown: list[str]) -> None:
-        """Move the leading positional words of ``unknown`` to the command's list argument, if it has one.
-
-        argparse stops filling such a list at the first option, and treats the words after that as unknown.
-        """
-        action = next((action for action in self._actions if action.nargs == "*" and not action.option_strings), None)
-        if action is None:
-            return
-        while unknown and not unknown[0].startswith("-"):
-            value = self._get_value_or_fail(action, unknown.pop(0))
-            setattr(arguments, action.dest, [*getattr(arguments, action.dest), value])
+    def _positional_list(self) -> argparse.Action | None:
+        """The command's positional argument that takes any number of words, if it has one."""
+        return next((action for action in self._actions if action.nargs == "*" and not action.option_strings), None)
 
     def _get_value_or_fail(self, action: argparse.Action, word: str) -> Any:
         try:
@@ -292,7 +289,7 @@ class Parser(argparse.ArgumentParser):
             advice = nearest(flag, self._option_string_actions)
             if "did you mean" not in advice and self._takes_free_text():
                 advice = ": put -- before an argument that starts with -"
-        self.error(f"unknown argument {flag!r}{advice}")
+        self._fail(f"unknown argument {flag!r}{advice}")
 
     def _takes_free_text(self) -> bool:
         """Whether the command has an argument for arbitrary text, which may contain spaces or begin with a dash."""

@@ -112,23 +112,16 @@ class RegistryReports:
 
     def __init__(self, known: Iterable[str] = ()) -> None:
         """``known`` has the names of nodes that joined before the first event."""
-        self._known = set(known)
+        self._joined_earlier = set(known)
         self._nodes: dict[str, NodeInfo] = {}
         self._agents: dict[tuple[str, int], AgentNode] = {}
 
     def report(self, event: RegistryEvent) -> Report | None:
         """Return an event's report. An event about this node itself gives None, unless its use of relays changes."""
         node = event.node
-        agent = event.agent
-        lines = self._lines(event)
         before = self._nodes.get(node.node_id)
-        self._nodes[node.node_id] = node
-        if event.kind is zmesh.RegistryEventKind.NODE_FORGOTTEN:
-            del self._nodes[node.node_id]
-        if agent is not None and event.kind is zmesh.RegistryEventKind.AGENT_REMOVED:
-            self._agents.pop((node.node_id, agent.agent_id), None)
-        elif agent is not None:
-            self._agents[node.node_id, agent.agent_id] = agent
+        lines = self._node_lines(event) if event.agent is None else [self._agent_line(event, event.agent)]
+        self._remember(event)
         if not node.is_self:
             return Report(event.kind.name.lower(), lines, _registry_fields(event), timed=True)
         was_relayed = before is not None and bool(before.relays)
@@ -136,25 +129,71 @@ class RegistryReports:
             return None
         return _relays_report(node)
 
-    def _lines(self, event: RegistryEvent) -> list[str]:
-        node = event.node
-        agent = event.agent
+    def _remember(self, event: RegistryEvent) -> None:
+        node_id = event.node.node_id
+        if event.kind is zmesh.RegistryEventKind.NODE_FORGOTTEN:
+            self._nodes.pop(node_id, None)
+        else:
+            self._nodes[node_id] = event.node
+
+        if event.agent is None:
+            if event.kind is zmesh.RegistryEventKind.NODE_JOINED:
+                self._joined_earlier.discard(node_id)
+        elif event.kind is zmesh.RegistryEventKind.AGENT_REMOVED:
+            self._agents.pop((node_id, event.agent.agent_id), None)
+        else:
+            self._agents[node_id, event.agent.agent_id] = event.agent
+
+    def _agent_line(self, event: RegistryEvent, agent: AgentNode) -> str:
+        node_id = event.node.node_id
+        sign, verb = _agent_phrase(event.kind, agent, self._agents.get((node_id, agent.agent_id)))
+        capabilities = f" ({', '.join(agent.capabilities)})" if agent.capabilities else ""
         because = f": {event.reason}" if event.reason else ""
-        if agent is not None:
-            sign, verb = _agent_phrase(event.kind, agent, self._agents.get((node.node_id, agent.agent_id)))
-            capabilities = f" ({', '.join(agent.capabilities)})" if agent.capabilities else ""
-            return [f"{sign} agent {agent.agent_id}{capabilities} on {node.node_id} {verb}{because}"]
+        return f"{sign} agent {agent.agent_id}{capabilities} on {node_id} {verb}{because}"
+
+    def _node_lines(self, event: RegistryEvent) -> list[str]:
+        node = event.node
+        because = f": {event.reason}" if event.reason else ""
         what = f"{'client' if node.is_client else 'node'} {node.node_id}"
         if event.kind is zmesh.RegistryEventKind.NODE_CHANGED:
             return [f"{sign} {what} {phrase}" for sign, phrase in _changes(self._nodes.get(node.node_id, node), node)]
         if event.kind.name not in _NODE_PHRASES:
             return []
         sign, phrase = _NODE_PHRASES[event.kind.name]
-        if event.kind is zmesh.RegistryEventKind.NODE_JOINED and node.node_id in self._known:
-            self._known.discard(node.node_id)
+        if event.kind is zmesh.RegistryEventKind.NODE_JOINED and node.node_id in self._joined_earlier:
             phrase = "is online, {way}"
         maintenance = ", in maintenance" if node.status is NodeStatus.MAINTENANCE else ""
         return [f"{sign} {what} {phrase.format(way=node_route(node))}{maintenance}{because}"]
+
+
+def _changes(before: NodeInfo, now: NodeInfo) -> Iterator[tuple[str, str]]:
+    """Describe a node's changes for people. Changes of its agents are separate events."""
+    if now.status is not before.status and NodeStatus.MAINTENANCE in (now.status, before.status):
+        is_out = now.status is NodeStatus.MAINTENANCE
+        yield ("?", "is in maintenance") if is_out else ("+", "is out of maintenance")
+    if node_route(now) != node_route(before):
+        yield "+", f"is {'reached ' if now.relay else ''}{node_route(now)} now"
+
+
+def _agent_phrase(kind: RegistryEventKind, agent: AgentNode, before: AgentNode | None) -> tuple[str, str]:
+    if kind is zmesh.RegistryEventKind.AGENT_REMOVED:
+        return "-", "was removed"
+    if kind is zmesh.RegistryEventKind.AGENT_ADDED:
+        return ("+", "was added") if agent.healthy else ("?", "was added, and is unhealthy")
+    if before is not None and before.healthy is agent.healthy:
+        return "+", "has changed"
+    return ("+", "is healthy") if agent.healthy else ("?", "is unhealthy")
+
+
+# Each kind of event has a sign and a phrase. ``{way}`` stands for the result of ``node_route``.
+_NODE_PHRASES = {
+    "NODE_JOINED": ("+", "joined, {way}"),
+    "NODE_SUSPECTED": ("?", "is not responding"),
+    "NODE_RECOVERED": ("+", "is back"),
+    "NODE_DIED": ("-", "is dead"),
+    "NODE_LEFT": ("-", "left"),
+    "NODE_RESTARTED": ("+", "restarted, {way}"),
+}
 
 
 def _relays_report(own: NodeInfo) -> Report:
@@ -224,6 +263,15 @@ def message_report(message: AgentMessage) -> Report:
     return Report("message", [f"{_kind(message)} from {sender}: {summary}"], fields, timed=True)
 
 
+def _kind(message: AgentMessage) -> str:
+    if message.group is not None:
+        key = f" {message.key}" if message.key else ""
+        return f"#{message.group}{key}{' (before)' if message.retained else ''}"
+    if message.to_agent is None:
+        return "broadcast"
+    return "request" if message.message_type is MessageType.QUERY else "message"
+
+
 # Larger payloads are not decoded: converting an image to JSON would take a second. The field ``payload`` always has the
 # whole message.
 MAX_VALUE_BYTES = 64 * 1024
@@ -272,45 +320,6 @@ def damage_reports(losses: Sequence[Any], path: Path) -> list[Report]:
         incident_report(zmesh.Incident(kind=loss.cause, reason=loss.detail, source=str(path), count=loss.count))
         for loss in losses
     ]
-
-
-def _changes(before: NodeInfo, now: NodeInfo) -> Iterator[tuple[str, str]]:
-    """Describe a node's changes for people. Changes of its agents are separate events."""
-    if now.status is not before.status and NodeStatus.MAINTENANCE in (now.status, before.status):
-        is_out = now.status is NodeStatus.MAINTENANCE
-        yield ("?", "is in maintenance") if is_out else ("+", "is out of maintenance")
-    if node_route(now) != node_route(before):
-        yield "+", f"is {'reached ' if now.relay else ''}{node_route(now)} now"
-
-
-def _agent_phrase(kind: RegistryEventKind, agent: AgentNode, before: AgentNode | None) -> tuple[str, str]:
-    if kind is zmesh.RegistryEventKind.AGENT_REMOVED:
-        return "-", "was removed"
-    if kind is zmesh.RegistryEventKind.AGENT_ADDED:
-        return ("+", "was added") if agent.healthy else ("?", "was added, and is unhealthy")
-    if before is not None and before.healthy is agent.healthy:
-        return "+", "has changed"
-    return ("+", "is healthy") if agent.healthy else ("?", "is unhealthy")
-
-
-# Each kind of event has a sign and a phrase. ``{way}`` stands for the result of ``node_route``.
-_NODE_PHRASES = {
-    "NODE_JOINED": ("+", "joined, {way}"),
-    "NODE_SUSPECTED": ("?", "is not responding"),
-    "NODE_RECOVERED": ("+", "is back"),
-    "NODE_DIED": ("-", "is dead"),
-    "NODE_LEFT": ("-", "left"),
-    "NODE_RESTARTED": ("+", "restarted, {way}"),
-}
-
-
-def _kind(message: AgentMessage) -> str:
-    if message.group is not None:
-        key = f" {message.key}" if message.key else ""
-        return f"#{message.group}{key}{' (before)' if message.retained else ''}"
-    if message.to_agent is None:
-        return "broadcast"
-    return "request" if message.message_type is MessageType.QUERY else "message"
 
 
 # -- the banner of ``zmesh-node`` --------------------------------------------------------------------------------------

@@ -51,10 +51,25 @@ def backoff_s(exits: int) -> float:
     return min(MAX_BACKOFF_S, FIRST_BACKOFF_S * 2.0 ** min(exits - 1, 32))
 
 
+class _MemoryLimitBackoff:
+    """Delays the replacement of workers that exceed the memory limit, which each new one may do with its first call."""
+
+    def __init__(self) -> None:
+        self._short_lived_in_a_row = 0
+
+    async def wait(self, lifetime_s: float) -> None:
+        if lifetime_s < STABLE_S:
+            self._short_lived_in_a_row += 1
+        else:
+            self._short_lived_in_a_row = 0
+        await asyncio.sleep(backoff_s(self._short_lived_in_a_row))
+
+
 class Supervisor:
     """Replaces the workers of a ``WorkerPool`` when they exit, become unhealthy, or run old code.
 
-    Each worker has a number, which is part of its node's name. The supervisor reacts to four events:
+    Each worker has a number, which is part of its node's name. Only one node can have a name at a time, so a successor
+    that starts beside its predecessor gets the lowest free number. The supervisor reacts to four events:
 
     - A worker exits. The *supervision task* of its number starts another one, with exponential backoff.
     - A worker becomes unhealthy. A successor starts under a free number, and then the worker stops.
@@ -63,7 +78,8 @@ class Supervisor:
       one at a time if possible. A worker's start is given up when such a request arrives,
       because that worker may already have outdated code.
 
-    If there is exactly one worker, it hands its subscriptions over to its successor (``handover.py``).
+    If there is exactly one worker, it hands its subscriptions over to its successor (``handover.py``). If it must stop
+    before the successor can start, ``TemporarySubscribers`` in this process collect the events in between.
     """
 
     def __init__(
@@ -92,14 +108,13 @@ class Supervisor:
         self.all_started = asyncio.Event()
         # A deployment holds this lock, and so does the replacement of an unhealthy worker.
         self._replacement_lock = asyncio.Lock()
-        # How many workers in a row have reached the memory limit within ``STABLE_S``.
-        self._memory_limit_streak = 0
+        self._memory_backoff = _MemoryLimitBackoff()
         # Other nodes need this long to learn that a worker has started or stopped.
         self._propagation_s = PROPAGATION_HEARTBEATS * network.config.effective_timings.heartbeat_interval_s
         # These subscribers collect events while the only worker has stopped, and its successor has not started yet.
         self._temporary_subscribers: TemporarySubscribers | None = None
         # This delivers the durable messages that remain in the journals of worker names that are no longer in use.
-        self._leftover_journals = LeftoverJournals(network, settings, self._needs_name)
+        self._leftover_journals = LeftoverJournals(network, settings, self._is_name_reserved)
         self.pool = WorkerPool(network, echo, settings, log, stop, self._leftover_journals, prompt=prompt)
         # This node's own calls and events wait for its first workers, which may be their receivers.
         node_of(network).initial_sync.awaits_workers = True
@@ -110,7 +125,7 @@ class Supervisor:
         """Whether a node is one of the workers."""
         return worker_number(self._network.node_id, node_id) > 0
 
-    def _needs_name(self, name: str) -> bool:
+    def _is_name_reserved(self, name: str) -> bool:
         """Whether a worker has this name, or may get it in a replacement that is under way."""
         workers = (*self.pool.processes, *self.pool.latest_by_number.values())
         return self._replacement_lock.locked() or any(worker.name == name for worker in workers)
@@ -260,19 +275,11 @@ class Supervisor:
         # A hang is reported with a stack. The only other fault is the use of too much memory.
         exceeds_memory_limit = not unhealthy.stack
         if exceeds_memory_limit:
-            await self._back_off_after_memory_limit(lifetime_s=time.monotonic() - began)
+            await self._memory_backoff.wait(lifetime_s=time.monotonic() - began)
         async with self._replacement_lock:
             outgoing = await self._prepare_replacement(worker, unhealthy)
         await asyncio.sleep(self._propagation_s)
         await self._stop_unhealthy(outgoing)
-
-    async def _back_off_after_memory_limit(self, lifetime_s: float) -> None:
-        """Delay a replacement, because each new worker may exceed the memory limit with its first call."""
-        if lifetime_s < STABLE_S:
-            self._memory_limit_streak += 1
-        else:
-            self._memory_limit_streak = 0
-        await asyncio.sleep(backoff_s(self._memory_limit_streak))
 
     async def _prepare_replacement(self, worker: WorkerProcess, unhealthy: Unhealthy) -> WorkerProcess:
         """Start an unhealthy worker's successor if possible, and return the process to stop.
@@ -282,28 +289,28 @@ class Supervisor:
         can_overlap = await self._can_overlap(worker)
         # A handover waits for the running work. Skip it if that work is allowed to take unlimited time.
         hands_over = worker is self._handover_source and not unhealthy.may_finish_work
-        predecessor = worker if hands_over else None
+        subscribers = worker if hands_over else None
         if not can_overlap:
-            await self._start_temporary_subscribers(predecessor)
+            await self._start_temporary_subscribers(subscribers)
             return worker
-        has_successor = await self._start_successor(predecessor)
+        has_successor = await self._start_successor(subscribers)
         if not has_successor:
             return worker
         # If the worker has exited meanwhile, its number may have a new process, which is now surplus too.
         return await self._stop_supervising(worker.number)
 
-    async def _start_successor(self, predecessor: WorkerProcess | None) -> bool:
-        """Start a worker under a free number, with the subscriptions of ``predecessor``. Returns whether it started."""
+    async def _start_successor(self, subscribers: WorkerProcess | None) -> bool:
+        """Start a worker under a free number, which takes over from ``subscribers``. Returns whether it started."""
         successor = self.pool.spawn(self.pool.free_number())
         with contextlib.suppress(WorkerFailed):
             await run_unless_set(
-                self._stop.restart, self.pool.start(successor, predecessor, replaces_running_worker=True)
+                self._stop.restart, self.pool.start(successor, subscribers, replaces_running_worker=True)
             )
         if successor not in self.pool.started:
             # The start has failed, or was given up for a deployment.
             await self.pool.stop_workers([successor])
             return False
-        await self._hand_over(predecessor, successor)
+        await self._hand_over(subscribers, successor)
         self._supervise(successor, is_started=True)
         return True
 
@@ -315,7 +322,7 @@ class Supervisor:
         if worker.has_exited:
             return
         max_replaced = MAX_REPLACED_PER_WORKER * self._worker_count
-        # ``retire`` asks the worker to report the end of its work, which makes ``may_finish_work`` false. The order is
+        # ``retire`` asks the worker to report the end of its work, which makes ``may_finish_work`` false. The call is
         # repeated, because other workers may start or stop meanwhile.
         while worker.may_finish_work:
             oldest_beyond_limit = self.pool.outgoing_workers[:-max_replaced]
@@ -335,8 +342,8 @@ class Supervisor:
         message handlers derive from the worker's name, and the journal of durable messages is stored under that name.
         """
         loaded = await worker.wait_until_loaded()
-        needs_name = loaded.has_fixed_ids or loaded.has_message_handlers or await self._has_journal(worker.number)
-        return worker.is_serving and not (needs_name or self._settings.reload)
+        is_tied_to_name = loaded.has_fixed_ids or loaded.has_message_handlers or await self._has_journal(worker.number)
+        return worker.is_serving and not (is_tied_to_name or self._settings.reload)
 
     async def _provide_surge_workers(self) -> None:
         """Run one extra worker while slow code blocks all others. Replacing those would restart their slow jobs."""
@@ -345,14 +352,14 @@ class Supervisor:
             workers = self.pool.serving
             are_all_blocked = bool(workers) and not any(worker.is_loop_responsive for worker in workers)
             if are_all_blocked and await self._can_overlap(workers[0]):
-                await self._add_surge_worker()
+                await self._run_surge_worker()
             self.pool.worker_blocked.clear()
 
-    async def _add_surge_worker(self) -> None:
+    async def _run_surge_worker(self) -> None:
         """Run a surge worker for as long as it is needed and healthy, and then stop it."""
         surge = self.pool.spawn(self.pool.free_number())
         with contextlib.suppress(WorkerFailed):
-            await run_unless_set(self._stop.restart, self._run_surge_worker(surge))
+            await run_unless_set(self._stop.restart, self._serve_while_needed(surge))
         self.pool.print_traceback(surge)
         if surge.unhealthy is not None and surge.unhealthy.may_finish_work:
             self.pool.report_unhealthy(surge, surge.unhealthy)
@@ -360,7 +367,7 @@ class Supervisor:
         else:
             await self.pool.stop_worker(surge)
 
-    async def _run_surge_worker(self, surge: WorkerProcess) -> None:
+    async def _serve_while_needed(self, surge: WorkerProcess) -> None:
         """Start the surge worker, and ask it to stop once it is idle and another worker answers again."""
         await self.pool.start(surge)
         while surge.is_serving and surge.unhealthy is None:
@@ -380,7 +387,7 @@ class Supervisor:
         is_rolling = not (self._settings.reload or has_fixed_ids)
         if not self._settings.reload:
             self._log.event(Report("workers_restarting", ["restarting the workers"]))
-        replace_workers = self._replace_one_by_one if is_rolling else self._replace_all
+        replace_workers = self._deploy_rolling if is_rolling else self._deploy_all_at_once
         has_succeeded = await replace_workers()
         if has_succeeded:
             await self.pool.stop_workers(self.pool.outgoing_workers)  # They run the old code too.
@@ -388,22 +395,22 @@ class Supervisor:
             if is_rolling:
                 self._log.event(Report("workers_restarted", ["all workers have been replaced"]))
 
-    async def _replace_one_by_one(self) -> bool:
-        """Start each new worker before an old one stops. Returns whether all were replaced."""
-        is_freed_name_needed = False
+    async def _deploy_rolling(self) -> bool:
+        """Start each new worker before an old one stops. Returns whether all were replaced.
+
+        Each new worker takes the number that the previous step has freed. With two workers, 3 replaces 1, and a new 1
+        replaces 2. That leaves the last name unused. If messages are tied to it, a new 2 finally replaces 3.
+        """
+        is_last_name_needed = False
         for number in sorted(self.pool.latest_by_number):
             loaded = self.pool.latest_by_number[number].loaded
-            if not await self._replace(number):
+            if not await self._deploy_one(number):
                 return False
             has_message_handlers = loaded is not None and loaded.has_message_handlers
-            # Only the last iteration's value counts, because the next new worker reuses each earlier name.
-            is_freed_name_needed = has_message_handlers or await self._has_journal(number)
-        # The rolling restart has shifted the numbers: workers 1 and 2 have become 3 and 1. Messages may wait for the
-        # name that is now unused. If so, replace the worker with the extra number once more, so that the name is in use
-        # again.
+            is_last_name_needed = has_message_handlers or await self._has_journal(number)
         extra = self._worker_count + 1
-        if is_freed_name_needed and extra in self.pool.latest_by_number:
-            return await self._replace(extra)
+        if is_last_name_needed and extra in self.pool.latest_by_number:
+            return await self._deploy_one(extra)
         return True
 
     async def _has_journal(self, number: int) -> bool:
@@ -411,12 +418,12 @@ class Supervisor:
         keystore = keystore_of(self._network.config.with_changes(mesh=self._network.info().mesh))
         return f"{self.pool.name_prefix}{number}" in await asyncio.to_thread(keystore.journals)
 
-    async def _replace(self, number: int) -> bool:
+    async def _deploy_one(self, number: int) -> bool:
         """Replace one worker. Return False if the new one has failed, or a deployment was requested meanwhile."""
         worker = self.pool.spawn(self.pool.free_number())
-        predecessor = self._temporary_subscribers or self._handover_source
+        subscribers = self._temporary_subscribers or self._handover_source
         try:
-            await run_unless_set(self._stop.restart, self.pool.start(worker, predecessor, replaces_running_worker=True))
+            await run_unless_set(self._stop.restart, self.pool.start(worker, subscribers, replaces_running_worker=True))
         except WorkerFailed:
             self._report_failed_deployment(worker)
             return False
@@ -424,7 +431,7 @@ class Supervisor:
             # The start was given up for the next deployment.
             await self.pool.stop_workers([worker])
             return False
-        await asyncio.gather(asyncio.sleep(self._propagation_s), self._hand_over(predecessor, worker))
+        await asyncio.gather(asyncio.sleep(self._propagation_s), self._hand_over(subscribers, worker))
         if not worker.is_serving:
             self._report_failed_deployment(worker)
             return False
@@ -432,18 +439,13 @@ class Supervisor:
         await self._remove_workers([number])
         return True
 
-    async def _replace_all(self) -> bool:
+    async def _deploy_all_at_once(self) -> bool:
         """Import the new code, stop the old workers, and only then start the new ones, under the same names."""
         # This key tells the callers on all nodes to wait for the new workers.
         self._echo_agent.metadata[RELOADING_KEY] = self.pool.name_prefix
         workers = [self.pool.spawn(number) for number in range(1, self._worker_count + 1)]
         for worker in workers:
-            try:
-                is_loaded = await run_unless_set(self._stop.restart, worker.wait_until_loaded()) is not None
-            except WorkerFailed:
-                self._report_failed_deployment(worker)
-                is_loaded = False
-            if not is_loaded:
+            if not await self._loads_new_code(worker):
                 await self.pool.stop_workers(workers)
                 return False
         await self._start_temporary_subscribers(self._handover_source)
@@ -452,6 +454,14 @@ class Supervisor:
             self._supervise(worker)
         await run_unless_set(self._stop.restart, self._wait_until_registered(workers))
         return True
+
+    async def _loads_new_code(self, worker: WorkerProcess) -> bool:
+        """Wait for a worker's import. Return False if that fails, which is reported, or a deployment is requested."""
+        try:
+            return await run_unless_set(self._stop.restart, worker.wait_until_loaded()) is not None
+        except WorkerFailed:
+            self._report_failed_deployment(worker)
+            return False
 
     async def _remove_workers(self, numbers: Iterable[int]) -> None:
         """Stop the workers with these numbers, and do not restart them."""

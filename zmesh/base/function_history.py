@@ -151,7 +151,7 @@ class SeriesRecorder:
     def sample_queue(self) -> None:
         """Record how many calls are waiting, if any. This keeps the statistics current even when no call finishes."""
         _, kind = self._key
-        # A job queue needs no samples, because ``HistoryTotals.history`` carries its last length forward.
+        # A job queue needs no samples, because ``_queue_peaks`` carries its last length forward.
         if kind == "calls" and self._queue_length():
             self._refresh()
 
@@ -278,15 +278,9 @@ class HistoryTotals:
         first = now_minute - KEPT_MINUTES + 1
         empty = _MinuteTotal()
         totals = [minutes.get(minute, empty) for minute in range(first, now_minute + 1)]
-        # A job queue keeps its length through minutes without a record, so the last known length is carried forward.
-        earlier = [minute for minute in minutes if minute < first]
-        carried = minutes[max(earlier)].queue_last if earlier else 0
-        queued = []
         hour: Counter[int] = Counter()
         for total in totals:
-            queued.append(max(carried, total.queue_peak))
-            if total is not empty:
-                carried = total.queue_last
+            if total.durations:
                 hour.update(total.durations)
         return FunctionHistory(
             function=function,
@@ -294,13 +288,32 @@ class HistoryTotals:
             start_ms=first * MINUTE_MS,
             finished=[total.durations.total() for total in totals],
             errors=[total.errors for total in totals],
-            queued=queued,
+            queued=_queue_peaks(minutes, first),
             p50_ms=[_percentile_ms(total.durations, 0.5) for total in totals],
             p95_ms=[_percentile_ms(total.durations, 0.95) for total in totals],
             hour_p50_ms=_percentile_ms(hour, 0.5),
             hour_p95_ms=_percentile_ms(hour, 0.95),
             missing_nodes=missing_nodes,
         )
+
+
+def _queue_peaks(minutes: Mapping[int, _MinuteTotal], first: int) -> list[int]:
+    """The queue's greatest length in each minute of the hour that begins with ``first``.
+
+    A job queue is recorded only when something happens, so each minute begins with the last known length. If 5 jobs
+    are queued at 10:00 and run at 10:03, the peak is 5 in all four minutes. For calls, ``queue_last`` is always 0.
+    """
+    earlier = [minute for minute in minutes if minute < first]
+    last_length = minutes[max(earlier)].queue_last if earlier else 0
+    peaks = []
+    for minute in range(first, first + KEPT_MINUTES):
+        total = minutes.get(minute)
+        if total is None:
+            peaks.append(last_length)
+        else:
+            peaks.append(max(last_length, total.queue_peak))
+            last_length = total.queue_last
+    return peaks
 
 
 def _percentile_ms(durations: Mapping[int, int], quantile: float) -> float | None:

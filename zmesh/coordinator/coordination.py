@@ -174,7 +174,7 @@ class Coordination(Locks):
         self._drainables: list[Drainable] = []
         # The directory judges other nodes' processes. One ``is_gone`` if it counts as dead, and ``has_ended`` if that
         # is certain enough to revoke its leases.
-        self._processes = ProcessDirectory(plane, registry, partitions, self._nodes_changed, may_be_busy)
+        self._processes = ProcessDirectory(plane, registry, partitions, self._recheck_all_work, may_be_busy)
         self._is_watching_nodes = False
         self._is_draining = False
         self._has_left = False
@@ -346,7 +346,7 @@ class Coordination(Locks):
             UsageError: An argument is invalid, or this node has already registered the name.
             Refused: The access policy does not let this node host the agents.
         """
-        keyed, _ = await self._start_keyed(KeyedAgents, name, factory, ttl_s, idle_s, None)
+        keyed, _ = await self._start_keyed(KeyedAgents, name, factory, ttl_s, idle_s, handler=None)
         return keyed
 
     async def _start_keyed(
@@ -431,20 +431,20 @@ class Coordination(Locks):
         """Start to follow the liveness of other nodes. A node that registers no work never needs to."""
         if not self._is_watching_nodes:
             self._is_watching_nodes = True
-            self._links.on_disconnected.append(self._node_changed)
+            self._links.on_disconnected.append(self._on_liveness_change)
             self._runtime.tasks.supervise("monitoring of singleton hosts", self._watch_nodes)
 
     async def _watch_nodes(self) -> None:
         async for event in self._registry.watch():
             if event.kind in LIVENESS_EVENTS:
-                self._node_changed(event.node.node_id)
+                self._on_liveness_change(event.node.node_id)
 
-    def _node_changed(self, node_id: str) -> None:
+    def _on_liveness_change(self, node_id: str) -> None:
         """Recheck all work if it depends on this node. Most nodes of a large mesh are neither hosts nor workers."""
         if self._processes.note_change(node_id):
-            self._nodes_changed()
+            self._recheck_all_work()
 
-    def _nodes_changed(self) -> None:
+    def _recheck_all_work(self) -> None:
         for singleton in self._singletons.values():
             singleton.nodes_changed()
         for keyed in self._keyed.values():

@@ -189,23 +189,29 @@ def parse_advertised(text: str) -> tuple[str, int | None]:
     ``port`` is the external port that is forwarded to the node's first port, or None if the address has no port. An
     IPv6 host is returned without brackets.
     """
-    host = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE)
-    port = None
-    # Unlike in other addresses, an IPv6 host without a port needs no brackets here: "fd00::2", "fe80::1%eth0".
-    _, _, interface = host.partition("%")
-    is_ipv6_without_port = _is_ipv6(host) and ":" not in interface
-    if not is_ipv6_without_port:
-        match = _HOST_AND_PORT.fullmatch(host)
-        if match is None:
-            raise _invalid_advertised(text, host)
-        host = match["host"]
-        if match["port"] is not None:
-            port = _parse_port(match["port"], text)
-        if not _is_ipv6(host):
-            _check_host(host, f"address {text!r}")
-    if host.strip("[]") in _WILDCARD_HOSTS or port == 0:
+    written_host, port = _split_advertised(text)
+    host = written_host.strip("[]")
+    if host in _WILDCARD_HOSTS or port == 0:
         raise ConfigurationError(f"address {text!r} is not an address that other nodes can connect to")
-    return host.strip("[]"), port
+    return host, port
+
+
+def _split_advertised(text: str) -> tuple[str, int | None]:
+    """Split an ``advertise`` address into its validated host, with any brackets, and its port."""
+    location = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE)
+    # Unlike in other addresses, an IPv6 host without a port needs no brackets here: "fd00::2", "fe80::1%eth0".
+    _, _, interface = location.partition("%")
+    if _is_ipv6(location) and ":" not in interface:
+        return location, None
+    match = _HOST_AND_PORT.fullmatch(location)
+    if match is None:
+        raise _invalid_advertised(text, location)
+    host = match["host"]
+    port = None if match["port"] is None else _parse_port(match["port"], text)
+    # The host of "fe80::1%eth0:7650" is valid, but ``_check_host`` accepts IPv6 only in brackets.
+    if not _is_ipv6(host):
+        _check_host(host, f"address {text!r}")
+    return host, port
 
 
 def normalize_advertised(text: str) -> str:
