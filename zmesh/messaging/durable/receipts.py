@@ -79,14 +79,13 @@ class SpanProgress:
 
     def is_sent(self, _number: int) -> bool:
         """Whether the message has left in a batch."""
-        # ``is_out`` asks the outbox whether it has sent a message that is not acknowledged yet.
-        return self.is_acked or self._receipts.is_out(self.span.to_agent, self.span.priority, self.span.first)
+        return self.is_acked or self._receipts.is_in_flight(self.span.to_agent, self.span.priority, self.span.first)
 
     def sent(self, number: int) -> asyncio.Future[None]:
         """Wait until the message has left in a batch. Raises ``MessageFailed``."""
         is_sent = self.is_sent(number)
         if not is_sent:
-            self._receipts.leaving[self.span] = self
+            self._receipts.awaiting_send[self.span] = self
         return self._wait(SENT, number, is_sent)
 
     def is_acknowledged(self, _number: int) -> bool:
@@ -177,15 +176,19 @@ def _resolve(future: asyncio.Future[None], outcome: NetworkError | str) -> None:
 
 
 class TrackedRange:
-    """A range of a span's messages under their current numbers. Reassignment can split a span into several ranges."""
+    """A range of a span's messages under their current numbers. Reassignment can split a span into several ranges.
 
-    __slots__ = ("first", "last", "moved_by", "progress")
+    For example, receipts exist for the messages 1 to 5. If 4 and 5 move to another agent as 21 and 22, their new range
+    has the ``offset`` 17. An outcome for 22 thus reaches the receipt of 5.
+    """
 
-    def __init__(self, span: SentSpan, moved_by: int, progress: SpanProgress) -> None:
+    __slots__ = ("first", "last", "offset", "progress")
+
+    def __init__(self, span: SentSpan, offset: int, progress: SpanProgress) -> None:
         self.first = span.first
         self.last = span.last
         # The current numbers are this much higher than the original ones.
-        self.moved_by = moved_by
+        self.offset = offset
         self.progress = ref(progress)
 
 
@@ -199,12 +202,12 @@ class DurableReceipts:
     would add a key and a callback for each.)
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, is_out: Callable[[int, int, int], bool]) -> None:
-        """Begin without spans. ``is_out(agent, priority, number)`` says whether an unacknowledged message was sent."""
+    def __init__(self, loop: asyncio.AbstractEventLoop, is_in_flight: Callable[[int, int, int], bool]) -> None:
+        """Begin without spans. ``is_in_flight(agent, priority, number)`` is true from sending until the ack."""
         self.loop = loop
-        self.is_out = is_out
+        self.is_in_flight = is_in_flight
         # These spans have yet to leave this node, and a caller of ``Receipt.sent`` waits for that.
-        self.leaving: dict[SentSpan, SpanProgress] = {}
+        self.awaiting_send: dict[SentSpan, SpanProgress] = {}
         # The ranges of each sequence are sorted by their numbers.
         self._tracked: dict[OutboxKey, list[TrackedRange]] = {}
         self._count = 0
@@ -226,8 +229,8 @@ class DurableReceipts:
         self._track(span, 0, progress)
         return progress
 
-    def _track(self, span: SentSpan, moved_by: int, progress: SpanProgress) -> None:
-        insort(self._tracked.setdefault(span.sequence, []), TrackedRange(span, moved_by, progress), key=_FIRST)
+    def _track(self, span: SentSpan, offset: int, progress: SpanProgress) -> None:
+        insort(self._tracked.setdefault(span.sequence, []), TrackedRange(span, offset, progress), key=_FIRST)
         self._count += 1
         if self._count > self._prune_at:
             self._prune()
@@ -263,11 +266,11 @@ class DurableReceipts:
     def move(self, before: SentSpan, span: SentSpan) -> None:
         """Track messages under their new numbers. ``before`` may be only a part of the original span."""
         for tracked, progress in list(self._find(before)):
-            if progress.span in self.leaving:
-                del self.leaving[progress.span]
-                self.leaving[span] = progress
+            if progress.span in self.awaiting_send:
+                del self.awaiting_send[progress.span]
+                self.awaiting_send[span] = progress
             progress.span = span
-            self._track(span, tracked.moved_by + span.last - before.last, progress)
+            self._track(span, tracked.offset + span.last - before.last, progress)
 
     def forget(self, span: SentSpan) -> None:
         """Stop tracking the tail of a span under its old numbers, after it was moved."""
@@ -276,7 +279,7 @@ class DurableReceipts:
 
     def sent(self, span: SentSpan) -> None:
         """Report that a span has left in a batch."""
-        progress = self.leaving.pop(span, None)
+        progress = self.awaiting_send.pop(span, None)
         if progress is not None:
             progress.reached(SENT)
 
@@ -294,7 +297,7 @@ class DurableReceipts:
         for tracked, progress in self._find(span):
             first = max(span.first, tracked.first)
             last = min(span.last, tracked.last)
-            progress.ended(first - tracked.moved_by, last - tracked.moved_by, cause, error)
+            progress.ended(first - tracked.offset, last - tracked.offset, cause, error)
 
     def close(self, error: NetworkError) -> None:
         """End all receipts, because the node leaves. The messages stay in the journal."""
@@ -304,4 +307,4 @@ class DurableReceipts:
                 if progress is not None:
                     progress.stop(error)
         self._tracked.clear()
-        self.leaving.clear()
+        self.awaiting_send.clear()

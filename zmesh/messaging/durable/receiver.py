@@ -134,8 +134,10 @@ class DurableInbox:
         self.machine = DurableReceiver(rng, attempts)
         self.spans = InboxSpans(self.table, self.machine)
         self._policy = InboxPolicy(runtime, locator, self.spans)
+        self._losses = InboxLosses(runtime, self.spans)
         self._path_order = PathOrder(self.spans)
         self.letter_expiries = LetterExpiries(runtime, self.table)
+        # The progress goes to the senders that keep copies: it tells them of attempts, and of ended messages.
         self._progress = WorkProgress(self.machine, acks, is_ephemeral=is_ephemeral)
         # On an ephemeral machine, the reporter has the senders keep copies of the dead letters.
         self.reporter = LetterReporter(runtime, locator, acks, self._progress) if is_ephemeral else None
@@ -190,7 +192,7 @@ class DurableInbox:
     def receive(self, node_id: str, batch: DurableBatch, release: Callable[[], None]) -> None:
         """Store a batch, then acknowledge it. ``release`` is called when it is stored, or will not be."""
         self._acks.senders[batch.journal_id] = node_id
-        checked, new_spans = self._deduplicator.check(node_id, batch)
+        first_new_numbers, new_spans = self._deduplicator.check(node_id, batch)
         for stored in new_spans:
             if stored.expires_ms:
                 start_ttl(stored, self._runtime)
@@ -210,7 +212,7 @@ class DurableInbox:
             if error is None:
                 if new_spans:
                     self._incidents.end(IncidentKind.JOURNAL_FAILED, source="new messages")
-                self._committed(checked, new_spans)
+                self._committed(first_new_numbers, new_spans)
             else:
                 self._commit_failed(new_spans, size, error)
 
@@ -229,7 +231,7 @@ class DurableInbox:
             stored.to_agent == agent_id for new_spans in self._uncommitted_batches.values() for stored in new_spans
         )
 
-    def _committed(self, checked: FirstNewNumbers, new_spans: list[StoredSpan]) -> None:
+    def _committed(self, first_new_numbers: FirstNewNumbers, new_spans: list[StoredSpan]) -> None:
         now = self._runtime.clock()
         for stored in new_spans:
             self.spans.add(stored)
@@ -240,7 +242,7 @@ class DurableInbox:
         admitted = [self._expire_if_refused(received_span(stored, now, self._runtime), now) for stored in new_spans]
         deliveries = self.machine.stored(now, admitted)
         # Acknowledge before delivering, because the sender is waiting and handlers may be slow.
-        self._apply(self.machine.answers(checked))
+        self._apply(self.machine.answers(first_new_numbers))
         if new_spans and not self._uncommitted_batches:
             # No other batch is being committed, so send the collected acks now.
             self._acks.send_collected()
@@ -403,55 +405,60 @@ class DurableInbox:
         for span in effect.spans:
             if effect.cause is RemovalCause.HANDLED:
                 self._runtime.statistics.durable_handled += span.length
-                self._report_outcome(span, effect.cause.value, "")
+                self._tell_sender(span, effect.cause.value, "")
                 if self.moved.applies_to(self.spans.by_row[span.row]):
                     self.moved.record(self.spans.ids_of(span), span.sequence.to_agent)
+                self._end(span)
             elif effect.cause is RemovalCause.MOVED:
                 self.moved.record(self.spans.ids_of(span), handled_by=NOT_HANDLED)
+                self._end(span)
             elif effect.cause is RemovalCause.REFUSED or span.row in self._refused_on_arrival:
                 self._refuse(span)
-                continue
             else:
-                self._record_loss(LossCause.EXPIRED, span, "the message's TTL expired before it was handled")
-                self._report_outcome(span, RemovalCause.EXPIRED.value, "")
-            self._end(span)
+                self._expire(span)
+
+    def _expire(self, span: ReceivedSpan) -> None:
+        self._losses.record(LossCause.EXPIRED, span, "the message's TTL expired before it was handled")
+        self._tell_sender(span, RemovalCause.EXPIRED.value, "")
+        self._end(span)
 
     def _refuse(self, span: ReceivedSpan) -> None:
         """Make dead letters of messages that the policy refuses, so that they can be replayed once it allows them."""
         self._refused_on_arrival.pop(span.row, None)
         stored = self.spans.by_row[span.row]
         text = self._policy.report_refusal(span, stored)
-        self._record_loss(LossCause.REFUSED, span, text)
-        self._report_outcome(span, LossCause.REFUSED, text)
-        self._report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text)
+        self._losses.record(LossCause.REFUSED, span, text)
+        self._tell_sender(span, LossCause.REFUSED, text)
+        self._losses.report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text)
         self._end(span, FailedAttempts(text, self._runtime.wall_ms(), attempts=0))
 
     def _drop(self, span: ReceivedSpan, cause: LossCause, text: str) -> None:
         """Report the messages of a span as lost, because they cannot be given to a handler."""
-        self._record_loss(cause, span, text)
-        self._report_outcome(span, cause, text)
+        self._losses.record(cause, span, text)
+        self._tell_sender(span, cause, text)
         self._end(span)
         self._apply(self.machine.lost(self._runtime.clock(), span))
 
     def _make_dead_letter(self, effect: MakeDeadLetter) -> None:
         span = effect.span
         (message_id,) = self.spans.ids_of(span)
-        self._record_loss(LossCause.DEAD_LETTER, span, effect.error)
-        self._report_outcome(span, "handler_error", effect.error)
-        self._report_dead_letter(message_id, span.sequence.to_agent, effect.error)
+        self._losses.record(LossCause.DEAD_LETTER, span, effect.error)
+        self._tell_sender(span, "handler_error", effect.error)
+        self._losses.report_dead_letter(message_id, span.sequence.to_agent, effect.error)
         self._end(span, FailedAttempts(effect.error, self._runtime.wall_ms(), effect.attempts))
 
     def _end(self, span: ReceivedSpan, failure: FailedAttempts | None = None) -> None:
         """Remove messages that have ended. With a ``failure``, they become dead letters."""
         stored = self.spans.by_row[span.row]
-        if failure is None and stored.attempts.get(span.first, 0) >= self._max_attempts:
-            self._has_ended_at_last_attempt = True
         if failure is not None:
             self.letter_expiries.add(stored, self.spans.ids_of(span))
-        if self.reporter is not None:
-            if failure is not None:
+            if self.reporter is not None:
                 self.reporter.add(stored, range(span.first, span.last + 1), failure)
-            elif stored.first == stored.last:  # A replayed dead letter is a span by itself.
+        else:
+            if stored.attempts.get(span.first, 0) >= self._max_attempts:
+                self._has_ended_at_last_attempt = True
+            may_be_replayed_letter = stored.first == stored.last
+            if self.reporter is not None and may_be_replayed_letter:
                 self.reporter.resolve(stored.journal_id, key_in_span(stored, span.first))
 
         # The row, and the memory of its payloads, are released only when all its messages have ended.
@@ -470,24 +477,11 @@ class DurableInbox:
                 self._progress.add_dead_letter(span)
             self._progress.report_ended(span.sequence)
 
-    def _report_outcome(self, span: ReceivedSpan, outcome: str, error: str) -> None:
+    def _tell_sender(self, span: ReceivedSpan, outcome: str, error: str) -> None:
         stored = self.spans.by_row[span.row]
         # The report may be batched with later ones if the sender is unlikely to await it, or more messages follow.
         may_wait = (stored.may_defer_outcome or span.last < self.machine.last(span.sequence)) and not self._is_leaving
         self._acks.add_outcome(span, outcome, error, stored.producer_id, may_wait=may_wait)
-
-    def _record_loss(self, cause: LossCause, span: ReceivedSpan, detail: str) -> None:
-        stored = self.spans.by_row[span.row]
-        senders = stored.senders[span.first - stored.first :]
-        for message_id, from_agent in zip(self.spans.ids_of(span), senders, strict=False):
-            self._runtime.losses.record_durable(
-                cause,
-                message_id,
-                from_agent=from_agent,
-                to_agent=stored.to_agent,
-                from_node=stored.sender_node,
-                detail=detail,
-            )
 
     # -- events --------------------------------------------------------------------------------------------------------
 
@@ -575,13 +569,6 @@ class DurableInbox:
 
     # -- dead letters --------------------------------------------------------------------------------------------------
 
-    def _report_dead_letter(self, message_id: str, to_agent: int, error: str) -> None:
-        reason = (
-            f"message {message_id} to agent {to_agent} was dead-lettered ({error[:200]!r}): inspect it with 'zmesh "
-            "dead-letters list' or network.dead_letters(), then replay or purge it"
-        )
-        self._incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason)
-
     async def dead_letter_unsent(self, message: StoredSpan, text: str) -> None:
         """Keep a message of this node as a dead letter, since its agent may not get it. Raises ``JournalError``."""
         failure = FailedAttempts(text, message.timestamp_ms, attempts=0)
@@ -589,7 +576,7 @@ class DurableInbox:
         self._runtime.losses.record_durable(
             LossCause.REFUSED, message.message_id, from_agent=message.senders[0], to_agent=message.to_agent, detail=text
         )
-        self._report_dead_letter(message.message_id, message.to_agent, text)
+        self._losses.report_dead_letter(message.message_id, message.to_agent, text)
 
     async def dead_letters(self) -> list[DeadLetter]:
         """All dead letters, the oldest first. Raises ``JournalError``."""
@@ -688,11 +675,11 @@ class Deduplicator:
         self._conflicts: dict[SequenceKey, int] = {}
 
     def check(self, node_id: str, batch: DurableBatch) -> tuple[FirstNewNumbers, list[StoredSpan]]:
-        """Drop the duplicates and conflicts from a batch, and return ``(checked, new_spans)``.
+        """Drop the duplicates and conflicts from a batch, and return ``(first_new_numbers, new_spans)``.
 
-        ``new_spans`` must be stored. ``checked`` determines the acks to send after that commit.
+        ``new_spans`` must be stored. ``first_new_numbers`` determines the acks to send after that commit.
         """
-        checked: FirstNewNumbers = []
+        first_new_numbers: FirstNewNumbers = []
         new_spans: list[StoredSpan] = []
         is_own = node_id == self._runtime.node_id
         # ``after`` is the number of the message that precedes the span at its sender.
@@ -708,7 +695,7 @@ class Deduplicator:
             first_new = self._machine.accept_new(sequence, stored.first, stored.last, after)
             if first_new is None:
                 # Earlier messages are missing, so the span is answered with a report of the gap.
-                checked.append((sequence, None))
+                first_new_numbers.append((sequence, None))
                 continue
             is_duplicate = first_new > stored.last
             if is_duplicate and self._is_of_earlier_producer(sequence, stored, batch):
@@ -716,7 +703,7 @@ class Deduplicator:
                 # messages to which the restarted sender has given old numbers.
                 self._acks.add_duplicates(sequence, min(stored.last, self._machine.last(sequence)))
             else:
-                checked.append((sequence, first_new))
+                first_new_numbers.append((sequence, first_new))
 
             duplicate_count = first_new - stored.first
             sender_has_copy = stored.is_reassignable or self._progress.is_ephemeral
@@ -726,7 +713,7 @@ class Deduplicator:
             stored.drop_before(first_new)
             if not is_duplicate:
                 new_spans.append(stored)
-        return checked, new_spans
+        return first_new_numbers, new_spans
 
     def _detect_conflict(self, sequence: SequenceKey, stored: StoredSpan, after: int) -> bool:
         """Return whether a span must wait for new numbers. A new conflict is recorded, and reported to the sender."""
@@ -811,6 +798,34 @@ class InboxPolicy:
         else:
             text = self._runtime.access.explain_message(stored.sender_node, sender, stored.to_agent, stored.group)
         return text
+
+
+class InboxLosses:
+    """Tells the operator about messages that were not handled, through the loss log and incidents."""
+
+    def __init__(self, runtime: NodeRuntime, spans: InboxSpans) -> None:
+        self._runtime = runtime
+        self._spans = spans
+
+    def record(self, cause: LossCause, span: ReceivedSpan, detail: str) -> None:
+        stored = self._spans.by_row[span.row]
+        senders = stored.senders[span.first - stored.first :]
+        for message_id, from_agent in zip(self._spans.ids_of(span), senders, strict=False):
+            self._runtime.losses.record_durable(
+                cause,
+                message_id,
+                from_agent=from_agent,
+                to_agent=stored.to_agent,
+                from_node=stored.sender_node,
+                detail=detail,
+            )
+
+    def report_dead_letter(self, message_id: str, to_agent: int, error: str) -> None:
+        reason = (
+            f"message {message_id} to agent {to_agent} was dead-lettered ({error[:200]!r}): inspect it with 'zmesh "
+            "dead-letters list' or network.dead_letters(), then replay or purge it"
+        )
+        self._runtime.incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason)
 
 
 class PathOrder:

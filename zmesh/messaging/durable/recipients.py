@@ -183,7 +183,7 @@ class Recipients:
                 "allows, and no durable queue group that this node knows of. Subscribe an agent first"
             )
 
-        # Either all copies are stored, or none.
+        # Either all copies are stored, or none. The allowed copies come first in ``commits``, and yield the receipts.
         self._durable.check_room(sum(map(len, copies.values())))
         store = partial(self._durable.publish, from_agent, group, options)
         commits: list[Awaitable[Any]] = list(starmap(store, copies.items()))
@@ -397,9 +397,9 @@ class Recipients:
         target = decode_target(work.target)
         if isinstance(target, GroupQueue):
             members = self._available_members(target, work.group, work.timestamp_ms, work.senders[0])
-            # A member in maintenance gets a queue's events only from their sender, and only if no other is left.
+            # Leave out the queue's own members that are not ready: a member in maintenance gets events only from their
+            # sender. The members of a group that has replaced this queue, or has split off from it, all stay.
             key = target.pattern, target.name
-            # The others in ``members`` belong to a group that has replaced this queue, or has split off from it.
             own_members = self._known_members.by_key.get(key, ())
             return [member for member in members if member not in own_members or member in self._ready_members(key)]
         found: list[int] = []

@@ -163,31 +163,31 @@ class DurableMessages:
         self._journal: MessageJournal | None = None
         self.outbox: DurableOutbox | None = None
         self.inbox: DurableInbox | None = None
-        # Once the journal is open, ``_tick`` runs these periodic checks.
-        self._watchers: tuple[OrphanedWork, WaitingMessages, StoredExpiries] | tuple[()] = ()
+        self._periodic_checks: tuple[OrphanedWork, WaitingMessages, StoredExpiries] | tuple[()] = ()
         # Its ``correct`` updates the expiry times in the journal if the wall clock has been set.
         self._expiries: StoredExpiries | None = None
-        # These are the two sides of forwarding. Only an ephemeral machine has a forwarder.
-        self._forwarder: Forwarder | None = None
+        # This stores the messages that ephemeral machines forward, or declines them.
         self._server: ForwardingServer | None = None
-        # A permanent machine keeps copies of its messages that became dead letters on ephemeral machines. It learns of
-        # them from ``inbox.reporter``, which exists only on those machines.
-        self._copies: LetterCopies | None = None
-        # On a permanent machine, this resends the kept messages that their receiver has lost.
-        self._recovery: KeptRecovery | None = None
         # A *bookmark* says which messages an ephemeral node had handled when it left, so that they are not resent.
         self._bookmarks: BookmarkExchange | None = None
+
+        # Only an ephemeral machine has these two parts, and ``inbox.reporter``, which tells senders of dead letters.
+        self._forwarder: Forwarder | None = None
         self._loss_warnings: EphemeralLossWarnings | None = None
+
+        # Only a permanent machine has these two. They copy the dead letters that ephemeral receivers report, and resend
+        # the kept messages that such receivers have lost.
+        self._copies: LetterCopies | None = None
+        self._recovery: KeptRecovery | None = None
 
         # If batches have arrived but the journal cannot be opened, this says why.
         self._open_error = ""
         self._opening = asyncio.Lock()
         self._is_closed = False
-        # These local agents are ready for messages.
-        self._agents: dict[int, None] = {}
+        self._ready_agents: dict[int, None] = {}
         self._pending = PendingBatches()
         self._full_at = 0.0  # A batch last found the inbox full at this time.
-        self._is_taking_pending = False  # ``_take_pending`` is already scheduled.
+        self._is_take_scheduled = False
         plane.dispatcher.register(self.receive, Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         plane.message_reports.sources.append(self.report_of)
 
@@ -226,18 +226,22 @@ class DurableMessages:
                 ).with_case("no_journal")
             on_ephemeral = is_ephemeral(self._registry.certificate_of(self._runtime.node_id))
             self._journal, outbox, inbox = await in_thread(self._load_journal, self._storage, on_ephemeral)
-            self._bookmarks = BookmarkExchange(self._runtime, self._registry, self.locator, outbox.acks, inbox)
-            if on_ephemeral:
-                self._loss_warnings = EphemeralLossWarnings(self._runtime, self.locator, self._storage)
-            else:
-                self._copies = LetterCopies(self._runtime, self._registry, outbox, inbox)
-                self._recovery = KeptRecovery(
-                    self._runtime, self._initial_sync, self.locator, self._bookmarks, outbox.kept, self._copies
-                )
+            self._guard_against_lost_disks(outbox, inbox, on_ephemeral)
             self.outbox = outbox
             self.inbox = inbox
         self._start_delivery(outbox, inbox, on_ephemeral)
         return outbox, inbox
+
+    def _guard_against_lost_disks(self, outbox: DurableOutbox, inbox: DurableInbox, on_ephemeral: bool) -> None:
+        """Create this machine's side of what protects the messages in ephemeral machines' inboxes."""
+        self._bookmarks = BookmarkExchange(self._runtime, self._registry, self.locator, outbox.acks, inbox)
+        if on_ephemeral:
+            self._loss_warnings = EphemeralLossWarnings(self._runtime, self.locator, self._storage)
+        else:
+            self._copies = LetterCopies(self._runtime, self._registry, outbox, inbox)
+            self._recovery = KeptRecovery(
+                self._runtime, self._initial_sync, self.locator, self._bookmarks, outbox.kept, self._copies
+            )
 
     def _start_delivery(self, outbox: DurableOutbox, inbox: DurableInbox, on_ephemeral: bool) -> None:
         """Start the timers, and resume the messages of a journal that has just been opened."""
@@ -246,7 +250,7 @@ class DurableMessages:
             {outbox.table: outbox.all_stored(), inbox.table: inbox.spans.by_row.values()},
             inbox.letter_expiries,
         )
-        self._watchers = (
+        self._periodic_checks = (
             OrphanedWork(self._runtime, self.locator, inbox, outbox),
             WaitingMessages(self._runtime, inbox, outbox),
             self._expiries,
@@ -254,7 +258,7 @@ class DurableMessages:
         self._runtime.timers.add(self._tick)
         self._incidents.end(IncidentKind.JOURNAL_FAILED, source=str(self._storage))
         inbox.start()
-        for agent_id in self._agents:
+        for agent_id in self._ready_agents:
             inbox.serve(agent_id, is_present=True)
         outbox.start()
         if on_ephemeral:
@@ -364,15 +368,15 @@ class DurableMessages:
         return not held or held + size_of(batch) <= self._inbox_limit_bytes
 
     def _take_pending(self) -> None:
-        self._is_taking_pending = False
+        self._is_take_scheduled = False
         inbox = self.inbox
         if inbox is not None and not self._is_closed:
             while (pending := self._pending.next(self.has_room)) is not None:
                 inbox.receive(pending.node_id, pending.batch, pending.release)
 
     def _room_made(self) -> None:
-        if self._pending and not self._is_taking_pending:
-            self._is_taking_pending = True
+        if self._pending and not self._is_take_scheduled:
+            self._is_take_scheduled = True
             self._runtime.loop.call_soon(self._take_pending)
 
     async def _open_for_pending(self) -> None:
@@ -406,12 +410,7 @@ class DurableMessages:
     def _receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process an ack about messages of this node's journal, or from a node that has sent messages here."""
         if self._journal is None or self.outbox is None or self.inbox is None:
-            # No journal is open. Create one only if the peer waits for an answer: it has ``asked`` for the status of
-            # messages, or has sent letters or bookmarks.
-            has_letters_or_bookmarks = isinstance(ack, LetterAck) and (ack.letters or ack.bookmarks)
-            is_question = ack.asked or has_letters_or_bookmarks
-            if is_question and self._storage is not None and not self._storage.exists():
-                self._runtime.tasks.spawn(self._open_and_answer(node_id, ack))
+            self._receive_ack_without_journal(node_id, ack)
             return
         if isinstance(ack, LetterAck) and ack.letters:
             self._receive_letters(node_id, ack, self.inbox)
@@ -435,6 +434,13 @@ class DurableMessages:
                 self._runtime.tasks.spawn(_purge_originals(inbox, ack.journal_id, obsolete))
         elif self._copies is not None and self.locator.keeps_copies(self._runtime.node_id, node_id):
             self._runtime.tasks.spawn(self._copies.receive(node_id, ack.journal_id, ack.letters))
+
+    def _receive_ack_without_journal(self, node_id: str, ack: DurableBatchAck) -> None:
+        """Create a journal only if the peer waits for an answer: about the status of messages, letters or bookmarks."""
+        has_letters_or_bookmarks = isinstance(ack, LetterAck) and (ack.letters or ack.bookmarks)
+        is_question = ack.asked or has_letters_or_bookmarks
+        if is_question and self._storage is not None and not self._storage.exists():
+            self._runtime.tasks.spawn(self._open_and_answer(node_id, ack))
 
     async def _open_and_answer(self, node_id: str, ack: DurableBatchAck) -> None:
         """Create the journal, in order to answer a question about messages that were in a lost one.
@@ -540,9 +546,9 @@ class DurableMessages:
     def serve(self, agent_id: int, *, is_present: bool) -> None:
         """Start or stop delivering to an agent of this node."""
         if is_present:
-            self._agents[agent_id] = None
+            self._ready_agents[agent_id] = None
         else:
-            self._agents.pop(agent_id, None)
+            self._ready_agents.pop(agent_id, None)
         if self.inbox is not None:
             self.inbox.serve(agent_id, is_present=is_present)
 
@@ -567,7 +573,7 @@ class DurableMessages:
             due = min(due, max(now, self._full_at + REPORT_FULL_FOR_S))
         else:
             self._incidents.end(IncidentKind.INBOX_FULL, source=str(self._storage))
-        return min([due, *(watcher.handle_timeout(now) for watcher in self._watchers)])
+        return min([due, *(check.handle_timeout(now) for check in self._periodic_checks)])
 
     # -- shutting down, in the order of the calls ----------------------------------------------------------------------
 
@@ -752,7 +758,7 @@ class DurableMessages:
         if not store_error or not is_durable_id(message_id):
             return None
         _producer, to_agent, *_ = message_id.split(":")
-        if int(to_agent, 16) not in self._agents:
+        if int(to_agent, 16) not in self._ready_agents:
             return None
         return report_with(
             MessageState.SENT, f"messages for this agent cannot be stored on this node right now: {store_error}"

@@ -49,7 +49,7 @@ class BacklogCursor:
     """How far a backlog has been searched for the events of one ``EligibleGroup``."""
 
     def __init__(self) -> None:
-        self.after = 0  # The rows up to this message number have been read.
+        self.read_up_to = 0  # The rows up to this message number have been read.
         self.ahead: deque[StoredSpan] = deque()  # These rows were read, without payloads, but not yet assigned.
 
 
@@ -62,7 +62,7 @@ class QueueBacklog:
         self.sequence = self.address, self.priority
         self.queue = cast("GroupQueue", decode_target(stored.target))
         self.count = 0  # This many messages are waiting.
-        self.removed = 0  # This many rows have been removed so far.
+        self.removed_rows = 0
         # While this is true, each message id ends with the message's number in this backlog, so ``holds`` needs no
         # search.
         self.ids_match_numbers = True
@@ -76,20 +76,20 @@ class QueueBacklog:
         # This is set when a cursor skips an event because none of the group's current members may receive it.
         self.has_skipped_forbidden = False
 
-    def is_searched(self, pattern: str) -> bool:
+    def has_offered_all_to(self, pattern: str) -> bool:
         """Whether the group with this pattern has been offered every row."""
         cursor = self.cursors.get(pattern)
-        return cursor is not None and not cursor.ahead and cursor.after >= self.last
+        return cursor is not None and not cursor.ahead and cursor.read_up_to >= self.last
 
     @property
     def progress(self) -> tuple[object, ...]:
         """A value that changes whenever rows are read, skipped or removed."""
-        return self.removed, *((cursor.after, len(cursor.ahead)) for cursor in self.cursors.values())
+        return self.removed_rows, *((cursor.read_up_to, len(cursor.ahead)) for cursor in self.cursors.values())
 
     @property
     def is_stalled(self) -> bool:
         """Whether no member that is present will get any of these events."""
-        return all(self.is_searched(group.pattern) for group in self.eligible_groups)
+        return all(self.has_offered_all_to(group.pattern) for group in self.eligible_groups)
 
 
 class QueueBacklogs:
@@ -204,7 +204,7 @@ class QueueBacklogs:
         Returns (row, copy) pairs. Each copy is addressed to the chosen member, and the caller must commit it.
         """
         unclaimed = [agent_id for agent_id in group.members if agent_id not in self._workload.claimed_members]
-        if backlog.is_searched(group.pattern) or not unclaimed:
+        if backlog.has_offered_all_to(group.pattern) or not unclaimed:
             return []
         # Claim these members for this backlog, so that newer events cannot take room that appears during the awaits
         # below.
@@ -247,8 +247,8 @@ class QueueBacklogs:
         # Rows may be added during the read. An empty page must not move the cursor past those.
         last = backlog.last
         limit = MAX_STEP_ROWS if self._workload.is_draining else PAGE_ROWS
-        page = await self.heads(backlog, cursor.after, limit)
-        cursor.after = page[-1].last if page else last
+        page = await self.heads(backlog, cursor.read_up_to, limit)
+        cursor.read_up_to = page[-1].last if page else last
         unwanted: list[StoredSpan] = []
         for stored in page:
             is_provisional = backlog.queue.unless_replaced_by != ""
@@ -308,9 +308,9 @@ class QueueBacklogs:
 
     def remove(self, backlog: QueueBacklog, stored: StoredSpan) -> None:
         """Stop counting a row that is deleted."""
-        # A commit has succeeded, so the limit that ``retry`` has lowered may grow again.
+        # A commit has succeeded, so the limit that ``restart_after_error`` has lowered may grow again.
         self._max_assigned_rows = min(2 * self._max_assigned_rows, MAX_STEP_ROWS)
-        backlog.removed += 1
+        backlog.removed_rows += 1
         backlog.count -= len(stored.senders)
         self._workload.unreserve(stored.to_agent, len(stored.senders))
         backlog.payload_bytes -= stored.payload_bytes
@@ -318,7 +318,7 @@ class QueueBacklogs:
         if not backlog.count:
             self._end(backlog)
 
-    def retry(self, backlog: QueueBacklog) -> None:
+    def restart_after_error(self, backlog: QueueBacklog) -> None:
         """Restart the search after a journal error, with one row per transaction in case the disk is nearly full."""
         self._max_assigned_rows = 1
         backlog.cursors.clear()

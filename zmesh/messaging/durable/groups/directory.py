@@ -123,9 +123,9 @@ class GroupDirectory:
 
         plane.dispatcher.register_control(ShareGroups, self._receive_groups)
         plane.dispatcher.register_control(AskGroups, self._receive_question)
-        plane.links.on_renewed.append(lambda node_id: self.keepers.follow_again([node_id]))
-        plane.dispatcher.on_session_lost.append(lambda node_id, *_: self.keepers.follow_again([node_id]))
-        self._runtime.access.on_policy.append(lambda: self.keepers.follow_again(list(self.keepers.followed)))
+        plane.links.on_renewed.append(lambda node_id: self.keepers.forget_exchanges([node_id]))
+        plane.dispatcher.on_session_lost.append(lambda node_id, *_: self.keepers.forget_exchanges([node_id]))
+        self._runtime.access.on_policy.append(lambda: self.keepers.forget_exchanges(list(self.keepers.followed)))
         if self.stored.has_disk:
             registry.table.on_change.append(self._notice_change)
 
@@ -311,7 +311,7 @@ class GroupDirectory:
         self._is_count_due = False
         if not self._is_checking:
             self._quorum.update((), is_confirmed=False)
-            self._quorum.save_soon(is_doubted=False)
+            self._quorum.save_soon(may_be_in_minority=False)
 
     def _check(self, now: float) -> float:
         """Follow new keepers, keep this node's groups alive, and end the groups that they replace.
@@ -350,6 +350,10 @@ class DirectoryKeepers:
     - It has lost its *quorum*: too many of the machines that it remembers are unreachable (``quorum.py``).
     - It is new, so it remembers nothing, but a keeper reports having no quorum. It may have joined a minority.
     - It has asked the keepers, and none has answered.
+
+    A keeper passes through three stages. ``refresh`` puts it into ``chosen``. ``follow`` sends it this node's directory
+    and a question, and adds it to ``followed``. Its answer, which comes after its own directory, adds it to
+    ``_reported_quorums``.
     """
 
     def __init__(
@@ -380,7 +384,7 @@ class DirectoryKeepers:
         self._has_finished_discovery = False
         # This becomes true, for good, once the node has reason to believe that it sees the whole mesh. A node that
         # remembers no keepers from an earlier run must first ask some.
-        self._has_seen_whole_mesh = quorum.was_informed
+        self._has_seen_whole_mesh = quorum.remembers_whole_mesh
 
     async def learn(self) -> None:
         """Learn the mesh's groups by exchanging directories with the keepers, unless that has already happened."""
@@ -435,21 +439,21 @@ class DirectoryKeepers:
         ``is_confirmed`` means that a keeper has just reported a quorum.
         """
         # Revoking or forgetting an absent machine can restore the quorum, without a change of the member table.
-        have_members_changed = self._quorum.refresh_members()
-        if have_members_changed:
+        have_rulings_changed = self._quorum.is_lost and self._quorum.admitted.refresh()
+        if have_rulings_changed:
             self._chosen_at_version = None
         has_waited_too_long = self._quorum.is_overdue and self._peers.is_complete()
 
         if self._chosen_at_version != self._registry.table.version:
-            self._choose(is_confirmed=is_confirmed)
+            self._choose_and_update_quorum(is_confirmed=is_confirmed)
         elif has_waited_too_long:
             # The absent machines have not returned in time. Continue with those that are present.
             self._quorum.give_up()
-            self._choose(is_confirmed=is_confirmed)
+            self._choose_and_update_quorum(is_confirmed=is_confirmed)
         elif is_confirmed:
-            self._choose(is_confirmed=True)
+            self._choose_and_update_quorum(is_confirmed=True)
 
-    def _choose(self, *, is_confirmed: bool) -> None:
+    def _choose_and_update_quorum(self, *, is_confirmed: bool) -> None:
         member_table = self._registry.table
         self._chosen_at_version = member_table.version
         self.chosen = choose_keepers(filter(self._may_keep, member_table.records_up()))
@@ -461,7 +465,7 @@ class DirectoryKeepers:
             name: answer for name, answer in self._reported_quorums.items() if name in self.followed
         }
         self._quorum.update(self.chosen, is_confirmed=is_confirmed)
-        self._quorum.save_soon(is_doubted=self._may_be_in_minority)
+        self._quorum.save_soon(may_be_in_minority=self._may_be_in_minority)
 
     def _may_keep(self, record: NodeRecord) -> bool:
         """Whether a node can be a keeper. It must support the directory, and be allowed to publish or subscribe."""
@@ -484,19 +488,19 @@ class DirectoryKeepers:
             if node_id not in self.followed:
                 self._reported_quorums.pop(node_id, None)
                 _share(self._registry, self._rpc, node_id, list(self._table.records.values()))
-                exchange = self._runtime.tasks.spawn(self._exchange(node_id))
+                exchange = self._runtime.tasks.spawn(self._fetch_directory(node_id))
                 self.followed[node_id] = _FollowedKeeper(self._registry.incarnation_of(node_id), exchange)
             exchange = self.followed[node_id].first_exchange
             if not exchange.done():
                 exchanges.append(exchange)
         return exchanges
 
-    def follow_again(self, nodes: Iterable[str]) -> None:
-        """Repeat the exchange with these nodes, because changes may have been lost or refused."""
+    def forget_exchanges(self, nodes: Iterable[str]) -> None:
+        """Have the next ``follow`` repeat the exchange with these nodes, as changes may have been lost or refused."""
         for node_id in nodes:
             self.followed.pop(node_id, None)
 
-    async def _exchange(self, node_id: str) -> None:
+    async def _fetch_directory(self, node_id: str) -> None:
         """Ask a node for its directory, and wait up to ``ANSWER_S``. A later answer is still processed."""
         asking = self._runtime.tasks.spawn(self._ask(node_id, follows=True))
         await _await_while_up(self._runtime, self._registry, node_id, asyncio.wait([asking]), ANSWER_S)
@@ -513,7 +517,7 @@ class DirectoryKeepers:
             if report.has_quorum and (self._quorum.is_lost or not self._has_seen_whole_mesh):
                 self._has_seen_whole_mesh = True
                 self.refresh(is_confirmed=True)
-            self._quorum.save_soon(is_doubted=self._may_be_in_minority)
+            self._quorum.save_soon(may_be_in_minority=self._may_be_in_minority)
 
     async def ask_again(self) -> None:
         """Ask the keepers that have answered before, and wait up to ``ANSWER_S`` for their answers."""

@@ -32,6 +32,7 @@ from zmesh.messaging.protocol.control_codec import (
     MembersReport,
     ReportedMember,
 )
+from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act, subscription_act
 
@@ -74,8 +75,7 @@ class KnownMembers:
         self.by_key: dict[tuple[str, str], dict[int, StoredGroupMember]] = {}
         # Caches the keys of ``by_key`` that match each group.
         self._matching: dict[str, list[tuple[str, str]]] = {}
-        # Maps each member that the registry does not list yet to its node, and the deadline for it to appear.
-        self._awaiting_gossip: dict[int, tuple[str, float]] = {}
+        self._unlisted = _UnlistedMembers(plane.runtime, registry)
         self.is_loaded = False
         self.version = 0  # It grows with each ``update``.
         self.queries = MemberQueries(plane, registry)
@@ -149,13 +149,7 @@ class KnownMembers:
 
     def node_of(self, agent_id: int) -> str | None:
         """Return a member's node, even if the report over the link has arrived before the gossip about the agent."""
-        home = self._home_of(agent_id)
-        if home:
-            return home
-        if agent_id not in self._awaiting_gossip:
-            return None
-        reporter, until = self._awaiting_gossip[agent_id]
-        return reporter if self._runtime.clock() < until and _is_up(self._registry, reporter) else None
+        return self._home_of(agent_id) or self._unlisted.node_of(agent_id)
 
     def update(self, reported: Iterable[ReportedMember]) -> None:
         """Apply reports of agents that have joined or left groups to the stored lists of members."""
@@ -211,21 +205,10 @@ class KnownMembers:
         node_id = outbox.origin.node_id
         if not self.queries.was_asked(node_id):
             return
-        self._expect_gossip(node_id, report.members)
+        self._unlisted.add(node_id, report.members)
         self.update(member for member in report.members if self._is_acceptable(node_id, member))
         if report.is_last:
             self.queries.mark_answered(node_id)
-
-    def _expect_gossip(self, node_id: str, reported: Iterable[ReportedMember]) -> None:
-        """Remember the node of the members that the registry does not list yet, for ``node_of``."""
-        now = self._runtime.clock()
-        self._awaiting_gossip = {
-            agent_id: (home, until) for agent_id, (home, until) in self._awaiting_gossip.items() if now < until
-        }
-        for member in reported:
-            is_unlisted = member.is_present and self._registry.home_of(member.agent_id) is None
-            if is_unlisted and len(self._awaiting_gossip) < MAX_MEMBERS:
-                self._awaiting_gossip.setdefault(member.agent_id, (node_id, now + GOSSIP_WAIT_S))
 
     def _is_acceptable(self, node_id: str, member: ReportedMember) -> bool:
         if self._registry.home_of(member.agent_id) not in (node_id, None):
@@ -242,6 +225,31 @@ class KnownMembers:
     def _is_present(self, agent_id: int) -> bool:
         node_id = self._home_of(agent_id)
         return node_id is not None and self._registry.is_alive(node_id)
+
+
+class _UnlistedMembers:
+    """Remembers, for ``GOSSIP_WAIT_S``, the nodes of reported members that the registry does not list yet."""
+
+    def __init__(self, runtime: NodeRuntime, registry: Registry) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self._awaiting_gossip: dict[int, tuple[str, float]] = {}  # Maps an agent to (its node, the deadline).
+
+    def add(self, node_id: str, reported: Iterable[ReportedMember]) -> None:
+        now = self._runtime.clock()
+        self._awaiting_gossip = {
+            agent_id: (home, until) for agent_id, (home, until) in self._awaiting_gossip.items() if now < until
+        }
+        for member in reported:
+            is_unlisted = member.is_present and self._registry.home_of(member.agent_id) is None
+            if is_unlisted and len(self._awaiting_gossip) < MAX_MEMBERS:
+                self._awaiting_gossip.setdefault(member.agent_id, (node_id, now + GOSSIP_WAIT_S))
+
+    def node_of(self, agent_id: int) -> str | None:
+        if agent_id not in self._awaiting_gossip:
+            return None
+        reporter, until = self._awaiting_gossip[agent_id]
+        return reporter if self._runtime.clock() < until and _is_up(self._registry, reporter) else None
 
 
 class _MembersQuery(NamedTuple):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
@@ -64,6 +64,75 @@ class KnownMesh(Struct, frozen=True):
         return replace(self, machines=machines, names=names, keepers=keepers)
 
 
+class _MachineCensus(NamedTuple):
+    """The permanent machines that the registry lists now."""
+
+    # Machines that have just left are included. They count after a restart: the whole mesh may be shutting down.
+    names: tuple[str, ...]
+    up: set[str]
+    silent: set[str]  # These are not up, and have not said that they leave.
+    up_with_directory: set[str]
+    is_any_copy_up: bool  # Here, a copy of the directory on an ephemeral machine counts too.
+
+    def has_most_of(self, known: KnownMesh) -> bool:
+        """Whether more than half as many machines are up as were remembered, including most remembered keepers."""
+        has_majority = 2 * len(self.up) > known.machines
+        keepers_up = self.up_with_directory.intersection(known.keepers)
+        has_keepers = not known.keepers or 2 * len(keepers_up) > len(known.keepers)
+        return has_majority and has_keepers
+
+
+def _take_census(registry: Registry) -> _MachineCensus:
+    nodes = [node for node in registry.table.nodes.values() if not node.record.client]
+    permanent = [node for node in nodes if not is_ephemeral(node.record.certificate)]
+    active = [node.record for node in permanent if node.liveness is NodeStatus.ACTIVE and not node.has_left]
+    up = {machine_of(record.node_id) for record in active}
+    return _MachineCensus(
+        names=tuple(sorted({machine_of(node.record.node_id) for node in permanent})),
+        up=up,
+        silent={machine_of(node.record.node_id) for node in permanent if not node.has_left} - up,
+        up_with_directory={machine_of(record.node_id) for record in active if record.has_durable_groups},
+        is_any_copy_up=any(node.record.has_durable_groups and node.liveness is NodeStatus.ACTIVE for node in nodes),
+    )
+
+
+class AdmittedMachines:
+    """The permanent machines that the authority's rulings admit. They are read only while the quorum is lost."""
+
+    def __init__(self, home: QuorumHome, node_id: str) -> None:
+        self._home = home
+        self._node_id = node_id
+        self.names: set[str] | None = None  # None means that they are not known.
+        self._digest_at_last_read = 0
+
+    @cached_property
+    def _rulings(self) -> Rulings:
+        return self._home.open_rulings()
+
+    def refresh(self) -> bool:
+        """Read the names if the rulings have changed. Returns whether they were read."""
+        with suppress(KeystoreError):  # The control plane reports damaged files.
+            was_reloaded = self._rulings.refresh()
+            if was_reloaded or self._digest_at_last_read != self._rulings.digest:
+                self._read()
+                return True
+        return False
+
+    def _read(self) -> None:
+        self._digest_at_last_read = self._rulings.digest
+        certificates = self._rulings.members()
+        mesh_id, authority_public = self._rulings.mesh
+        verifier = Verifier(mesh_id, authority_public, self._rulings)
+        # A machine that has joined a mesh, but has met no other one yet, knows nothing about the members.
+        other_machines = certificates.keys() - {machine_of(self._node_id)}
+        if other_machines or (certificates and self._home.has_authority()):
+            self.names = {name for name, chain in certificates.items() if not verifier.revocation_of(chain)}
+
+    def forget(self) -> None:
+        self.names = None
+        self._digest_at_last_read = 0
+
+
 class GroupQuorum:
     """Decides whether durable groups may exist that this node cannot learn of. Used on the loop's thread.
 
@@ -71,6 +140,9 @@ class GroupQuorum:
     registry forgets silent nodes, and is empty after a restart, so the node stores what it has last seen. It restarts
     without a quorum, and regains one when most of those machines and most of those keepers are up. That memory may be
     outdated, so the word of a keeper that has a quorum also counts. After ``absence_s``, the node stops waiting.
+
+    For example, a node remembers five machines, and restarts in a partition with two. Its registry shows no silent
+    machine, but two of five are too few. It regains its quorum when a third appears, if most keepers are among them.
 
     Only permanent machines count, and only until they are forgotten or revoked, because the others do not return.
     """
@@ -85,13 +157,10 @@ class GroupQuorum:
             self._known = json.decode(home.load_quorum(), type=KnownMesh)
         self._saved = self._known
         self._saving = asyncio.Lock()
-        # ``_members`` names the permanent machines with valid certificates, or is None if they were not read. They come
-        # from the rulings (the signed decisions of the mesh's authority), whose digest shows when to read them again.
-        self._members: set[str] | None = None
-        self._members_digest = 0
+        self.admitted = AdmittedMachines(home, runtime.node_id)
         # This is true if an earlier run saw the whole mesh, or gave up on the rest. A node that remembers no keepers
         # may have seen only a part of the mesh, and must first ask some.
-        self.was_informed = bool(self._known.keepers) or self._known.is_abandoned
+        self.remembers_whole_mesh = bool(self._known.keepers) or self._known.is_abandoned
         remembers_mesh = self._known != KnownMesh()
         if remembers_mesh:
             self._mark_lost()
@@ -121,30 +190,6 @@ class GroupQuorum:
         self._known = replace(self._known, machines=max(self._known.machines, least))
         self._mark_lost()
 
-    @cached_property
-    def _rulings(self) -> Rulings:
-        return self._home.open_rulings()
-
-    def refresh_members(self) -> bool:
-        """Without a quorum, read which machines are still members. Returns whether that may have changed."""
-        with suppress(KeystoreError):  # The control plane reports damaged files.
-            if self.is_lost:
-                was_reloaded = self._rulings.refresh()
-                if was_reloaded or self._members_digest != self._rulings.digest:
-                    self._read_members()
-                    return True
-        return False
-
-    def _read_members(self) -> None:
-        self._members_digest = self._rulings.digest
-        certificates = self._rulings.members()
-        mesh_id, authority_public = self._rulings.mesh
-        verifier = Verifier(mesh_id, authority_public, self._rulings)
-        # A machine that has joined a mesh, but has met no other one yet, knows nothing about the members.
-        other_machines = certificates.keys() - {machine_of(self._runtime.node_id)}
-        if other_machines or (certificates and self._home.has_authority()):
-            self._members = {name for name, chain in certificates.items() if not verifier.revocation_of(chain)}
-
     def give_up(self) -> None:
         """Regard the absent machines as gone for good."""
         self._known = KnownMesh(is_abandoned=True)
@@ -159,51 +204,37 @@ class GroupQuorum:
 
         ``keepers`` are the current keepers' node ids. ``is_confirmed`` says that one has just reported a quorum.
         """
-        nodes = [node for node in self._registry.table.nodes.values() if not node.record.client]
-        # For this one test, a copy of the directory on an ephemeral machine counts too.
-        is_any_copy_up = any(node.record.has_durable_groups and node.liveness is NodeStatus.ACTIVE for node in nodes)
-        permanent = [node for node in nodes if not is_ephemeral(node.record.certificate)]
-        active = [node.record for node in permanent if node.liveness is NodeStatus.ACTIVE and not node.has_left]
-
-        # Find the permanent machines that are up, those that are silent without having left, and those that are up and
-        # have the directory.
-        up = {machine_of(record.node_id) for record in active}
-        silent = {machine_of(node.record.node_id) for node in permanent if not node.has_left} - up
-        up_with_directory = {machine_of(record.node_id) for record in active if record.has_durable_groups}
-        known = self._known if self._members is None else self._known.among(self._members)
-
-        # To regain its quorum, the node needs most of the remembered machines and most of the remembered keepers.
-        has_majority = 2 * len(up) > known.machines
-        has_keepers = not known.keepers or 2 * len(up_with_directory.intersection(known.keepers)) > len(known.keepers)
-        may_regain = is_confirmed or (has_majority and has_keepers)
+        census = _take_census(self._registry)
+        known = self._known if self.admitted.names is None else self._known.among(self.admitted.names)
+        may_regain = is_confirmed or census.has_most_of(known)
         if self.is_lost and not may_regain:
             return
 
-        # Machines that have just left still count after a restart: the whole mesh may be shutting down.
-        names = tuple(sorted({machine_of(node.record.node_id) for node in permanent}))
-        is_half_silent = len(silent) >= max(len(up), 1)
-        are_all_copies_down = known.keepers and not is_any_copy_up
+        is_half_silent = len(census.silent) >= max(len(census.up), 1)
+        are_all_copies_down = known.keepers and not census.is_any_copy_up
         if is_half_silent or are_all_copies_down:
-            # The quorum is lost. The remembered mesh must not shrink now, or a minority could pass for a majority.
-            if len(names) >= known.machines:
-                self._known = replace(known, machines=len(names), names=names)
+            # The remembered mesh must not shrink now, or a minority could pass for a majority.
+            if len(census.names) >= known.machines:
+                self._known = replace(known, machines=len(census.names), names=census.names)
             self._mark_lost()
-        else:
-            # The node has a quorum, so what it sees now replaces what it remembered.
-            keeper_machines = tuple(sorted(up_with_directory.intersection(map(machine_of, keepers))))
-            self._known = KnownMesh(
-                len(names), names, keeper_machines, is_abandoned=known.is_abandoned and len(up) <= 1
-            )
-            self._members = None
-            self._members_digest = 0
+            return
 
-    def save_soon(self, *, is_doubted: bool) -> None:
+        # The node has a quorum, so what it sees now replaces what it remembered.
+        self._known = KnownMesh(
+            machines=len(census.names),
+            names=census.names,
+            keepers=tuple(sorted(census.up_with_directory.intersection(map(machine_of, keepers)))),
+            lost_ms=0,
+            is_abandoned=known.is_abandoned and len(census.up) <= 1,
+        )
+        self.admitted.forget()
+
+    def save_soon(self, *, may_be_in_minority: bool) -> None:
         """Store the remembered mesh in the background, if it has changed.
 
-        ``is_doubted`` means that this node is new, and may have joined a minority. The keepers are then left out, so
-        that the node does not rely on them after a restart.
+        A new node that may have joined a minority leaves out the keepers, so that it asks again after a restart.
         """
-        known = replace(self._known, keepers=()) if is_doubted else self._known
+        known = replace(self._known, keepers=()) if may_be_in_minority else self._known
         if self._saved != known:
             self._saved = known
             self._runtime.tasks.spawn(self._save())

@@ -12,6 +12,7 @@ sides, whereas a dead letter's number (the field ``letter``) is local to one nod
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
@@ -49,27 +50,18 @@ class LetterCopies:
 
     def __init__(self, runtime: NodeRuntime, registry: Registry, outbox: DurableOutbox, inbox: DurableInbox) -> None:
         self._runtime = runtime
-        self._registry = registry
         self._outbox = outbox
         self._inbox = inbox
         self._table = inbox.table
         self._copies: dict[LetterKey, LetterCopy] = {}
         self._is_loaded = False
-        # Maps each copy to its *holder*: the machine that has the original, identified by its processes.
-        self._holder_of: dict[LetterKey, Processes] = {}
-        self._live_holders: dict[Processes, str] = {}  # Maps the holders that were last seen up to machine names.
-        # Maps each copy that was replayed or purged to the node that has its original.
-        self._resolved: dict[LetterKey, str] = {}
-        self._to_notify: dict[str, None] = {}  # These nodes get their part of ``_resolved`` when they return.
+        self._holders = _OriginalHolders(registry)
+        self._resolved = _ResolvedCopies(registry)
         self._lock = asyncio.Lock()
 
     def is_hidden(self, letter: DeadLetter) -> bool:
         """Whether a dead letter is a copy whose original is on a running machine."""
-        return self._is_up(self._holder_of.get(key_of_entry(letter.message), ()))
-
-    def _is_up(self, processes: Processes) -> bool:
-        registry = self._registry
-        return any(registry.incarnation_of(name) == number and registry.is_alive(name) for name, number in processes)
+        return self._holders.is_original_up(key_of_entry(letter.message))
 
     async def receive(self, node_id: str, journal_id: bytes, reports: list[LetterReport]) -> None:
         """Commit what a receiver reports, and answer. After a failure, the receiver repeats its reports."""
@@ -77,14 +69,13 @@ class LetterCopies:
             self._outbox.acks.send_letters(node_id, journal_id, list(map(_without_copy, reports)))
             return
         machine = machine_of(node_id)
-        records = (record for record in self._registry.records_up() if machine_of(record.node_id) == machine)
-        processes = tuple((record.node_id, record.incarnation) for record in records)
+        processes = self._holders.processes_of(machine)
         distinct = {report.key: report for report in reports}
         source = "copies of dead letters"
         try:
             async with self._lock:
                 await self._load()
-                self._live_holders[processes] = machine
+                self._holders.watch(machine, processes)
                 applying = (self._apply(node_id, processes, report) for report in distinct.values())
                 states = await asyncio.gather(*applying)
         except JournalError as error:
@@ -107,11 +98,11 @@ class LetterCopies:
             ]
             async with self._lock:
                 await self._load()
-                copying = (self._apply(node_id, self._holder_of.get(report.key, ()), report) for report in reports)
+                copying = (self._apply(node_id, self._holders.of(report.key), report) for report in reports)
                 states = await asyncio.gather(*copying)
             count += states.count(LetterState.COPIED)
         if count:
-            self._report_kept(machine_of(node_id), count)
+            self._report_machine_gone(machine_of(node_id), count)
 
     async def _load(self) -> None:
         """Find the copies in the journal, once. A copy is a dead letter that names the node of its original."""
@@ -133,7 +124,7 @@ class LetterCopies:
         copy = copy or await self._store(node_id, report)
         if copy is None or copy.node_id != node_id:
             return LetterState.UNKNOWN
-        self._holder_of[key] = processes
+        self._holders.add(key, processes)
         # The copy is stored, so the outbox can delete the message.
         self._outbox.kept.end(key)
         return LetterState.COPIED
@@ -161,7 +152,7 @@ class LetterCopies:
 
     def _forget(self, key: LetterKey) -> None:
         self._copies.pop(key, None)
-        self._holder_of.pop(key, None)
+        self._holders.remove(key)
 
     async def purge(self, letters: list[int] | None) -> int:
         """Delete these dead letters, or with None, all except the hidden copies. Raises ``JournalError``."""
@@ -178,31 +169,17 @@ class LetterCopies:
         for key, copy in list(self._copies.items()):
             if copy.letter in letters:
                 self._forget(key)
-                self._resolved[key] = copy.node_id
-                self._to_notify[copy.node_id] = None
-                if len(self._resolved) > MAX_DEAD_LETTERS:
-                    del self._resolved[next(iter(self._resolved))]
+                self._resolved.add(key, copy.node_id)
         self.mesh_changed()
 
     def mesh_changed(self) -> None:
         """Report the copies whose originals are gone, and tell nodes that are back which copies were resolved."""
-        stopped = [processes for processes in self._live_holders if not self._is_up(processes)]
-        for processes in stopped:
-            machine = self._live_holders.pop(processes)
-            count = list(self._holder_of.values()).count(processes)
-            if count:
-                self._report_kept(machine, count)
+        for machine, count in self._holders.pop_stopped():
+            self._report_machine_gone(machine, count)
+        for node_id, reports in self._resolved.pop_due_reports():
+            self._send(node_id, reports)
 
-        for node_id in list(self._to_notify):
-            if node_id not in self._registry.table.nodes:
-                del self._to_notify[node_id]
-            # The incarnation is 0 while the registry knows no process of the node.
-            elif self._registry.incarnation_of(node_id) and self._registry.is_alive(node_id):
-                del self._to_notify[node_id]
-                keys = (key for key, holder in self._resolved.items() if holder == node_id)
-                self._send(node_id, [LetterReport(key, LetterState.RESOLVED) for key in keys])
-
-    def _report_kept(self, machine: str, count: int) -> None:
+    def _report_machine_gone(self, machine: str, count: int) -> None:
         reason = (
             f"the ephemeral machine {machine} is gone, and this node has kept its dead letters ({count:,}): "
             "inspect them with 'zmesh dead-letters list' or network.dead_letters(), then replay or purge them"
@@ -211,6 +188,80 @@ class LetterCopies:
 
     def _send(self, node_id: str, answers: list[LetterReport]) -> None:
         self._outbox.acks.send_letters(node_id, self._table.journal.journal_id, answers)
+
+
+class _OriginalHolders:
+    """Knows which machine holds the original of each copy, and notices when that machine stops.
+
+    A machine is identified by its processes, because a new one with an empty disk may take its name.
+    """
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._by_key: dict[LetterKey, Processes] = {}
+        self._watched: dict[Processes, str] = {}  # The values are the machines' names.
+
+    def processes_of(self, machine: str) -> Processes:
+        records = (record for record in self._registry.records_up() if machine_of(record.node_id) == machine)
+        return tuple((record.node_id, record.incarnation) for record in records)
+
+    def add(self, key: LetterKey, processes: Processes) -> None:
+        self._by_key[key] = processes
+
+    def remove(self, key: LetterKey) -> None:
+        self._by_key.pop(key, None)
+
+    def of(self, key: LetterKey) -> Processes:
+        """The holder of a copy's original. An unknown holder has no processes, and so is never up."""
+        return self._by_key.get(key, ())
+
+    def is_original_up(self, key: LetterKey) -> bool:
+        return self._is_up(self.of(key))
+
+    def watch(self, machine: str, processes: Processes) -> None:
+        self._watched[processes] = machine
+
+    def pop_stopped(self) -> Iterator[tuple[str, int]]:
+        """Stop watching the machines that are down. Yields (machine, number of originals) for those that held any."""
+        stopped = [processes for processes in self._watched if not self._is_up(processes)]
+        for processes in stopped:
+            machine = self._watched.pop(processes)
+            count = list(self._by_key.values()).count(processes)
+            if count:
+                yield machine, count
+
+    def _is_up(self, processes: Processes) -> bool:
+        registry = self._registry
+        return any(registry.incarnation_of(name) == number and registry.is_alive(name) for name, number in processes)
+
+
+class _ResolvedCopies:
+    """The latest copies that were replayed or purged. Their originals must be deleted, and never copied again."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._node_of_original: dict[LetterKey, str] = {}
+        self._nodes_to_notify: dict[str, None] = {}
+
+    def __contains__(self, key: LetterKey) -> bool:
+        return key in self._node_of_original
+
+    def add(self, key: LetterKey, node_id: str) -> None:
+        self._node_of_original[key] = node_id
+        self._nodes_to_notify[node_id] = None
+        if len(self._node_of_original) > MAX_DEAD_LETTERS:
+            del self._node_of_original[next(iter(self._node_of_original))]
+
+    def pop_due_reports(self) -> Iterator[tuple[str, list[LetterReport]]]:
+        """Yield (node, reports) for each node that can be notified now. The others wait, unless they are forgotten."""
+        for node_id in list(self._nodes_to_notify):
+            if node_id not in self._registry.table.nodes:
+                del self._nodes_to_notify[node_id]
+            # The incarnation is 0 while the registry knows no process of the node.
+            elif self._registry.incarnation_of(node_id) and self._registry.is_alive(node_id):
+                del self._nodes_to_notify[node_id]
+                keys = (key for key, holder in self._node_of_original.items() if holder == node_id)
+                yield node_id, [LetterReport(key, LetterState.RESOLVED) for key in keys]
 
 
 def _without_copy(report: LetterReport) -> LetterReport:

@@ -42,6 +42,33 @@ class LetterSender:
         self.copied: set[LetterKey] = set()
         self.repeat_at = 0.0
 
+    def resolve(self, key: LetterKey) -> None:
+        self._forget(key)
+        self.unanswered[key] = LetterReport(key, LetterState.RESOLVED)
+
+    def is_outdated(self, answer: LetterReport) -> bool:
+        """Whether this answers a FAILED report that a RESOLVED report has replaced, which needs its own answer."""
+        if answer.state is LetterState.RESOLVED or answer.key in self.unresolved:
+            return False
+        report = self.unanswered.get(answer.key)
+        return report is not None and report.state is LetterState.RESOLVED
+
+    def record_answer(self, answer: LetterReport) -> None:
+        if answer.state is LetterState.RESOLVED:
+            self._forget(answer.key)
+        elif answer.state is LetterState.COPIED and answer.key in self.unresolved:
+            self.copied.add(answer.key)
+        self.unanswered.pop(answer.key, None)
+
+    def forget_excess(self) -> None:
+        """Forget the oldest letters, for which the journal has no room either."""
+        while len(self.unresolved) > MAX_DEAD_LETTERS:
+            self._forget(next(iter(self.unresolved)))
+
+    def _forget(self, key: LetterKey) -> None:
+        self.unresolved.pop(key, None)
+        self.copied.discard(key)
+
 
 class LetterReporter:
     """Reports each dead letter to its sender until that node answers, and again when the letter is resolved.
@@ -72,19 +99,14 @@ class LetterReporter:
             report = LetterReport(key, LetterState.FAILED, failure.error[:MAX_ERROR_CHARS], failure.attempts)
             sender.unresolved[key] = sender.unanswered[key] = report
             self._progress.await_copy(_sequence_of(stored.journal_id, key), key.number)
-        while len(sender.unresolved) > MAX_DEAD_LETTERS:  # The journal has no room for more either.
-            oldest = next(iter(sender.unresolved))
-            del sender.unresolved[oldest]
-            sender.copied.discard(oldest)
+        sender.forget_excess()
         self._runtime.loop.call_soon(self._send, stored.journal_id, sender)
 
     def resolve(self, journal_id: bytes, key: LetterKey) -> None:
         """Record that a message needs no copy any more, because it was purged, or has ended after a replay."""
         sender = self._senders.get(journal_id)
         if sender is not None and key in sender.unresolved:
-            del sender.unresolved[key]
-            sender.copied.discard(key)
-            sender.unanswered[key] = LetterReport(key, LetterState.RESOLVED)
+            sender.resolve(key)
             self._runtime.loop.call_soon(self._send, journal_id, sender)
 
     def is_at_sender(self, journal_id: bytes, key: LetterKey) -> bool:
@@ -109,18 +131,11 @@ class LetterReporter:
             return obsolete
         for answer in answers:
             key = answer.key
-            if answer.state is LetterState.RESOLVED:
-                sender.copied.discard(key)
-                if key in sender.unresolved:
-                    del sender.unresolved[key]
-                    obsolete.add(key)
-            elif key not in sender.unresolved and _is_resolution(sender.unanswered.get(key)):
-                # This answers the earlier report of the failure. The report that the letter is resolved still needs its
-                # answer.
+            if sender.is_outdated(answer):
                 continue
-            elif answer.state is LetterState.COPIED and key in sender.unresolved:
-                sender.copied.add(key)
-            sender.unanswered.pop(key, None)
+            if answer.state is LetterState.RESOLVED and key in sender.unresolved:
+                obsolete.add(key)
+            sender.record_answer(answer)
             self._progress.stop_awaiting_copy(_sequence_of(journal_id, key), key.number)
 
         # Send the next reports at once.
@@ -172,7 +187,3 @@ class LetterReporter:
 
 def _sequence_of(journal_id: bytes, key: LetterKey) -> SequenceKey:
     return SequenceKey(journal_id, key.to_agent, key.priority)
-
-
-def _is_resolution(report: LetterReport | None) -> bool:
-    return report is not None and report.state is LetterState.RESOLVED

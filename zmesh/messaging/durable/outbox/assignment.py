@@ -43,7 +43,7 @@ ARRIVAL_S: Final = 2.0
 class SpanWriter(Protocol):
     """Adds rows to the outbox. ``DurableOutbox`` implements it."""
 
-    def submit_and_reserve(self, stored: StoredSpan) -> asyncio.Future[Receipt]:
+    def submit_and_reserve(self, span: SubmittedSpan) -> asyncio.Future[Receipt]:
         """Like ``submit_span``, and count the work items against their agent's room."""
 
     def submit_span(self, span: SubmittedSpan) -> asyncio.Future[Receipt]:
@@ -100,8 +100,7 @@ class Assigner:
         self.is_closed = False
         # ``locked_rows`` and ``paused`` take this lock. No work is assigned while it is locked.
         self._pause_lock = asyncio.Lock()
-        # This is set whenever an ack arrives, and when the task of ``_assign`` ends.
-        self._progress_made = asyncio.Event()
+        self._acked_or_task_ended = asyncio.Event()
         self._is_assigning = False  # The task of ``_assign`` is running.
         self._is_step_due = False  # That task must run one more step.
         # If true, ``_assign`` must look at all backlogs, and not only at those that had eligible groups.
@@ -115,7 +114,7 @@ class Assigner:
         # The ack may have made room at a member for which older events are waiting.
         if self._workload.claimed_members:
             self.assign_soon()
-        self._progress_made.set()
+        self._acked_or_task_ended.set()
 
     def is_away(self, agent_id: int) -> bool:
         """Whether an agent is not known to be present, for any reason."""
@@ -126,8 +125,8 @@ class Assigner:
         self._workload.is_draining = True
         self.assign_soon()
         while self._is_assigning or self._awaits_ack_of_queue_member():
-            self._progress_made.clear()
-            await self._progress_made.wait()
+            self._acked_or_task_ended.clear()
+            await self._acked_or_task_ended.wait()
 
     def _awaits_ack_of_queue_member(self) -> bool:
         members = (agent_id for agent_id, _, target in self._workload.spans if is_queue(target))
@@ -174,12 +173,12 @@ class Assigner:
                     try:
                         await self._assign_from(backlog)
                     except JournalError:  # The next check tries again.
-                        self.backlogs.retry(backlog)
+                        self.backlogs.restart_after_error(backlog)
                 self._writer.store()
                 await asyncio.sleep(0)
         finally:
             self._is_assigning = False
-            self._progress_made.set()
+            self._acked_or_task_ended.set()
 
     async def _assign_from(self, backlog: QueueBacklog) -> None:
         """Assign the next rows of a backlog to its eligible groups, or drop a page if its group has ended."""
@@ -244,17 +243,23 @@ class Assigner:
                 payloads = await self._spans.read(span for span, _ in moves)
                 commits = []
                 for span, new_agent in moves:
-                    stored = self._spans.stored.get(span)
-                    if span not in payloads or stored is None:
-                        continue
-                    for part in self._work_queue.unfinished_parts(span, plan.after):
-                        moved = stored.part(part.first, part.last, payloads[span])
-                        moved.to_agent = new_agent
-                        commits.append(self._writer.submit_span(SubmittedSpan(moved, replaces=span)))
+                    if span in payloads and span in self._spans.stored:
+                        commits += self._submit_unfinished(span, payloads[span], new_agent, plan)
                 self._writer.store(may_wait=False)
                 await asyncio.gather(*commits, return_exceptions=True)
         finally:
             self._work_queue.end_reassignment(plan)
+
+    def _submit_unfinished(
+        self, span: SentSpan, payloads: list[bytes], new_agent: int, plan: Reassignment
+    ) -> list[asyncio.Future[Receipt]]:
+        stored = self._spans.stored[span]
+        commits = []
+        for part in self._work_queue.unfinished_parts(span, plan.after):
+            moved = stored.part(part.first, part.last, payloads)
+            moved.to_agent = new_agent
+            commits.append(self._writer.submit_span(SubmittedSpan(moved, replaces=span)))
+        return commits
 
     async def distribute_held(self, targets_of: Callable[[StoredSpan], list[str]]) -> None:
         """Pass on the events that were held for unknown groups during a partition (``groups/held.py``).
@@ -271,7 +276,7 @@ class Assigner:
                         continue
                     for target in targets_of(stored):
                         copy = _copy_for_queue(stored, payloads[stored.row], target)
-                        commits.append(self._writer.submit_and_reserve(copy))
+                        commits.append(self._writer.submit_and_reserve(SubmittedSpan(copy)))
                 await asyncio.gather(*commits)
                 # Unlike DELETED, REPLACED drops the rows without reporting them as lost.
                 await self.backlogs.drop(backlog, rows, GroupState.REPLACED)
@@ -338,14 +343,14 @@ class Assigner:
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(ARRIVAL_S)):
                 while any(map(self._has_messages_in_transit, self._machine.agents)):
-                    self._progress_made.clear()
-                    await self._progress_made.wait()
+                    self._acked_or_task_ended.clear()
+                    await self._acked_or_task_ended.wait()
         await self._wait_for_assignments()
 
     async def _wait_for_assignments(self) -> None:
         while self._is_assigning:
-            self._progress_made.clear()
-            await self._progress_made.wait()
+            self._acked_or_task_ended.clear()
+            await self._acked_or_task_ended.wait()
 
     def _has_messages_in_transit(self, agent_id: int) -> bool:
         return not self._is_delivery_stopped(agent_id) and not self._machine.is_all_acked(agent_id)

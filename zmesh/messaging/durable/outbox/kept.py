@@ -45,6 +45,10 @@ class KeptMessages:
     The outbox also holds on to *work items*: messages that any agent of a capability or queue may handle. Kept messages
     reuse their bookkeeping, so ``WorkQueue`` ends and resends both kinds. Only the row of a work item has a ``target``,
     which names that capability or queue.
+
+    For example, a holder stores the messages 1 to 9, reports 1 to 3 as handled, and vanishes. ``find_lost`` adds the
+    sequence to ``lost``. If the recovery learns that 4 and 5 were handled too, it calls ``end_up_to`` with 5, and then
+    ``resend`` for the rest. If it cannot decide yet, it calls ``postpone``.
     """
 
     def __init__(
@@ -73,26 +77,26 @@ class KeptMessages:
         # A sequence counts as lost at this time. Each key is (sequence, its agent's new node).
         self._lost_at: dict[tuple[OutboxKey, str | None], float] = {}
         # The holders of these sequences have not reported to this process. The values are their last kept numbers.
-        self._progress_unknown: dict[OutboxKey, int] = {}
+        self._progress_unknown_up_to: dict[OutboxKey, int] = {}
         self._spans_naming_holder: list[SentSpan] = []  # The rows of these spans name a holder.
 
     def restore(self, rows: list[StoredSpan]) -> list[StoredSpan]:
         """Track the spans that an earlier process has left with their holders. Returns the others."""
         # ``store_progress`` has written the holder's name into the last kept row of each sequence. That row and all
         # before it are kept messages.
-        marks = {(row.to_agent, row.priority): row for row in rows if row.node and not row.target}
+        last_kept_rows = {(row.to_agent, row.priority): row for row in rows if row.node and not row.target}
         others = []
         for stored in rows:
-            mark = marks.get((stored.to_agent, stored.priority))
-            if mark is None or stored.last > mark.last:
+            last_kept = last_kept_rows.get((stored.to_agent, stored.priority))
+            if last_kept is None or stored.last > last_kept.last:
                 others.append(stored)
                 continue
             span = self._shipper.add(stored)
             if stored.node and not stored.target:
                 self._spans_naming_holder.append(span)
-            self._shipper.assign(span, mark.node)
-        self._progress_unknown = {sequence: mark.last for sequence, mark in marks.items()}
-        self.awaits_acks = bool(marks)
+            self._shipper.assign(span, last_kept.node)
+        self._progress_unknown_up_to = {sequence: last_kept.last for sequence, last_kept in last_kept_rows.items()}
+        self.awaits_acks = bool(last_kept_rows)
         return others
 
     def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
@@ -102,12 +106,14 @@ class KeptMessages:
             # A report of 0 does not count. It may come from a new machine that has taken the holder's name, and that
             # knows nothing about what the holder has handled.
             if position.last and self.holder_of(sequence) == node_id:
-                self._progress_unknown.pop(sequence, None)
+                self._progress_unknown_up_to.pop(sequence, None)
         self._ack_arrived.set()
 
     def is_progress_unknown(self, sequence: OutboxKey) -> bool:
         """Whether any of the sequence's kept messages may have been handled while this node was down."""
-        return 0 < self.first_number(sequence) <= self._progress_unknown.get(sequence, 0)
+        first_kept = self.first_number(sequence)
+        last_restored = self._progress_unknown_up_to.get(sequence, 0)
+        return 0 < first_kept <= last_restored
 
     def holder_of(self, sequence: OutboxKey) -> str | None:
         """The node that has stored the sequence's kept messages; None if there are none."""
@@ -171,7 +177,7 @@ class KeptMessages:
         """Return the rest of a lost sequence to the send queue. It waits there for the agent, and can expire."""
         last_at_receiver = self.lost.pop(sequence) or 0
         position = SequencePosition(*sequence, last_at_receiver)
-        self._progress_unknown.pop(sequence, None)
+        self._progress_unknown_up_to.pop(sequence, None)
         if self._assigned.last_stored(*sequence) > position.last:
             self._work.resend_after(position)
             return
@@ -190,7 +196,7 @@ class KeptMessages:
     async def wait_for_outcomes(self) -> None:
         """Wait up to ``LAST_ACKS_S`` for the messages to running ephemeral nodes to end."""
         self.awaits_acks = True
-        if self._progress_unknown:
+        if self._progress_unknown_up_to:
             # A new machine may have taken a holder's name, and only its answer shows that it lacks the messages.
             self._work.ask_for_progress()
         with suppress(TimeoutError):
@@ -217,7 +223,16 @@ class KeptMessages:
 
         The rows then differ from the spans in memory, so call this only when the journal is about to close.
         """
-        # Maps each row that can be shortened to the number of its first unfinished message.
+        firsts = self._first_unfinished_by_row()
+        holders = self._holder_names_by_row()
+        with suppress(JournalError):  # The whole spans are then sent again, as after a crash.
+            if firsts:
+                self._spans.table.shorten(firsts)
+            if holders:
+                self._spans.table.store_nodes(holders)
+
+    def _first_unfinished_by_row(self) -> dict[int, int]:
+        """Map each row that can be shortened to the number of its first unfinished message."""
         firsts = {}
         for span, stored in self._spans.stored.items():
             may_be_partly_handled = not stored.target and (stored.attempts or span in self._assigned)
@@ -225,17 +240,15 @@ class KeptMessages:
                 unfinished = next(self._work.unfinished_parts(span), span)
                 if unfinished.first > span.first:
                     firsts[stored.row] = unfinished.first
+        return firsts
 
-        # Clear the holder names that an earlier process has written, then set the current ones.
+    def _holder_names_by_row(self) -> dict[int, str]:
+        """Map each sequence's last kept row to its holder, and the other rows that name a holder to ""."""
         holders = {self._spans.stored[span].row: "" for span in self._spans_naming_holder if span in self._spans.stored}
         for spans in self._spans.kept.values():
             last = self._spans.stored[next(reversed(spans))]
             holders[last.row] = last.node
-        with suppress(JournalError):  # The whole spans are then sent again, as after a crash.
-            if firsts:
-                self._spans.table.shorten(firsts)
-            if holders:
-                self._spans.table.store_nodes(holders)
+        return holders
 
     # -- dead letters --------------------------------------------------------------------------------------------------
     #

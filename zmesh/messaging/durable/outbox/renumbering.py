@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -27,12 +27,22 @@ from zmesh.messaging.runtime import NodeRuntime
 MAX_CONFLICT: Final = MAX_NUMBER - (1 << 40)  # A conflict at a higher number would leave a sequence too few numbers.
 
 
+class _TakenNumbers(NamedTuple):
+    """A range of numbers under which a receiver has other messages."""
+
+    first: int
+    last: int
+
+
 class Renumberer:
     """Gives messages new numbers when their receiver has other messages under the present ones.
 
     That happens after this node's disk was rolled back, to a backup for example: the journal has forgotten numbers that
     it had used. The receiver reports the conflict. The sequence is then paused, its spans move behind the receiver's
     last number in one transaction, and it is sent again. The messages keep their ids and their order.
+
+    For example, the receiver has 1 to 9, but the restored journal remembers only 1 to 5, and calls two new messages 6
+    and 7. They become 10 and 11.
     """
 
     def __init__(self, runtime: NodeRuntime, spans: OutboxSpans, shipper: Shipper, producer_id: int) -> None:
@@ -44,8 +54,7 @@ class Renumberer:
         self._shipper = shipper
         self._machine = shipper.machine
         self._producer_id = producer_id
-        # Maps a sequence to the first and the last number that are already taken at its receiver.
-        self._conflicts: dict[OutboxKey, tuple[int, int]] = {}
+        self._conflicts: dict[OutboxKey, _TakenNumbers] = {}
         self.is_running = False  # While this is set, no other messages may be numbered.
         self._waiter: Callable[[], None] | None = None
 
@@ -76,7 +85,7 @@ class Renumberer:
         self._runtime.incidents.report(IncidentKind.DISK_SET_BACK, source=node_id, reason=reason)
         if not self._conflicts:
             self._runtime.tasks.supervise("new numbers for durable messages", self._renumber_all)
-        self._conflicts[sequence] = first, last
+        self._conflicts[sequence] = _TakenNumbers(first, last)
         self._set_paused(sequence, is_paused=True)
 
     def _set_paused(self, sequence: OutboxKey, *, is_paused: bool) -> None:
@@ -99,7 +108,7 @@ class Renumberer:
         try:
             # An empty read is a barrier: when it returns, every message that has a number is committed.
             await read_payloads(self._table, [])
-            moved = self._with_new_numbers(sequence)
+            moved = self._allocate_numbers(sequence)
             rows = {self._spans.stored[span].row: stored for span, stored in moved.items()}
 
             def committed(done: Done[None], _: None, error: Exception | None) -> None:
@@ -118,13 +127,13 @@ class Renumberer:
         del self._conflicts[sequence]
         self._set_paused(sequence, is_paused=False)
 
-    def _with_new_numbers(self, sequence: OutboxKey) -> dict[SentSpan, StoredSpan]:
-        """The spans from the conflict on, each with a copy that has unused numbers."""
-        first, last = self._conflicts[sequence]
-        number = max(last, self._table.last_numbers[sequence])
+    def _allocate_numbers(self, sequence: OutboxKey) -> dict[SentSpan, StoredSpan]:
+        """Reserve unused numbers for the spans from the conflict on. Maps each span to a copy with those numbers."""
+        taken = self._conflicts[sequence]
+        number = max(taken.last, self._table.last_numbers[sequence])
         moved = {}
         for span in self._machine.spans_of(*sequence):
-            if span.last >= first:
+            if span.last >= taken.first:
                 stored = msgspec.structs.replace(self._spans.stored[span], first=number + 1, last=number + span.length)
                 stored.producer_id = self._producer_id
                 # Each span records the lowest number of its sequence that is still in the outbox.

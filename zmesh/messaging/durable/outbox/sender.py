@@ -122,7 +122,8 @@ class DurableOutbox:
         # If this disk was rolled back, messages may have numbers that were used before, and need new ones.
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self.producer_id)
 
-        self._submitted: list[SubmittedSpan] = []  # These spans were submitted in this tick.
+        # The next five fields describe the coming transaction, and ``store`` resets them together.
+        self._submitted: list[SubmittedSpan] = []
         # These submitted events go to their queue's backlog if their member has no room at the commit. All other spans
         # must go to the agent that was chosen for them.
         self._new_events: list[SubmittedSpan] = []
@@ -294,18 +295,18 @@ class DurableOutbox:
 
     def resend_dead_letter(self, letter: StoredSpan, to_agent: int, target: str) -> asyncio.Future[Receipt]:
         """Store a dead letter for another agent, as a message from the agent that has failed. It keeps its id."""
-        return self.submit_and_reserve(resent_span(letter, to_agent, self._runtime.wall_ms(), target))
+        return self.submit_and_reserve(SubmittedSpan(resent_span(letter, to_agent, self._runtime.wall_ms(), target)))
 
     def send_unsent(self, letter: StoredSpan) -> asyncio.Future[Receipt]:
         """Send a message that became a dead letter before it was sent, because the policy forbade its delivery."""
-        return self.submit_and_reserve(unsent_span(letter))
+        return self.submit_and_reserve(SubmittedSpan(unsent_span(letter)))
 
     def take_over(self, received: StoredSpan, to_agent: int) -> asyncio.Future[Receipt]:
         """Store work items from this node's inbox for another agent, on behalf of their sender. They keep their ids."""
         stored = msgspec.structs.replace(
             received, to_agent=to_agent, origin=received.sender_node, from_node="", is_reassignable=False
         )
-        return self.submit_and_reserve(stored)
+        return self.submit_and_reserve(SubmittedSpan(stored))
 
     def adopt(
         self, span: StoredSpan, *, has_receipts: bool = False, on_outcome: OnSpanOutcome | None = None
@@ -319,14 +320,15 @@ class DurableOutbox:
         submitted.is_adopted = True
         submitted.on_outcome = on_outcome
         submitted.former_numbers = sent_span(span) if has_receipts else None
-        future = self.submit_and_reserve(stored, submitted)
+        future = self.submit_and_reserve(submitted)
         if is_queue(stored.target):
             self._new_events.append(submitted)
         return future
 
-    def submit_and_reserve(self, stored: StoredSpan, submitted: SubmittedSpan | None = None) -> asyncio.Future[Receipt]:
+    def submit_and_reserve(self, span: SubmittedSpan) -> asyncio.Future[Receipt]:
         """Like ``submit_span``, and count work items against their agent's prefetch limit."""
-        future = self.submit_span(submitted or SubmittedSpan(stored))
+        future = self.submit_span(span)
+        stored = span.stored
         if stored.target:
             self._workload.reserve(stored.to_agent, len(stored.senders))
         return future
@@ -464,19 +466,14 @@ class DurableOutbox:
             stored = submission.stored
             span = sent_span(stored)
             if submission.former_numbers is None:
-                # The messages are new, so they need receipts.
+                # The messages have no receipts yet.
                 progress = self.receipts.add(span, submission.id_prefix)
                 awaiting_receipts.append((submission, progress))
                 if submission.on_outcome is not None:
                     progress.on_outcome = submission.on_outcome
                     submission.on_outcome(progress, span.first, span.last, STORED, "")
             elif submission.replaces is None:
-                # The messages are back from forwarding, and their receipts follow them to their new numbers.
-                self.receipts.move(submission.former_numbers, span)
-                self.receipts.forget(submission.former_numbers)
-                submission.futures[0].set_result(
-                    Receipt(SpanProgress(self.receipts, span, submission.id_prefix), span.first)
-                )
+                self._track_back_from_forwarding(submission, submission.former_numbers, span)
             else:
                 # The messages were reassigned, so nobody waits for a new receipt.
                 submission.futures[0].cancel()
@@ -495,6 +492,13 @@ class DurableOutbox:
         for before, parts in replaced.items():
             self._work_queue.reassigned(before, parts)
         return to_ship, awaiting_receipts
+
+    def _track_back_from_forwarding(self, submission: SubmittedSpan, before: SentSpan, span: SentSpan) -> None:
+        """Move the senders' receipts to the messages' new numbers, and wake the caller of ``adopt``."""
+        self.receipts.move(before, span)
+        self.receipts.forget(before)
+        progress = SpanProgress(self.receipts, span, submission.id_prefix)
+        submission.futures[0].set_result(Receipt(progress, span.first))
 
     def _fail(self, submitted: Iterable[SubmittedSpan], error: Exception) -> None:
         for span in submitted:
@@ -592,8 +596,8 @@ class DurableOutbox:
 
         if ack.acked or ack.duplicates:
             positions = [(acked.to_agent, acked.priority, acked.last) for acked in (*ack.duplicates, *ack.acked)]
-            possible = (position for position in positions if self._is_plausible_ack(node_id, *position))
-            self._shipper.apply(self.machine.acked(now, node_id, possible), assignee)
+            plausible = (position for position in positions if self._is_plausible_ack(node_id, *position))
+            self._shipper.apply(self.machine.acked(now, node_id, plausible), assignee)
             latest = {(acked.to_agent, acked.priority): acked for acked in ack.acked}
             for acked in latest.values():
                 self._work_queue.resend_lost(node_id, acked)

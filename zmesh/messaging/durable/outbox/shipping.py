@@ -70,7 +70,7 @@ class DurableBatchQueue:
     def __init__(self) -> None:
         self.waiting: deque[SendDurableBatch] = deque()
         # This batch is already encoded, and is sent before those in ``waiting``.
-        self.unsent: tuple[Route, bytes] | None = None
+        self.awaiting_link: tuple[Route, bytes] | None = None
         # The last batch was sent over this link.
         self.link: Outbox | None = None
         # A link counts how often its peer has given up the session. This was the count when the last batch was sent.
@@ -120,7 +120,7 @@ class Shipper:
         # The key is the name of the receiving node.
         self._queues: dict[str, DurableBatchQueue] = {}
         # Maps the (agent, priority, last number) of each damaged span to the number before that span.
-        self._damaged: dict[tuple[int, int, int], int] = {}
+        self._number_before_damaged: dict[tuple[int, int, int], int] = {}
 
         # This is set once the outbox has had a span that another node originally sent.
         self._has_forwarded_spans = False
@@ -188,7 +188,7 @@ class Shipper:
 
     def _link_lost(self, node_id: str, queue: DurableBatchQueue) -> None:
         queue.link = None
-        queue.unsent = None
+        queue.awaiting_link = None
         queue.waiting.clear()
         self.apply(self.machine.lost(self._runtime.clock(), node_id))
 
@@ -307,22 +307,22 @@ class Shipper:
     def _send_ready(self, node_id: str, queue: DurableBatchQueue) -> None:
         """Send the batches that need not wait for the journal or the link. A task, which costs more, sends the rest."""
         try:
-            while queue.waiting and queue.unsent is None:
+            while queue.waiting and queue.awaiting_link is None:
                 payloads = self._spans.cached_payloads(queue.waiting[0].spans)
                 if payloads is None:
                     break
                 self._send_next(node_id, queue, payloads)
         finally:
-            queue.is_busy = bool(queue.waiting or queue.unsent)
+            queue.is_busy = bool(queue.waiting or queue.awaiting_link)
             if queue.is_busy:
                 self._runtime.tasks.supervise("sending durable messages", partial(self._send_in_task, node_id, queue))
 
     async def _send_in_task(self, node_id: str, queue: DurableBatchQueue) -> None:
         """Send a node's remaining batches in order, waiting for the journal and the link as necessary."""
-        while queue.waiting or queue.unsent:
-            if queue.unsent is not None:
-                route, payload = queue.unsent
-                queue.unsent = None
+        while queue.waiting or queue.awaiting_link:
+            if queue.awaiting_link is not None:
+                route, payload = queue.awaiting_link
+                queue.awaiting_link = None
                 await self._send_when_possible(node_id, queue, route, payload)
                 continue
             effect = queue.waiting[0]
@@ -334,7 +334,7 @@ class Shipper:
         queue.is_busy = False
 
     def _send_next(self, node_id: str, queue: DurableBatchQueue, payloads: Payloads) -> None:
-        """Send the first batch. If it is large, or the link has no room, move it to ``queue.unsent`` instead."""
+        """Send the first batch. If it is large, or the link has no room, it becomes ``queue.awaiting_link``."""
         batch = self._build_batch(queue.waiting.popleft(), payloads)
         if batch is None:
             return
@@ -354,7 +354,7 @@ class Shipper:
         payload = encode_durable(batch if self._locator.supports_spans(node_id) else as_records(batch))
         is_link_ready = link.budget > 0 and link.closed is None
         if len(payload) > INLINE_BYTES or not is_link_ready:
-            queue.unsent = route, payload
+            queue.awaiting_link = route, payload
             return
         link.append(route, payload)
         if not queue.waiting:
@@ -392,8 +392,8 @@ class Shipper:
 
             # Damaged spans are never sent, so name the message before them, or the receiver would see a gap.
             # For example, if 4 to 6 are damaged, the span that begins with 7 comes after 3.
-            while (span.to_agent, span.priority, after) in self._damaged:
-                after = self._damaged[span.to_agent, span.priority, after]
+            while (span.to_agent, span.priority, after) in self._number_before_damaged:
+                after = self._number_before_damaged[span.to_agent, span.priority, after]
             ttl_ms = ttl_ms_of(stored, self._runtime) if stored.expires_ms else 0
             # A span is normally sent whole. It is split only if some of its messages have been attempted or have ended.
             parts = _parts_to_resend(stored, payloads[span]) if stored.attempts else (stored,)
@@ -436,7 +436,7 @@ class Shipper:
 
     def _drop_damaged(self, span: SentSpan, after: int, stored: StoredSpan) -> None:
         """Drop a span whose row is damaged. The journal has set the row aside, and the spans behind it continue."""
-        self._damaged[span.to_agent, span.priority, span.last] = after
+        self._number_before_damaged[span.to_agent, span.priority, span.last] = after
         self.lose_damaged(span, stored)
         self.remove(span)
         self.apply(self.machine.withdraw(self._runtime.clock(), span))
