@@ -260,7 +260,7 @@ class RelayingProcess(MembershipProcess):
                     answer = DialBack(failure, self._relays(target, [intermediary]), self._offers_relay)
                     self._send_report(intermediary, PathReport(self.machine.own.contact, target, answer, is_lasting))
                 case OfferPath(contact):
-                    self._do(self.selector.presume(self.host.now, contact, self._relays(contact.node_id)))
+                    self._do(self.selector.presume_cannot_dial(self.host.now, contact, self._relays(contact.node_id)))
 
     def _checked(self, contact: Contact, works: bool) -> None:
         if works:
@@ -274,7 +274,7 @@ class RelayingProcess(MembershipProcess):
 
     def report_received(self, report: PathReport) -> None:
         if report.target == self.node_id:
-            self._do(self.selector.reported(self.host.now, report.caller, report.answer))
+            self._do(self.selector.path_report_received(self.host.now, report.caller, report.answer))
             if report.is_lasting:
                 self.complained_at[report.caller.node_id] = self.host.world.now
         elif (target := self.member(report.target)) is not None:

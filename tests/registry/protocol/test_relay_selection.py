@@ -117,9 +117,9 @@ def test_a_report_gets_a_relay_although_questions_to_unreachable_peers_are_open(
 
 def test_a_presumed_failure_takes_a_relay_and_does_not_replace_a_known_one():
     laptop = Laptop("a", "b")
-    laptop.do(laptop.selector.presume(0.0, contact("other"), (contact("a"),)))
+    laptop.do(laptop.selector.presume_cannot_dial(0.0, contact("other"), (contact("a"),)))
     assert laptop.tunnels == {"a"}
-    assert laptop.selector.presume(0.0, contact("other"), (contact("b"),)) == []
+    assert laptop.selector.presume_cannot_dial(0.0, contact("other"), (contact("b"),)) == []
 
 
 def test_a_peer_that_cannot_dial_back_relays_and_a_second_member_is_kept_in_reserve():
@@ -257,12 +257,12 @@ def test_the_search_for_a_reserve_relay_continues_until_it_is_on_another_machine
 def test_a_new_node_shares_the_relays_of_its_machine_and_reconnects_only_before_the_tunnels_are_up():
     laptop = Laptop("a", "b")
     for name in "aab":
-        laptop.do(laptop.selector.share(0.0, contact(name), 8))
+        laptop.do(laptop.selector.open_first_tunnel(0.0, contact(name), 8))
     assert laptop.effects == [OpenTunnel("a", 8), Reconnect(restarts_handshakes=False), OpenTunnel("b", 8)]
     laptop.wait(1)
     assert laptop.relays == ["a", "b"]
     assert len(laptop.told(Reconnect)) == 1
-    assert laptop.selector.share(laptop.now, contact("c"), 8) == []
+    assert laptop.selector.open_first_tunnel(laptop.now, contact("c"), 8) == []
     laptop.do(laptop.selector.reset(laptop.now))
     laptop.wait(1)
     assert len(laptop.told(Reconnect)) == 2

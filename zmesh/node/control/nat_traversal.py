@@ -87,7 +87,7 @@ class NatTraversal:
     silent at its deadline, ``handle_timeout`` tells the selector. The selector may then have this node send a
     *question*: a handshake that asks the peer to dial back, or to act as a relay.
 
-    Where that test would probably fail, ``RelaySelector.follow`` asks a peer to be the relay without waiting for it:
+    Where that test would probably fail, ``ask_for_first_relay`` asks a peer to be the relay without waiting for it:
 
     - This node joins from behind a NAT, and the peer that answered stays silent (``_preferred_relay``).
     - This node has just moved behind a NAT, and a peer that offers to relay answers (``_moved_until``).
@@ -165,7 +165,7 @@ class NatTraversal:
         offset = self._shared_relay_offsets.pop(contact.node_id, 0)
         route = self._links.route_of(contact.node_id)
         if offset and route is not None and not route.path.relay:
-            self._perform(self._selector.share(self._clock(), contact, offset))
+            self._perform(self._selector.open_first_tunnel(self._clock(), contact, offset))
 
     def _take_relay_early(self, contact: Contact) -> None:
         """Choose ``contact`` as a relay if this node is joining the mesh or has just changed networks.
@@ -182,7 +182,7 @@ class NatTraversal:
             self._preferred_relay = contact.node_id
         elif any(record.node_id == contact.node_id for record in relaying(self._membership)):
             self._moved_until = 0.0
-            self._perform(self._selector.follow(self._clock(), contact))
+            self._perform(self._selector.ask_for_first_relay(self._clock(), contact))
 
     def record_received(self, record: NodeRecord) -> None:
         """For each relay that another member uses, decide whether this node should use or test that relay."""
@@ -197,11 +197,11 @@ class NatTraversal:
                 # The relay runs on this machine, and is reachable if another machine uses it. A client node then uses
                 # it too, because the client's own ports are often firewalled.
                 if own.client and record.machine != own.machine:
-                    self._perform(self._selector.follow(self._clock(), relay.contact))
+                    self._perform(self._selector.ask_for_first_relay(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
                 # Another node of this machine needs the relay, so this node, on the same network, needs it too.
                 self._shared_relay_offsets[via.relay] = via.offset
-                self._perform(self._selector.follow(self._clock(), relay.contact))
+                self._perform(self._selector.ask_for_first_relay(self._clock(), relay.contact))
             elif not view.is_small_mesh and via.relay not in self.known_relays and talks_to_member:
                 # Schedule a check that the relay can dial this node. Heartbeats might not reveal a broken path, because
                 # in a large mesh most pairs of nodes exchange none.
@@ -258,11 +258,11 @@ class NatTraversal:
     def report_received(self, report: PathReport) -> None:
         """Choose a relay, because a peer has reported that it cannot dial this node."""
         if not self._lateness.defers("relay"):
-            self._perform(self._selector.reported(self._clock(), report.caller, report.answer))
+            self._perform(self._selector.path_report_received(self._clock(), report.caller, report.answer))
 
     def presume_undialled(self, contact: Contact, relays: tuple[Contact, ...]) -> None:
-        """Choose a relay on the assumption that ``contact`` cannot dial this node (see ``RelaySelector.presume``)."""
-        self._perform(self._selector.presume(self._clock(), contact, relays))
+        """Choose a relay on the assumption that ``contact`` cannot dial this node."""
+        self._perform(self._selector.presume_cannot_dial(self._clock(), contact, relays))
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
@@ -291,7 +291,7 @@ class NatTraversal:
         """Handle a peer that has not connected back by its deadline: wait longer, or test whether it can."""
         if node_id == self._preferred_relay:
             self._preferred_relay = ""
-            self._perform(self._selector.follow(now, peer.contact))
+            self._perform(self._selector.ask_for_first_relay(now, peer.contact))
         elif self._links.is_shaking_hands(node_id) or self._lateness.defers("ask"):
             # One of the two nodes is slow, which explains the silence. A test would add to its work.
             deadline = now + 2 * SILENT_S * self._settings.timeout_scale

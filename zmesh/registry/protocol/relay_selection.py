@@ -187,7 +187,7 @@ class RelaySelector:
         self._dialled_back: set[str] = set()
         # This counts how often a tunnel has come up.
         self._serial = 0
-        # ``share`` sets this, so that the connections are not replaced again when the first tunnel comes up.
+        # ``open_first_tunnel`` sets this, so that the connections are not replaced again when it comes up.
         self._has_reconnected_early = False
         self._effects: list[RelayEffect] = []
 
@@ -220,7 +220,7 @@ class RelaySelector:
             return False
         return now - failed.at < FAILURE_LIFETIME_S * self._timeout_scale and self._is_served(failed)
 
-    def follow(self, now: float, relay: Contact) -> list[RelayEffect]:
+    def ask_for_first_relay(self, now: float, relay: Contact) -> list[RelayEffect]:
         """Ask a member to relay, skipping the dial-back because the driver already knows that a relay is needed.
 
         For example, another node of this machine uses that relay, and this node follows its choice.
@@ -229,7 +229,7 @@ class RelaySelector:
             self._ask(now, relay, RelayQuestion.RELAY)
         return self._take_effects()
 
-    def share(self, now: float, relay: Contact, offset: int) -> list[RelayEffect]:
+    def open_first_tunnel(self, now: float, relay: Contact, offset: int) -> list[RelayEffect]:
         """Open a new node's first tunnel at once, sharing the relay and port of another node of its machine.
 
         The connections are replaced while the tunnel opens, so that they are ready to announce it.
@@ -266,7 +266,7 @@ class RelaySelector:
     def unanswered(self, node_id: str) -> None:
         self._open_questions.pop(node_id, None)
 
-    def reported(self, now: float, contact: Contact, answer: DialBack) -> list[RelayEffect]:
+    def path_report_received(self, now: float, contact: Contact, answer: DialBack) -> list[RelayEffect]:
         """Process a peer's ``PathReport``, which counts as a failed dial-back."""
         node_id = contact.node_id
         known = self._failures.get(node_id)
@@ -277,11 +277,11 @@ class RelaySelector:
         self._find_relays_for_peers(now)
         return self._take_effects()
 
-    def presume(self, now: float, contact: Contact, relays: tuple[Contact, ...]) -> list[RelayEffect]:
+    def presume_cannot_dial(self, now: float, contact: Contact, relays: tuple[Contact, ...]) -> list[RelayEffect]:
         """Presume that a silent peer cannot dial this node, as if it had reported that and named these ``relays``."""
         if contact.node_id in self._failures or not relays:
             return []
-        return self.reported(now, contact, DialBack("no connection in either direction", relays))
+        return self.path_report_received(now, contact, DialBack("no connection in either direction", relays))
 
     def tunnel_changed(
         self, now: float, node_id: str, *, is_up: bool, is_busy: bool, failure: str
