@@ -111,7 +111,9 @@ def test_a_report_gets_a_relay_although_questions_to_unreachable_peers_are_open(
     choice = RelaySelector("laptop")
     for number in range(MAX_QUESTIONS):
         choice.suspect_unreachable(0.0, contact(f"n{number}"))
-    effects = choice.reported(0.0, contact("n0"), DialBack("no response", (contact("server"),), offers_relay=True))
+    effects = choice.path_report_received(
+        0.0, contact("n0"), DialBack("no response", (contact("server"),), offers_relay=True)
+    )
     assert effects == [AskDialBack(contact("server"), RelayQuestion.RELAY)]
 
 
