@@ -26,7 +26,12 @@ CRITICAL = MessagePriority.CRITICAL
 
 
 class WaitingSender:
-    """A sender that waits: for credit, for the lock on large messages, or for a full mailbox."""
+    """A sender that waits: for credit, for the lock on large messages, or for a full mailbox.
+
+    A sender can change queues while it sleeps. For example, it waits for the ``PriorityLock``, and its receiver's
+    mailbox becomes full. ``take_waiting`` removes it from the lock's queue, and ``held_by`` is set to that mailbox.
+    When the sender wakes, ``held_by`` tells it what it was given: room in the mailbox, and not the lock.
+    """
 
     __slots__ = ("future", "held_by", "mailbox", "priority", "size", "ticket")
 
@@ -135,7 +140,7 @@ class SendQueue(ABC):
         becomes full meanwhile, the caller waits for the mailbox instead, and leaves the credit to other senders.
         """
         if self.budget <= 0:
-            await self.wait_in_turn(size, priority, mailbox, 0)
+            await self.wait_in_turn(size, priority, mailbox, ticket=0)
 
     async def wait_in_turn(self, size: int, priority: int, mailbox: int | None, ticket: int) -> None:
         """``wait_for_room``, at the position in the queue that ``ticket`` gives, or at its end if that is 0."""

@@ -68,13 +68,13 @@ def told(tmp_path: Path) -> Iterator[Told]:
 
 def meet(told: Told) -> None:
     told.links.set_route("b", ControlAddress("127.0.0.1", 7651, b"key"))
-    told.member_notices.settle("b")
+    told.member_notices.notify_if_ready("b")
 
 
 def test_a_member_is_reported_when_its_record_and_a_route_are_known(told: Told) -> None:
-    told.member_notices.member(Kind.JOINED, alive(RECORD), "")
-    told.member_notices.member(Kind.SUSPECTED, alive(RECORD), "silent")
-    told.member_notices.record(alive(RECORD), data(RECORD))
+    told.member_notices.handle_event(Kind.JOINED, alive(RECORD), "")
+    told.member_notices.handle_event(Kind.SUSPECTED, alive(RECORD), "silent")
+    told.member_notices.handle_record(alive(RECORD), data(RECORD))
     assert told.notices == []
     assert [a.node_id for a in told.member_notices.without_route()] == ["b"]
     meet(told)
@@ -83,9 +83,9 @@ def test_a_member_is_reported_when_its_record_and_a_route_are_known(told: Told) 
 
 
 def test_a_member_that_goes_before_it_was_reported_is_never_reported(told: Told) -> None:
-    told.member_notices.member(Kind.JOINED, alive(RECORD), "")
-    told.member_notices.member(Kind.DIED, alive(RECORD), "silent")
-    told.member_notices.record(alive(RECORD), data(RECORD))
+    told.member_notices.handle_event(Kind.JOINED, alive(RECORD), "")
+    told.member_notices.handle_event(Kind.DIED, alive(RECORD), "silent")
+    told.member_notices.handle_record(alive(RECORD), data(RECORD))
     meet(told)
     assert told.notices == []
 
@@ -95,24 +95,24 @@ def test_changes_are_reported_in_order_with_the_record_of_the_time(told: Told) -
     again = replace(RECORD, incarnation=6)
     meet(told)
     for kind, record in ((Kind.JOINED, RECORD), (Kind.CHANGED, changed), (Kind.RESTARTED, again)):
-        told.member_notices.member(kind, alive(record, record.version), "")
-        told.member_notices.record(alive(record, record.version), data(record))
-    told.member_notices.member(Kind.SUSPECTED, alive(again), "silent")
-    told.member_notices.member(Kind.RECOVERED, alive(again), "heard")
-    told.member_notices.member(Kind.LEFT, alive(again), "goodbye")
+        told.member_notices.handle_event(kind, alive(record, record.version), "")
+        told.member_notices.handle_record(alive(record, record.version), data(record))
+    told.member_notices.handle_event(Kind.SUSPECTED, alive(again), "silent")
+    told.member_notices.handle_event(Kind.RECOVERED, alive(again), "heard")
+    told.member_notices.handle_event(Kind.LEFT, alive(again), "goodbye")
     assert told.kinds == [Kind.JOINED, Kind.CHANGED, Kind.RESTARTED, Kind.SUSPECTED, Kind.RECOVERED, Kind.LEFT]
     assert [n.event.record for n in told.notices] == [RECORD, changed, again, again, again, again]
 
 
 def test_a_restart_is_reported_even_if_the_node_changes_before_its_record_arrives(told: Told) -> None:
     meet(told)
-    told.member_notices.member(Kind.JOINED, alive(RECORD), "")
-    told.member_notices.record(alive(RECORD), data(RECORD))
+    told.member_notices.handle_event(Kind.JOINED, alive(RECORD), "")
+    told.member_notices.handle_record(alive(RECORD), data(RECORD))
     again = replace(RECORD, incarnation=6)
     changed = replace(RECORD, incarnation=6, version=2)
-    told.member_notices.member(Kind.RESTARTED, alive(again), "")
-    told.member_notices.member(Kind.CHANGED, alive(changed, 2), "")
-    told.member_notices.record(alive(changed, 2), data(changed))
+    told.member_notices.handle_event(Kind.RESTARTED, alive(again), "")
+    told.member_notices.handle_event(Kind.CHANGED, alive(changed, 2), "")
+    told.member_notices.handle_record(alive(changed, 2), data(changed))
     assert told.kinds == [Kind.JOINED, Kind.RESTARTED]
     assert told.notices[-1].event.record == changed
 
@@ -122,13 +122,13 @@ def test_a_new_relay_of_the_same_incarnation_is_reported_before_its_record(
     told: Told, kind: Kind, incarnation: int
 ) -> None:
     meet(told)
-    told.member_notices.member(Kind.JOINED, alive(RECORD), "")
-    told.member_notices.record(alive(RECORD), data(RECORD))
+    told.member_notices.handle_event(Kind.JOINED, alive(RECORD), "")
+    told.member_notices.handle_record(alive(RECORD), data(RECORD))
     later = replace(RECORD, incarnation=incarnation, version=2)
-    told.member_notices.member(kind, alive(later, 2), "")
+    told.member_notices.handle_event(kind, alive(later, 2), "")
     told.links.set_route("b", ControlAddress("b through server", 1, b"key", NetworkPath(relay="server")))
-    told.member_notices.settle("b")
-    told.member_notices.record(alive(later, 2), data(later))
+    told.member_notices.notify_if_ready("b")
+    told.member_notices.handle_record(alive(later, 2), data(later))
     early = [(Kind.CHANGED, RECORD, "server")] if kind is Kind.CHANGED else []
     assert [(n.event.kind, n.event.record, n.path.relay) for n in told.notices[1:]] == [*early, (kind, later, "server")]
 
@@ -136,8 +136,8 @@ def test_a_new_relay_of_the_same_incarnation_is_reported_before_its_record(
 def test_one_that_was_removed_and_comes_back_as_itself_has_recovered(told: Told) -> None:
     meet(told)
     for kind in (Kind.JOINED, Kind.DIED, Kind.RECOVERED):
-        told.member_notices.member(kind, alive(RECORD), "")
-        told.member_notices.record(alive(RECORD), data(RECORD))
+        told.member_notices.handle_event(kind, alive(RECORD), "")
+        told.member_notices.handle_record(alive(RECORD), data(RECORD))
     assert told.kinds == [Kind.JOINED, Kind.DIED, Kind.RECOVERED]
 
 
@@ -153,20 +153,20 @@ def test_one_that_was_removed_and_comes_back_as_itself_has_recovered(told: Told)
 )
 def test_a_record_that_is_not_of_the_node_that_states_it_is_refused(told: Told, wrong: bytes) -> None:
     meet(told)
-    told.member_notices.member(Kind.JOINED, alive(RECORD), "")
+    told.member_notices.handle_event(Kind.JOINED, alive(RECORD), "")
     with pytest.raises(ProtocolViolation):
-        told.member_notices.record(alive(RECORD), wrong)
+        told.member_notices.handle_record(alive(RECORD), wrong)
     assert told.notices == []
 
 
 def test_in_a_wide_mesh_a_member_is_reported_without_a_route_and_again_with_one(told: Told) -> None:
     told.is_wide = True
-    told.member_notices.member(Kind.JOINED, alive(RECORD), "")
+    told.member_notices.handle_event(Kind.JOINED, alive(RECORD), "")
     assert told.notices == []
-    told.member_notices.record(alive(RECORD), data(RECORD))
-    told.member_notices.settle("b")
+    told.member_notices.handle_record(alive(RECORD), data(RECORD))
+    told.member_notices.notify_if_ready("b")
     assert [(n.event.kind, n.host, n.is_wide) for n in told.notices] == [(Kind.JOINED, "", True)]
-    told.member_notices.member(Kind.SUSPECTED, alive(RECORD), "silent")
+    told.member_notices.handle_event(Kind.SUSPECTED, alive(RECORD), "silent")
     assert [a.node_id for a in told.member_notices.without_route()] == ["b"]
     meet(told)
     meet(told)
@@ -175,18 +175,18 @@ def test_in_a_wide_mesh_a_member_is_reported_without_a_route_and_again_with_one(
 
 def test_a_route_is_reported_again_although_a_suspicion_included_it(told: Told) -> None:
     told.is_wide = True
-    told.member_notices.member(Kind.JOINED, alive(RECORD), "")
-    told.member_notices.record(alive(RECORD), data(RECORD))
+    told.member_notices.handle_event(Kind.JOINED, alive(RECORD), "")
+    told.member_notices.handle_record(alive(RECORD), data(RECORD))
     told.links.set_route("b", ControlAddress("127.0.0.1", 7651, b"key"))
-    told.member_notices.member(Kind.SUSPECTED, alive(RECORD), "silent")
-    told.member_notices.settle("b")
+    told.member_notices.handle_event(Kind.SUSPECTED, alive(RECORD), "silent")
+    told.member_notices.notify_if_ready("b")
     assert told.kinds == [Kind.JOINED, Kind.SUSPECTED, Kind.CHANGED]
 
 
 def test_a_member_that_waits_for_a_route_is_reported_when_the_mesh_becomes_wide(told: Told) -> None:
-    told.member_notices.member(Kind.JOINED, alive(RECORD), "")
-    told.member_notices.record(alive(RECORD), data(RECORD))
+    told.member_notices.handle_event(Kind.JOINED, alive(RECORD), "")
+    told.member_notices.handle_record(alive(RECORD), data(RECORD))
     assert told.notices == []
     told.is_wide = True
-    told.member_notices.settle("b")
+    told.member_notices.notify_if_ready("b")
     assert [(n.event.kind, n.host) for n in told.notices] == [(Kind.JOINED, "")]

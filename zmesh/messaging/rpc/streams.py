@@ -84,7 +84,8 @@ class Stream:
         # The handler may run ahead of the reader by ``ahead`` items, and by ``WINDOW_BYTES``.
         sink = StreamSink(ahead, WINDOW_BYTES)
         # These three are the current attempt, with the fields of ``_Attempt``. The first read opens it.
-        self._followed = FollowedRequest(requests.until(timeout_s), self._settings.idle_s, on_progress, sink, timeout_s)
+        deadline = requests.deadline_for(timeout_s)
+        self._followed = FollowedRequest(deadline, self._settings.idle_s, on_progress, sink, timeout_s)
         self._agent_id = 0
         self._opened: OpenRequest | None = None
 

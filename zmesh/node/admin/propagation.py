@@ -148,6 +148,63 @@ class PropagationCheck:
         node = self._registry.table.nodes.get(node_id)
         return node is not None and node.has_left
 
+    # -- polling one node ----------------------------------------------------------------------------------------------
+
+    async def _until_own_applied(self) -> None:
+        """Wait until this node has loaded the new decision from the disk.
+
+        Until then, this node's old digest matches those of the other nodes, which would look like a confirmation.
+        """
+        self._control.refresh_rulings()
+        while True:
+            own = await self._own_report()
+            if own.digest == own.stored or own.cannot_store:
+                return
+            await asyncio.sleep(FIRST_POLL_S)
+
+    async def _confirm(
+        self, record: NodeRecord, wait_s: float, timeout_s: float, old_behaviour: str
+    ) -> Unreached | None:
+        """Poll a node for up to ``wait_s``. Return None once it has stored the rulings, or else the reason why not.
+
+        ``timeout_s`` is the user's timeout, and appears only in the message. ``old_behaviour`` is the text that
+        ``wait`` takes as ``ignored``.
+        """
+        name = record.node_id
+        # There are two kinds of old nodes. One without ``has_policies`` cannot confirm any decision. One that only
+        # lacks ``supports_rulings`` (before zmesh 0.4) stores decisions, but does not apply all kinds.
+        if not record.has_policies:
+            return Unreached(name, "earlier_version", OLD_VERSION_DETAIL)
+        if old_behaviour and not record.supports_rulings:
+            return Unreached(name, "earlier_version", f"runs an older version that {old_behaviour}: upgrade it")
+        pause_s = FIRST_POLL_S
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                while not self._registry.table.is_gone(name):
+                    report = await self._report_of(record)
+                    if report is not None and report.digest == self._control.rulings_digest(self._runtime.node_id):
+                        # The node has the rulings in force. They must be on its disk too.
+                        if report.stored == report.digest:
+                            return None
+                        if report.cannot_store:
+                            return Unreached(name, "not_stored", NOT_STORED_DETAIL)
+                    await asyncio.sleep(pause_s)
+                    pause_s = min(2 * pause_s, LONGEST_POLL_S)
+                return Unreached(name, "off", OFFLINE_DETAIL)
+        return Unreached(name, "silent", f"no confirmation within {timeout_s:g} s: will be updated as soon as possible")
+
+    async def _report_of(self, record: NodeRecord) -> RulingsReport | None:
+        if record.node_id == self._runtime.node_id:
+            return await self._own_report()
+        if not record.supports_rulings:
+            # An earlier version has the digest in its heartbeats, and says nothing about its disk.
+            digest = self._control.rulings_digest(record.node_id)
+            return RulingsReport(ticket=0, digest=digest, stored=digest)
+        try:
+            return await self._rpc.call(record.node_id, AskRulings, RulingsReport)
+        except NetworkError:  # The node has restarted, or is gone.
+            return None
+
     # -- whose answers are missing -------------------------------------------------------------------------------------
 
     def is_awaited(self, node_id: str) -> bool:
@@ -223,63 +280,6 @@ class PropagationCheck:
             with suppress(KeystoreError):
                 running = {node.node_id for node in await in_thread(self._home.local_nodes)}
         return {name for name in silent if name in running or machine_of(name) in machines}
-
-    # -- polling one node ----------------------------------------------------------------------------------------------
-
-    async def _until_own_applied(self) -> None:
-        """Wait until this node has loaded the new decision from the disk.
-
-        Until then, this node's old digest matches those of the other nodes, which would look like a confirmation.
-        """
-        self._control.refresh_rulings()
-        while True:
-            own = await self._own_report()
-            if own.digest == own.stored or own.cannot_store:
-                return
-            await asyncio.sleep(FIRST_POLL_S)
-
-    async def _confirm(
-        self, record: NodeRecord, wait_s: float, timeout_s: float, old_behaviour: str
-    ) -> Unreached | None:
-        """Poll a node for up to ``wait_s``. Return None once it has stored the rulings, or else the reason why not.
-
-        ``timeout_s`` is the user's timeout, and appears only in the message. ``old_behaviour`` is the text that
-        ``wait`` takes as ``ignored``.
-        """
-        name = record.node_id
-        # There are two kinds of old nodes. One without ``has_policies`` cannot confirm any decision. One that only
-        # lacks ``supports_rulings`` (before zmesh 0.4) stores decisions, but does not apply all kinds.
-        if not record.has_policies:
-            return Unreached(name, "earlier_version", OLD_VERSION_DETAIL)
-        if old_behaviour and not record.supports_rulings:
-            return Unreached(name, "earlier_version", f"runs an older version that {old_behaviour}: upgrade it")
-        pause_s = FIRST_POLL_S
-        with suppress(TimeoutError):
-            async with asyncio.timeout(wait_s):
-                while not self._registry.table.is_gone(name):
-                    report = await self._report_of(record)
-                    if report is not None and report.digest == self._control.rulings_digest(self._runtime.node_id):
-                        # The node has the rulings in force. They must be on its disk too.
-                        if report.stored == report.digest:
-                            return None
-                        if report.cannot_store:
-                            return Unreached(name, "not_stored", NOT_STORED_DETAIL)
-                    await asyncio.sleep(pause_s)
-                    pause_s = min(2 * pause_s, LONGEST_POLL_S)
-                return Unreached(name, "off", OFFLINE_DETAIL)
-        return Unreached(name, "silent", f"no confirmation within {timeout_s:g} s: will be updated as soon as possible")
-
-    async def _report_of(self, record: NodeRecord) -> RulingsReport | None:
-        if record.node_id == self._runtime.node_id:
-            return await self._own_report()
-        if not record.supports_rulings:
-            # An earlier version has the digest in its heartbeats, and says nothing about its disk.
-            digest = self._control.rulings_digest(record.node_id)
-            return RulingsReport(ticket=0, digest=digest, stored=digest)
-        try:
-            return await self._rpc.call(record.node_id, AskRulings, RulingsReport)
-        except NetworkError:  # The node has restarted, or is gone.
-            return None
 
     # -- this node -----------------------------------------------------------------------------------------------------
 

@@ -187,6 +187,12 @@ MAX_STRANGERS: Final = 1024
 MAX_ADDRESSES: Final = 1024
 
 
+# libzmq identifies a request by its routing id and its request id.
+_RequestIds = tuple[bytes, bytes]
+# An answer consists of a status and a User-Id.
+_Verdict = tuple[bytes, bytes]
+
+
 class _Stranger(Struct, frozen=True):
     """A client with an unknown key. ``since`` is the monotonic time of its first request, in seconds."""
 
@@ -196,10 +202,10 @@ class _Stranger(Struct, frozen=True):
 
 
 class _HeldRequest(Struct, frozen=True):
-    """A ZAP request that is not answered yet. ``request`` has the two frames that identify it to libzmq."""
+    """A ZAP request that is not answered yet."""
 
     until: float
-    request: tuple[bytes, bytes]
+    request: _RequestIds
     key: bytes
     address: str
 
@@ -283,57 +289,7 @@ class ZapHandler:
                 if answer is not None:
                     self._answer((frames[ROUTING_ID_FRAME], frames[REQUEST_ID_FRAME]), *answer)
 
-    @property
-    def is_waiting(self) -> bool:
-        """Whether ``reconcile`` will have something to do."""
-        return bool(self._held or self.strangers)
-
-    def reconcile(self) -> None:
-        """Refuse requests that have waited for ``HOLD_S``, and report keys still unknown after the grace period.
-
-        Both wait because a node that has just joined or restarted knows no other nodes, and these may connect to it
-        before it has heard of them.
-        """
-        now = self._clock()
-        self._answer_held([held for held in self._held if held.until <= now])
-        long_ago = now - self._grace_s
-        for key in [key for key, stranger in self.strangers.items() if stranger.since <= long_ago]:
-            stranger = self.strangers.pop(key)
-            if self.allowed.by_key(key) is None:
-                reason = (
-                    f"a client connected to the {stranger.domain} socket with a key for which this node has no "
-                    "certificate"
-                )
-                self._incidents.report(IncidentKind.REFUSED_KEY, source=stranger.address, reason=reason)
-
-    def _answer(self, request: tuple[bytes, bytes], status: bytes, user_id: bytes) -> None:
-        routing_id, request_id = request
-        for part in (routing_id, b"", ZAP_VERSION, request_id, status, b"", user_id):
-            # Sending on a ROUTER never blocks.
-            self.socket.send(part, SNDMORE_NOBLOCK)
-        self.socket.send(b"")
-
-    def _remember_expelled(self, expelled: AdmittedNode, _reason: str) -> None:
-        if len(self._revoked_keys) < MAX_STRANGERS:
-            self._revoked_keys[expelled.curve_public] = None
-
-    def _handle_admitted(self, admitted: AdmittedNode) -> None:
-        self._revoked_keys.pop(admitted.curve_public, None)
-        if self._held:
-            self._answer_held([held for held in self._held if held.key == admitted.curve_public])
-
-    def _answer_held(self, requests: list[_HeldRequest]) -> None:
-        """Answer these held requests: accept the clients that are admitted by now, and tell the others to retry."""
-        for held in requests:
-            self._held.remove(held)
-            admitted = self.allowed.by_key(held.key)
-            answer = self._retry_later() if admitted is None else self._decide_known(admitted, held.address)
-            self._answer(held.request, *answer)
-        if requests:
-            # ZeroMQ signals new input only once, and a send can consume that signal. So look for new requests now.
-            self.handle()
-
-    def _decide(self, frames: list[bytes]) -> tuple[bytes, bytes] | None:
+    def _decide(self, frames: list[bytes]) -> _Verdict | None:
         """Return the status and the User-Id with which to answer a request, or None if the request is held."""
         domain = frames[DOMAIN_FRAME].decode("utf-8", "replace")
         address = frames[ADDRESS_FRAME].decode("utf-8", "replace")
@@ -365,21 +321,7 @@ class ZapHandler:
         request = (frames[ROUTING_ID_FRAME], frames[REQUEST_ID_FRAME])
         return self._hold_stranger(request, key, domain, address)
 
-    def _hold_stranger(
-        self, request: tuple[bytes, bytes], key: bytes, domain: str, address: str
-    ) -> tuple[bytes, bytes] | None:
-        """Hold a stranger's request, and return None. If too many are held, return the answer to retry later."""
-        if len(self.strangers) < MAX_STRANGERS:
-            self.strangers.setdefault(key, _Stranger(self._clock(), domain, address))
-        if len(self._held) >= MAX_HELD:
-            return self._retry_later()
-        hold_s = HOLD_S * self._timeout_scale
-        if domain == CONTROL_DOMAIN:
-            hold_s = max(hold_s, CONTROL_HOLD_S)
-        self._held.append(_HeldRequest(self._clock() + hold_s, request, key, address))
-        return None
-
-    def _decide_known(self, admitted: AdmittedNode, address: str) -> tuple[bytes, bytes]:
+    def _decide_known(self, admitted: AdmittedNode, address: str) -> _Verdict:
         if admitted.not_after_ms < self.now_ms():
             reason = (
                 f"the certificate of {admitted.node_id} has expired: renew it on that machine with a new join string"
@@ -395,7 +337,7 @@ class ZapHandler:
             }
         return self._accept(address, admitted.node_id.encode())
 
-    def _accept(self, address: str, user_id: bytes) -> tuple[bytes, bytes]:
+    def _accept(self, address: str, user_id: bytes) -> _Verdict:
         self.accepted += 1
         self._accepted_addresses.pop(address, None)
         self._accepted_addresses[address] = None
@@ -403,15 +345,79 @@ class ZapHandler:
             del self._accepted_addresses[next(iter(self._accepted_addresses))]
         return OK, user_id
 
-    def _retry_later(self) -> tuple[bytes, bytes]:
+    def _retry_later(self) -> _Verdict:
         self.refused += 1
         # Unlike ``REFUSED``, this status lets the client reconnect.
         return RETRY, b""
 
-    def _refuse(self, kind: IncidentKind, source: str, reason: str) -> tuple[bytes, bytes]:
+    def _refuse(self, kind: IncidentKind, source: str, reason: str) -> _Verdict:
         self.refused += 1
         self._incidents.report(kind, source=source, reason=reason)
         return REFUSED, b""
+
+    def _answer(self, request: _RequestIds, status: bytes, user_id: bytes) -> None:
+        routing_id, request_id = request
+        for part in (routing_id, b"", ZAP_VERSION, request_id, status, b"", user_id):
+            # Sending on a ROUTER never blocks.
+            self.socket.send(part, SNDMORE_NOBLOCK)
+        self.socket.send(b"")
+
+    # -- strangers -----------------------------------------------------------------------------------------------------
+
+    def _hold_stranger(self, request: _RequestIds, key: bytes, domain: str, address: str) -> _Verdict | None:
+        """Hold a stranger's request, and return None. If too many are held, return the answer to retry later."""
+        if len(self.strangers) < MAX_STRANGERS:
+            self.strangers.setdefault(key, _Stranger(self._clock(), domain, address))
+        if len(self._held) >= MAX_HELD:
+            return self._retry_later()
+        hold_s = HOLD_S * self._timeout_scale
+        if domain == CONTROL_DOMAIN:
+            hold_s = max(hold_s, CONTROL_HOLD_S)
+        self._held.append(_HeldRequest(self._clock() + hold_s, request, key, address))
+        return None
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether ``reconcile`` will have something to do."""
+        return bool(self._held or self.strangers)
+
+    def reconcile(self) -> None:
+        """Refuse requests that have waited for ``HOLD_S``, and report keys still unknown after the grace period.
+
+        Both wait because a node that has just joined or restarted knows no other nodes, and these may connect to it
+        before it has heard of them.
+        """
+        now = self._clock()
+        self._answer_held([held for held in self._held if held.until <= now])
+        long_ago = now - self._grace_s
+        for key in [key for key, stranger in self.strangers.items() if stranger.since <= long_ago]:
+            stranger = self.strangers.pop(key)
+            if self.allowed.by_key(key) is None:
+                reason = (
+                    f"a client connected to the {stranger.domain} socket with a key for which this node has no "
+                    "certificate"
+                )
+                self._incidents.report(IncidentKind.REFUSED_KEY, source=stranger.address, reason=reason)
+
+    def _remember_expelled(self, expelled: AdmittedNode, _reason: str) -> None:
+        if len(self._revoked_keys) < MAX_STRANGERS:
+            self._revoked_keys[expelled.curve_public] = None
+
+    def _handle_admitted(self, admitted: AdmittedNode) -> None:
+        self._revoked_keys.pop(admitted.curve_public, None)
+        if self._held:
+            self._answer_held([held for held in self._held if held.key == admitted.curve_public])
+
+    def _answer_held(self, requests: list[_HeldRequest]) -> None:
+        """Answer these held requests: accept the clients that are admitted by now, and tell the others to retry."""
+        for held in requests:
+            self._held.remove(held)
+            admitted = self.allowed.by_key(held.key)
+            answer = self._retry_later() if admitted is None else self._decide_known(admitted, held.address)
+            self._answer(held.request, *answer)
+        if requests:
+            # ZeroMQ signals new input only once, and a send can consume that signal. So look for new requests now.
+            self.handle()
 
 
 # -- connections that fail before ZAP is asked -------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct, field
 
@@ -47,7 +47,11 @@ class DialResult(Struct, frozen=True):
 
 
 class _DialCheck(Struct, eq=False):
-    """The progress of one check at all addresses of a node."""
+    """The progress of one check at all addresses of a node.
+
+    The addresses share one ``deadline``. Each new step extends it as far as that step needs: ``wait_s`` for a probe,
+    and a timeout of its own for a lookup or a handshake. The extra time is taken back when only probes are left.
+    """
 
     contact: Contact
     wait_s: float
@@ -59,6 +63,14 @@ class _DialCheck(Struct, eq=False):
     pending: set[Address] = field(default_factory=set)
     # The deadline has passed, and the check is in its grace period (see ``LATE_GRACE_S``).
     is_late: bool = False
+
+
+class _ProbedPort(NamedTuple):
+    """The target of an open probe: the port that is ``port_offset`` after the one in ``address``."""
+
+    check: _DialCheck
+    address: Address
+    port_offset: int
 
 
 class DirectChecks:
@@ -74,7 +86,7 @@ class DirectChecks:
         self._request = request
         # A handshake or a DNS lookup may take this long.
         self._answer_timeout_s = DIAL_TIMEOUT_S * context.settings.timeout_scale
-        self._dials = HandshakeSockets(context, request, self._answered, self._failed, _ignore)
+        self._dials = HandshakeSockets(context, request, self._handshake_answered, self._handshake_failed, _ignore)
         # Probes get an infinite timeout, because the deadline of their check ends them.
         self._probes = PortProbes(context.reactor, context.clock, float("inf"), self._probed, MAX_CHECKS * MAX_HOSTS)
         self._resolver = Resolver()
@@ -82,8 +94,7 @@ class DirectChecks:
         self._numbers = itertools.count(1)
         # The check of each open handshake, by the handshake's number.
         self._check_of_dial: dict[int, _DialCheck] = {}
-        # The check of each open probe, with its address and the offset of the probed port.
-        self._check_of_probe: dict[str, tuple[_DialCheck, Address, int]] = {}
+        self._probed_ports: dict[str, _ProbedPort] = {}
 
     def check(self, contact: Contact, wait_s: float, done: Callable[[DialResult], None]) -> bool:
         """Begin a check, in which each connection may take ``wait_s``. Returns False if too many are running."""
@@ -140,7 +151,7 @@ class DirectChecks:
         for check in list(self._checks.values()):
             self._close(check)
 
-    def _expect(self, check: _DialCheck, address: Address, error: str, wait_s: float) -> None:
+    def _begin_step(self, check: _DialCheck, address: Address, error: str, wait_s: float) -> None:
         """Wait for the next step at an address. ``error`` is reported if that step times out."""
         check.pending.add(address)
         check.errors[address] = error
@@ -156,9 +167,9 @@ class DirectChecks:
                     self._probe(check, (host, port), port_offset=0)
                 # The name itself is no longer pending. After a successful lookup, ``error`` is "", which is not
                 # reported, and the probes above keep the check running.
-                self._fail(check, address, error)
+                self._give_up_address(check, address, error)
 
-        self._expect(check, address, "the DNS lookup timed out", self._answer_timeout_s)
+        self._begin_step(check, address, "the DNS lookup timed out", self._answer_timeout_s)
         self._resolver.resolve(name, lambda *result: self._reactor.call(partial(looked_up, *result)))
 
     def _probe(self, check: _DialCheck, address: Address, port_offset: int) -> None:
@@ -166,31 +177,31 @@ class DirectChecks:
         host, first_port = address
         port = first_port + port_offset
         error = f"port {port} does not respond" if port_offset else "no response"
-        self._expect(check, address, error, check.wait_s)
-        self._check_of_probe[key] = check, address, port_offset
+        self._begin_step(check, address, error, check.wait_s)
+        self._probed_ports[key] = _ProbedPort(check, address, port_offset)
         self._probes.probe(key, ControlAddress(host, min(port, 65_535), curve_public=b""))
 
     def _probed(self, key: str, outcome: ProbeOutcome) -> None:
         """Take the next step after a port probe: a handshake for the first port, and else a probe of the next port."""
-        if key not in self._check_of_probe:
+        if key not in self._probed_ports:
             return
-        check, address, port_offset = self._check_of_probe.pop(key)
+        check, address, port_offset = self._probed_ports.pop(key)
         if outcome is ProbeOutcome.REFUSED:
             _, first_port = address
-            self._fail(check, address, f"port {first_port + port_offset} is closed")
+            self._give_up_address(check, address, f"port {first_port + port_offset} is closed")
         elif outcome is ProbeOutcome.SILENT:
-            self._fail(check, address, "no route to host")
+            self._give_up_address(check, address, "no route to host")
         elif not port_offset:
             dial = next(self._numbers)
             self._check_of_dial[dial] = check
-            self._expect(check, address, DialFailure.SILENT.value, self._answer_timeout_s)
+            self._begin_step(check, address, DialFailure.SILENT.value, self._answer_timeout_s)
             self._dials.open(dial, *address)
         elif port_offset + 1 < PORTS_PER_NODE:
             self._probe(check, address, port_offset + 1)
         else:
             self._end(check, address)
 
-    def _answered(self, dial: int, address: Address, frame: bytes) -> None:
+    def _handshake_answered(self, dial: int, address: Address, frame: bytes) -> None:
         """Handle the answer to a handshake. If the expected node has answered, go on to probe its second port."""
         check = self._check_of_dial.pop(dial)
         self._dials.close(dial)
@@ -204,18 +215,18 @@ class DirectChecks:
                 check.deadline = 0.0
             self._probe(check, address, port_offset=1)
         elif isinstance(answer, Rejection) and answer.code != "self":
-            self._fail(check, address, f"the handshake was refused ({answer.code})")
+            self._give_up_address(check, address, f"the handshake was refused ({answer.code})")
         else:
             # This includes the rejection "self", which means that this node has dialled itself.
-            self._fail(check, address, "a different node is listening at that address")
+            self._give_up_address(check, address, "a different node is listening at that address")
 
-    def _failed(self, dial: int, address: Address, failure: DialFailure) -> None:
+    def _handshake_failed(self, dial: int, address: Address, failure: DialFailure) -> None:
         check = self._check_of_dial.pop(dial, None)
         if check is not None:
             self._dials.close(dial)
-            self._fail(check, address, failure.value)
+            self._give_up_address(check, address, failure.value)
 
-    def _fail(self, check: _DialCheck, address: Address, error: str) -> None:
+    def _give_up_address(self, check: _DialCheck, address: Address, error: str) -> None:
         check.pending.discard(address)
         check.errors[address] = error
         has_handshake = check in self._check_of_dial.values()
@@ -244,8 +255,8 @@ class DirectChecks:
         for dial in [dial for dial, owner in self._check_of_dial.items() if owner is check]:
             del self._check_of_dial[dial]
             self._dials.close(dial)
-        for key in [key for key, (owner, _, _) in self._check_of_probe.items() if owner is check]:
-            del self._check_of_probe[key]
+        for key in [key for key, probe in self._probed_ports.items() if probe.check is check]:
+            del self._probed_ports[key]
             self._probes.cancel(key)
 
 

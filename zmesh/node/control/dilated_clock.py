@@ -194,7 +194,9 @@ class Lateness:
     def defers(self, step: RepairStep) -> bool:
         """Return whether to skip this step now. While the thread is late, a step is allowed once per ``DEFER_S``."""
         now = self._clock()
-        if now < self._late_since or now - self._delayed_at > CALM_S * self._scale:
+        have_delays_repeated = self._late_since <= now
+        is_calm_again = now - self._delayed_at > CALM_S * self._scale
+        if not have_delays_repeated or is_calm_again:
             return False
         deferred_since = max(self._late_since, self._allowed_at.get(step, -inf))
         if now - deferred_since < DEFER_S * self._scale:
@@ -204,7 +206,15 @@ class Lateness:
 
 
 class OverloadReporter:
-    """Keeps the incident ``overloaded`` open while a ``DilatedClock`` delays failure detection considerably."""
+    """Keeps the incident ``overloaded`` open while a ``DilatedClock`` delays failure detection considerably.
+
+    For example, with the default limits, the slowdown rises to 3 at 0 s, and falls to 1 at 20 s:
+
+    - At 0 s, ``explains_lateness`` becomes true.
+    - At 5 s, the incident begins, and ``is_lasting`` becomes true.
+    - At 20 s, the incident ends.
+    - At 35 s, the aftermath is over, and both flags become false.
+    """
 
     def __init__(self, incidents: IncidentLog, node_id: str, least_wait_s: float) -> None:
         """Create a reporter. ``least_wait_s`` delays the incident on a machine that is known to stall."""
@@ -226,6 +236,7 @@ class OverloadReporter:
             self._explains_until = now + AFTERMATH_S
         self.explains_lateness = now < self._explains_until
         self.is_lasting = self.is_lasting and self.explains_lateness
+
         if slowdown < RECOVERED_SLOWDOWN:
             self._incidents.end(IncidentKind.OVERLOADED, source=self._node_id)
         if slowdown < OVERLOADED_SLOWDOWN:

@@ -23,17 +23,19 @@ ENDS: Final = (MemberEventKind.DIED, MemberEventKind.LEFT)
 
 
 class _KnownMember(Struct):
-    # The member's latest statement of life.
+    """What has arrived about a member, and what the notices have said so far."""
+
+    # The member's latest statement.
     alive: Alive
     # The record in the last notice.
-    announced: NodeRecord | None = None
+    reported_record: NodeRecord | None = None
     # The record that belongs to the latest statement, once it has arrived.
     record: NodeRecord | None = None
     # The event that has not been reported yet.
     pending: MemberEventKind | None = None
-    reason: str = ""
+    pending_reason: str = ""
     # The route in the last notice.
-    route: ControlAddress | None = None
+    reported_route: ControlAddress | None = None
     # Whether the member has answered at none of its addresses.
     is_unreachable: bool = False
 
@@ -46,9 +48,6 @@ class MemberNotices:
     that dies or leaves before that is never reported. In a *wide* (large) mesh, routes are only found when they are
     needed. So the notice does not wait for a route there, and a second notice (CHANGED) follows when the route is
     found.
-
-    The inputs are named after what has arrived: ``member`` takes an event with a statement, ``record`` a record, and
-    ``unreachable`` a failure to find a route. Call ``settle`` when a route is found.
     """
 
     def __init__(
@@ -73,16 +72,18 @@ class MemberNotices:
     def awaited(self) -> set[str]:
         """The members that were not reported yet, and may be soon. Safe on any thread."""
         members = list(self._members.values())
-        return {member.alive.node_id for member in members if member.announced is None and not member.is_unreachable}
+        return {
+            member.alive.node_id for member in members if member.reported_record is None and not member.is_unreachable
+        }
 
     def record_of(self, node_id: str) -> NodeRecord | None:
         """The latest record of a member that has arrived."""
         member = self._members.get(node_id)
         if member is None:
             return None
-        return member.record or member.announced
+        return member.record or member.reported_record
 
-    def unreachable(self, node_id: str) -> None:
+    def mark_unreachable(self, node_id: str) -> None:
         """Record that a node has answered at none of its addresses."""
         if node_id in self._members:
             self._members[node_id].is_unreachable = True
@@ -92,11 +93,11 @@ class MemberNotices:
         members = list(self._members.values())
         return (member.alive for member in members if member.record and self._route_of(member.alive.node_id) is None)
 
-    def member(self, kind: MemberEventKind, alive: Alive, reason: str, *, has_ended: bool = False) -> None:
+    def handle_event(self, kind: MemberEventKind, alive: Alive, reason: str, *, has_ended: bool = False) -> None:
         """Handle an event of the membership protocol.
 
         A departure, a suspicion or the recovery of a known member needs no new record. It is reported at once, if the
-        member was reported before. Any other event is stored until ``settle`` has the record and the route.
+        member was reported before. Any other event waits until ``notify_if_ready`` has the record and the route.
 
         ``has_ended`` means that the member is not merely silent: its machine confirms that the process has ended.
         """
@@ -108,10 +109,10 @@ class MemberNotices:
         elif not is_only_liveness:
             self._queue_change(member, kind, alive, reason)
             return
-        if member is not None and member.announced is not None:
-            self._send_notice(kind, member.announced, reason, has_ended=has_ended)
+        if member is not None and member.reported_record is not None:
+            self._send_notice(kind, member.reported_record, reason, has_ended=has_ended)
 
-    def record(self, alive: Alive, data: bytes) -> None:
+    def handle_record(self, alive: Alive, data: bytes) -> None:
         """Handle a member's encoded record. Raises ``ProtocolViolation`` if the record does not match ``alive``."""
         member = self._members.get(alive.node_id)
         if member is None:
@@ -126,10 +127,10 @@ class MemberNotices:
             )
         member.alive = alive
         member.record = record
-        self.settle(alive.node_id)
+        self.notify_if_ready(alive.node_id)
 
-    def settle(self, node_id: str) -> None:
-        """Report a member's pending event, or else a change of its route.
+    def notify_if_ready(self, node_id: str) -> None:
+        """Report a member's pending event, or else a change of its route. Call this when a route is found.
 
         Nothing is sent while the route is missing, except in a wide mesh. While the record is missing, at most a new
         route is reported.
@@ -142,13 +143,13 @@ class MemberNotices:
             return
         if member.pending is not None and member.record is not None:
             kind = member.pending
-            reason = member.reason
+            reason = member.pending_reason
             member.pending = None
-            member.reason = ""
-            member.announced = member.record
-            self._send_notice(kind, member.announced, reason)
-        elif member.announced is not None and route != member.route:
-            self._send_notice(MemberEventKind.CHANGED, member.announced, f"now reached {_describe(route)}")
+            member.pending_reason = ""
+            member.reported_record = member.record
+            self._send_notice(kind, member.reported_record, reason)
+        elif member.reported_record is not None and route != member.reported_route:
+            self._send_notice(MemberEventKind.CHANGED, member.reported_record, f"now reached {_describe(route)}")
 
     def _queue_change(self, member: _KnownMember | None, kind: MemberEventKind, alive: Alive, reason: str) -> None:
         """Store an event until it can be reported. Only a restart replaces an event that is already pending."""
@@ -157,12 +158,12 @@ class MemberNotices:
         if member.alive.incarnation != alive.incarnation or member.alive.record_hash != alive.record_hash:
             member.record = None
         member.alive = alive
-        if member.announced is None and kind is not MemberEventKind.RECOVERED:
+        if member.reported_record is None and kind is not MemberEventKind.RECOVERED:
             # The first notice about a member is JOINED, whatever has happened since.
             kind = MemberEventKind.JOINED
         if member.pending is None or kind is MemberEventKind.RESTARTED:
             member.pending = kind
-            member.reason = reason
+            member.pending_reason = reason
 
     def _send_notice(self, kind: MemberEventKind, record: NodeRecord, reason: str, *, has_ended: bool = False) -> None:
         node_id = record.node_id
@@ -170,7 +171,7 @@ class MemberNotices:
         host = route.host if route is not None else ""
         # A SUSPECTED notice opens no connection, so its route does not count as reported.
         if node_id in self._members and kind is not MemberEventKind.SUSPECTED:
-            self._members[node_id].route = route
+            self._members[node_id].reported_route = route
         self._notify(
             PeerNotice(
                 event=MemberEvent(kind, record, reason, has_ended),
@@ -200,5 +201,7 @@ def _can_report_route_early(member: _KnownMember, route: ControlAddress | None) 
     The new record may have to arrive over that very route, which is slow. This applies to new relays, and to new
     connections after a change of this node's network. It is safe because a node keeps its ports until it restarts.
     """
-    is_same_start = member.announced is not None and member.announced.incarnation == member.alive.incarnation
+    is_same_start = (
+        member.reported_record is not None and member.reported_record.incarnation == member.alive.incarnation
+    )
     return is_same_start and route is not None and route.path != DIRECT

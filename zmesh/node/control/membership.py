@@ -185,7 +185,7 @@ class MembershipDriver:
         )
         self._outgoing = Outgoing(record.node_id, self._routes, context.incidents, context.clock)
         # A *notice* tells the rest of the process about a member. It waits for the member's record, and in a small mesh
-        # also for a route. ``settle`` sends the notice if nothing is missing any more.
+        # also for a route.
         self._notices = MemberNotices(
             context.links.route_of,
             context.allowed.fingerprint_of,
@@ -419,19 +419,19 @@ class MembershipDriver:
             self._routes.find_again(member.contact)
 
     def _member_changed(self, change: NotifyMember) -> None:
-        kind = change.kind
-        alive = change.alive
         if self.machine.view.is_small_mesh:
             self._notices_may_await_routes = True
-        node_id = alive.node_id
-        if kind not in ENDS:
-            self._admit_and_route(kind, alive)
-            self._notices.member(kind, alive, change.reason, has_ended=change.has_ended)
-            return
+        is_gone = change.kind in ENDS
+        if not is_gone:
+            self._admit_and_route(change.kind, change.alive)
+        self._notices.handle_event(change.kind, change.alive, change.reason, has_ended=change.has_ended)
+        if is_gone:
+            self._member_gone(change)
 
-        # The member has died or left. ``has_ended`` says that its process is known to be gone, not merely silent.
-        has_left = kind is MemberEventKind.LEFT
-        self._notices.member(kind, alive, change.reason, has_ended=change.has_ended)
+    def _member_gone(self, change: NotifyMember) -> None:
+        """Handle a member that has died or left. With ``has_ended``, its process is gone, and not merely silent."""
+        node_id = change.alive.node_id
+        has_left = change.kind is MemberEventKind.LEFT
         self.strangers[node_id] = self._clock()
         self._outgoing.forget_newcomer(node_id)
         self._routes.node_ended(node_id)
@@ -458,7 +458,7 @@ class MembershipDriver:
 
     def _record_received(self, alive: Alive, record: bytes) -> None:
         try:
-            self._notices.record(alive, record)
+            self._notices.handle_record(alive, record)
         except ProtocolViolation as violation:
             reason = f"dropped an invalid membership record of {alive.node_id}: {violation}"
             self._incidents.report(IncidentKind(violation.reason), source=alive.node_id, reason=reason)
@@ -533,12 +533,12 @@ class MembershipDriver:
             for alive in self._notices.without_route():
                 self.needs_reconcile = True
                 self._routes.find(alive.contact, is_member=True)
-                self._notices.settle(alive.node_id)
+                self._notices.notify_if_ready(alive.node_id)
         elif self._notices_may_await_routes:
             # The mesh has just become wide, so the waiting notices can be sent without routes.
             self._notices_may_await_routes = False
             for alive in self._notices.without_route():
-                self._notices.settle(alive.node_id)
+                self._notices.notify_if_ready(alive.node_id)
         self._routes.close_idle(self.machine.state.settings.timeout_scale, self.machine.needs_connection)
         self._one_way.reconcile(now, view.members)
 
@@ -578,7 +578,7 @@ class MembershipDriver:
         if member is None or member.incarnation < contact.incarnation:
             self._join_batcher.introduced(self._clock(), contact.node_id)
         self._routes.handshake_received(contact, is_in_burst=self._join_batcher.is_active)
-        self._notices.settle(contact.node_id)
+        self._notices.notify_if_ready(contact.node_id)
         self._meet(contact, is_in_burst=self._join_batcher.is_active)
 
     def _meet(self, contact: Contact, *, is_in_burst: bool = False) -> None:
@@ -593,7 +593,7 @@ class MembershipDriver:
         self.allowed.admit(verified, certificate)
         self._routes.handshake_succeeded(contact, route)
         self._one_way.answered(contact.node_id, route)
-        self._notices.settle(contact.node_id)
+        self._notices.notify_if_ready(contact.node_id)
         self._meet(contact, is_in_burst=self._join_batcher.is_in_burst(contact.node_id))
 
     def try_relays(self, contact: Contact, paths: Sequence[tuple[str, int, NetworkPath]]) -> None:
@@ -619,7 +619,7 @@ class MembershipDriver:
     def handshake_failed(self, node_id: str, reason: str) -> None:
         """Handle a node that has not answered at any of its addresses."""
         tried = self._routes.handshake_failed(node_id)
-        self._notices.unreachable(node_id)
+        self._notices.mark_unreachable(node_id)
         self._listener.suspect_path(node_id, Symptom.NO_ROUTE)
         if tried is None or reason not in (NO_ANSWER, OWN_ADDRESS) or self._is_failure_outdated(node_id, tried):
             return
@@ -655,14 +655,14 @@ class MembershipDriver:
         """
         state = self.machine.state
         for node_id in self._routes.reconnect(is_hidden=is_hidden):
-            self._notices.settle(node_id)
+            self._notices.notify_if_ready(node_id)
             member = state.member(node_id)
             if member is not None and member.contact.machine != self.record.machine:
                 self._routes.find_again(member.contact)
         for alive in list(state.presumed_dead.values())[-MAX_LOST_TO_REDIAL:]:
             self._listener.start_handshake(alive.contact)
 
-    def superseded(self, above: int) -> bool:
+    def try_incarnation_above(self, above: int) -> bool:
         """Handle a refused handshake: the mesh remembers the incarnation ``above`` of this node's name.
 
         Returns whether this node takes a greater one.
@@ -701,7 +701,7 @@ class MembershipDriver:
         member = self.machine.view.members.get(node_id)
         if member is not None and node_id != self.record.node_id:
             self._routes.find(member.contact, is_member=True)
-            self._notices.settle(node_id)
+            self._notices.notify_if_ready(node_id)
 
     def find_again(self, node_id: str) -> None:
         """Search for another route to a member, because the present one may be broken."""

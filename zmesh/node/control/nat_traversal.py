@@ -87,11 +87,7 @@ class NatTraversal:
     silent at its deadline, ``handle_timeout`` tells the selector. The selector may then have this node send a
     *question*: a handshake that asks the peer to dial back, or to act as a relay.
 
-    Where that test would probably fail, ``ask_for_first_relay`` asks a peer to be the relay without waiting for it:
-
-    - This node joins from behind a NAT, and the peer that answered stays silent (``_preferred_relay``).
-    - This node has just moved behind a NAT, and a peer that offers to relay answers (``_moved_until``).
-    - A member's record lists a relay that this node is likely to need too (``record_received``).
+    Where that test would probably fail, the node takes a relay early. The section "shortcuts" has those cases.
     """
 
     def __init__(
@@ -122,12 +118,10 @@ class NatTraversal:
         self.watched: dict[str, ExpectedPeer] = {}
         # A peer that misses its deadline moves here. ``reconcile`` keeps testing it, unless it is a member.
         self._overdue: dict[str, ExpectedPeer] = {}
-        # If this node joins from behind a NAT, the peer that answers its handshake becomes the preferred relay.
-        self._preferred_relay = ""
-        # The port offsets of the relays that other nodes of this machine use, until each relay answers a handshake.
-        self._shared_relay_offsets: dict[str, int] = {}
-        # Until this time, the node counts as having just changed networks (see ``AFTER_MOVE_S``).
+        # Each of these three fields serves one of the shortcuts.
+        self._joined_through = ""
         self._moved_until = 0.0
+        self._sibling_relay_offsets: dict[str, int] = {}
         # A test connection from each of these relays has already been scheduled.
         self.known_relays: set[str] = set()
 
@@ -135,14 +129,14 @@ class NatTraversal:
         """Return the ids of the relays that this node is connecting to for the first time. This is thread-safe."""
         return self._selector.awaited(self._clock())
 
-    # -- events --------------------------------------------------------------------------------------------------------
+    # -- detecting peers that do not connect back ----------------------------------------------------------------------
 
     def welcomed(self, welcome: Welcome) -> None:
         """Handle a peer's answer to a handshake, and start waiting for the peer to dial back."""
         contact = welcome.contact
         own = self._membership.record
         view = self._membership.view
-        self._share_relay(contact)
+        self._open_tunnel_if_sibling_relay(contact)
         if contact.machine == own.machine or len(self.watched) >= MAX_WATCHED:
             return
         is_member = contact.node_id in view.members
@@ -160,12 +154,97 @@ class NatTraversal:
         if is_behind_nat:
             self._take_relay_early(contact)
 
-    def _share_relay(self, contact: Contact) -> None:
-        """If other nodes of this machine use ``contact`` as a relay, open a tunnel without waiting for its offer."""
-        offset = self._shared_relay_offsets.pop(contact.node_id, 0)
-        route = self._links.route_of(contact.node_id)
-        if offset and route is not None and not route.path.relay:
-            self._perform(self._selector.open_first_tunnel(self._clock(), contact, offset))
+    def next_deadline(self) -> float | None:
+        questions = self.questions
+        if not (self.watched or questions.pending):
+            return None
+        return earliest(
+            *(peer.deadline for peer in self.watched.values()), *map(questions.deadline_of, questions.pending)
+        )
+
+    def handle_timeout(self) -> None:
+        """Act on the peers that have not connected back in time, and send or expire the open questions."""
+        now = self._clock()
+        for node_id, peer in list(self.watched.items()):
+            if peer.deadline > now:
+                continue
+            del self.watched[node_id]
+            is_heard = self._membership.heard_ms.get(node_id, 0) >= peer.since_ms
+            if not is_heard:
+                self._handle_silence(now, node_id, peer)
+        if self.questions.pending:
+            self.questions.handle_timeout(now)
+
+    def _handle_silence(self, now: float, node_id: str, peer: ExpectedPeer) -> None:
+        """Handle a peer that has not connected back by its deadline: wait longer, or test whether it can."""
+        if node_id == self._joined_through:
+            # The peer may decline to be a relay, so the usual test runs as well.
+            self._joined_through = ""
+            self._perform(self._selector.ask_for_first_relay(now, peer.contact))
+            self._test_overdue_peer(now, node_id, peer)
+        elif self._links.is_shaking_hands(node_id) or self._lateness.defers("ask"):
+            # One of the two nodes is slow, which explains the silence. A test would add to its work.
+            deadline = now + 2 * SILENT_S * self._settings.timeout_scale
+            self.watched[node_id] = ExpectedPeer(deadline, peer.since_ms, peer.contact)
+        else:
+            self._test_overdue_peer(now, node_id, peer)
+
+    def _test_overdue_peer(self, now: float, node_id: str, peer: ExpectedPeer) -> None:
+        if node_id in self._overdue or len(self._overdue) < MAX_WATCHED:
+            self._overdue[node_id] = peer
+        self._perform(self._selector.suspect_unreachable(now, peer.contact))
+
+    def reconcile(self, now: float) -> bool:
+        """Update the choice of relays. If a peer's heartbeats are overdue, test whether it can dial this node.
+
+        Returns True if this method should be called again in a second.
+        """
+        protocol = self._membership.machine
+        own = self._membership.record
+        for contact in protocol.silent_for(SILENT_S * self._settings.timeout_scale + protocol.interval_s):
+            if contact.machine != own.machine and self._links.connected_route(contact.node_id) is not None:
+                self._test_unless_late(now, contact)
+
+        # Keep testing the silent peers that are not members, until they are heard, join, or are forgotten.
+        members = protocol.view.members
+        for node_id, peer in list(self._overdue.items()):
+            is_heard = self._membership.heard_ms.get(node_id, 0) >= peer.since_ms
+            if is_heard or node_id in members or node_id not in self._membership.strangers:
+                del self._overdue[node_id]
+            elif self._links.connected_route(node_id) is not None or self._selector.is_active:
+                self._test_unless_late(now, peer.contact)
+        if self._selector.is_active:
+            # A node that is alone passes no members, so that the selector does not drop its relays as unused.
+            self._perform(self._selector.reconcile(now, members if len(members) > 1 else (), self._relay_candidates()))
+
+        # End the incidents about peers that have connected by now, or are gone.
+        for node_id in self._incidents.sources(IncidentKind.NOT_DIALLED):
+            is_gone = node_id not in members and self._links.connected_route(node_id) is None
+            if is_gone or self._was_heard_recently(node_id):
+                self._incidents.end(IncidentKind.NOT_DIALLED, source=node_id)
+        return self._selector.is_active
+
+    def _test_unless_late(self, now: float, contact: Contact) -> None:
+        if not self._lateness.defers("ask"):
+            self._perform(self._selector.suspect_unreachable(now, contact))
+
+    def _was_heard_recently(self, node_id: str) -> bool:
+        """Whether the node was heard within the last two heartbeat intervals plus one second."""
+        silent_ms = now_ms() - self._membership.heard_ms.get(node_id, 0)
+        interval_ms = 1000 * self._membership.machine.interval_s
+        return silent_ms < 2 * interval_ms + 1000
+
+    def _relay_candidates(self) -> Iterator[Contact]:
+        """Yield the members on other machines that offer to be a relay."""
+        own_machine = self._membership.record.machine
+        return (contact_of(record) for record in relaying(self._membership) if record.machine != own_machine)
+
+    # -- shortcuts -----------------------------------------------------------------------------------------------------
+    #
+    # 1. This node joins from behind a NAT. If the peer that has answered (``_joined_through``) stays silent, it is
+    #    asked to be the relay.
+    # 2. This node has just moved behind a NAT. Until ``_moved_until``, it asks the first willing peer that answers.
+    # 3. A *sibling*, another node of this machine, lists a relay. This node is on the same network, and needs it too.
 
     def _take_relay_early(self, contact: Contact) -> None:
         """Choose ``contact`` as a relay if this node is joining the mesh or has just changed networks.
@@ -179,7 +258,7 @@ class NatTraversal:
             # This node advertises an external address, which suggests port forwarding. It might not need a relay.
             return
         if is_joining:
-            self._preferred_relay = contact.node_id
+            self._joined_through = contact.node_id
         elif any(record.node_id == contact.node_id for record in relaying(self._membership)):
             self._moved_until = 0.0
             self._perform(self._selector.ask_for_first_relay(self._clock(), contact))
@@ -199,15 +278,27 @@ class NatTraversal:
                 if own.client and record.machine != own.machine:
                     self._perform(self._selector.ask_for_first_relay(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
-                # Another node of this machine needs the relay, so this node, on the same network, needs it too.
-                self._shared_relay_offsets[via.relay] = via.offset
-                self._perform(self._selector.ask_for_first_relay(self._clock(), relay.contact))
+                self._ask_for_sibling_relay(via, relay.contact)
             elif not view.is_small_mesh and via.relay not in self.known_relays and talks_to_member:
                 # Schedule a check that the relay can dial this node. Heartbeats might not reveal a broken path, because
                 # in a large mesh most pairs of nodes exchange none.
                 self.known_relays.add(via.relay)
                 due = self._clock() + self._random.uniform(0.0, SPREAD_S * len(view))
                 self.watched[via.relay] = ExpectedPeer(due, now_ms(), relay.contact)
+
+    def _ask_for_sibling_relay(self, via: RelayAddress, relay: Contact) -> None:
+        """Ask a sibling's relay to serve this node too. If the relay is not connected yet, that starts a handshake."""
+        self._sibling_relay_offsets[via.relay] = via.offset
+        self._perform(self._selector.ask_for_first_relay(self._clock(), relay))
+
+    def _open_tunnel_if_sibling_relay(self, contact: Contact) -> None:
+        """Open the tunnel as soon as a sibling's relay answers a handshake, because its port is already known."""
+        offset = self._sibling_relay_offsets.pop(contact.node_id, 0)
+        route = self._links.route_of(contact.node_id)
+        if offset and route is not None and not route.path.relay:
+            self._perform(self._selector.open_first_tunnel(self._clock(), contact, offset))
+
+    # -- other events --------------------------------------------------------------------------------------------------
 
     def tunnel_changed(self, relay: str, state: TunnelState) -> None:
         is_up = state.is_up
@@ -229,6 +320,9 @@ class NatTraversal:
         effects: list[RelayEffect] = [Reconnect()] if has_moved else []
         effects += self._selector.reset(self._clock())
         self._perform(effects)
+
+    def close(self) -> None:
+        self.questions.close()
 
     # -- requests of other parts ---------------------------------------------------------------------------------------
 
@@ -263,92 +357,6 @@ class NatTraversal:
     def presume_undialled(self, contact: Contact, relays: tuple[Contact, ...]) -> None:
         """Choose a relay on the assumption that ``contact`` cannot dial this node."""
         self._perform(self._selector.presume_cannot_dial(self._clock(), contact, relays))
-
-    # -- time ----------------------------------------------------------------------------------------------------------
-
-    def next_deadline(self) -> float | None:
-        questions = self.questions
-        if not (self.watched or questions.pending):
-            return None
-        return earliest(
-            *(peer.deadline for peer in self.watched.values()), *map(questions.deadline_of, questions.pending)
-        )
-
-    def handle_timeout(self) -> None:
-        """Act on the peers that have not connected back in time, and send or expire the open questions."""
-        now = self._clock()
-        for node_id, peer in list(self.watched.items()):
-            if peer.deadline > now:
-                continue
-            del self.watched[node_id]
-            is_heard = self._membership.heard_ms.get(node_id, 0) >= peer.since_ms
-            if not is_heard:
-                self._handle_silence(now, node_id, peer)
-        if self.questions.pending:
-            self.questions.handle_timeout(now)
-
-    def _handle_silence(self, now: float, node_id: str, peer: ExpectedPeer) -> None:
-        """Handle a peer that has not connected back by its deadline: wait longer, or test whether it can."""
-        if node_id == self._preferred_relay:
-            self._preferred_relay = ""
-            self._perform(self._selector.ask_for_first_relay(now, peer.contact))
-        elif self._links.is_shaking_hands(node_id) or self._lateness.defers("ask"):
-            # One of the two nodes is slow, which explains the silence. A test would add to its work.
-            deadline = now + 2 * SILENT_S * self._settings.timeout_scale
-            self.watched[node_id] = ExpectedPeer(deadline, peer.since_ms, peer.contact)
-            return
-
-        if node_id in self._overdue or len(self._overdue) < MAX_WATCHED:
-            self._overdue[node_id] = peer
-        self._perform(self._selector.suspect_unreachable(now, peer.contact))
-
-    def reconcile(self, now: float) -> bool:
-        """Update the choice of relays. If a peer's heartbeats are overdue, test whether it can dial this node.
-
-        Returns True if this method should be called again in a second.
-        """
-        machine = self._membership.machine
-        own = self._membership.record
-        for contact in machine.silent_for(SILENT_S * self._settings.timeout_scale + machine.interval_s):
-            if contact.machine != own.machine and self._links.connected_route(contact.node_id) is not None:
-                self._suspect_unreachable(now, contact)
-
-        # Keep testing the silent peers that are not members, until they are heard, join, or are forgotten.
-        members = machine.view.members
-        for node_id, peer in list(self._overdue.items()):
-            is_heard = self._membership.heard_ms.get(node_id, 0) >= peer.since_ms
-            if is_heard or node_id in members or node_id not in self._membership.strangers:
-                del self._overdue[node_id]
-            elif self._links.connected_route(node_id) is not None or self._selector.is_active:
-                self._suspect_unreachable(now, peer.contact)
-        if self._selector.is_active:
-            # A node that is alone passes no members, so that the selector does not drop its relays as unused.
-            self._perform(self._selector.reconcile(now, members if len(members) > 1 else (), self._relay_candidates()))
-
-        # End the incidents about peers that have connected by now, or are gone.
-        for node_id in self._incidents.sources(IncidentKind.NOT_DIALLED):
-            is_gone = node_id not in members and self._links.connected_route(node_id) is None
-            if is_gone or self._was_heard_recently(node_id):
-                self._incidents.end(IncidentKind.NOT_DIALLED, source=node_id)
-        return self._selector.is_active
-
-    def close(self) -> None:
-        self.questions.close()
-
-    def _suspect_unreachable(self, now: float, contact: Contact) -> None:
-        if not self._lateness.defers("ask"):
-            self._perform(self._selector.suspect_unreachable(now, contact))
-
-    def _was_heard_recently(self, node_id: str) -> bool:
-        """Whether the node was heard within the last two heartbeat intervals plus one second."""
-        silent_ms = now_ms() - self._membership.heard_ms.get(node_id, 0)
-        interval_ms = 1000 * self._membership.machine.interval_s
-        return silent_ms < 2 * interval_ms + 1000
-
-    def _relay_candidates(self) -> Iterator[Contact]:
-        """Yield the members on other machines that offer to be a relay."""
-        own_machine = self._membership.record.machine
-        return (contact_of(record) for record in relaying(self._membership) if record.machine != own_machine)
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
@@ -419,12 +427,13 @@ class NatTraversal:
         return view.is_small_mesh and len(view) > 1 and not self._membership.record.via
 
     def _explain_failed_dial_back(self, unreached: PeerCannotDial, failure: str | None) -> str:
-        if unreached.relay is None:
+        via = unreached.relay
+        if via is None:
             cause = f"there is no relay that both can reach: start a node without --no-relay, or {self._port_advice()}"
         else:
-            route = self._links.connected_route(unreached.relay.relay)
+            route = self._links.connected_route(via.relay)
             relay_first_port = None if route is None else route.port - CONTROL_PORT_OFFSET
-            cause = explain_relay_failure(unreached.relay, unreached.failure, relay_first_port)
+            cause = explain_relay_failure(via, unreached.failure, relay_first_port)
         return f"{unreached.node_id} cannot connect back to this node ({failure}), and {cause}"
 
     def _explain_old_peer(self, node_id: str) -> str:
@@ -444,17 +453,17 @@ class NatTraversal:
         )
 
 
-def explain_relay_failure(relay: RelayAddress, failure: str, first_port: int | None) -> str:
+def explain_relay_failure(via: RelayAddress, failure: str, first_port: int | None) -> str:
     """Explain why this node cannot use a relay.
 
     ``first_port`` is the start of the relay node's port range, or None if that node is unreachable.
     """
     if first_port is None:
         return (
-            f"the relay {relay.relay} is down or unreachable: start that node again, or another one that both can reach"
+            f"the relay {via.relay} is down or unreachable: start that node again, or another one that both can reach"
         )
     return (
-        f"the relay on {relay.relay} is unusable ({failure}): open port {first_port + relay.offset} in the firewall of "
+        f"the relay on {via.relay} is unusable ({failure}): open port {first_port + via.offset} in the firewall of "
         "the relay's machine"
     )
 

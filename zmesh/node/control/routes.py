@@ -221,11 +221,12 @@ class PeerRoutes:
         self._guessed.pop(key, None)
         self._remember_working_host(contact, route.host)
 
-        if self._routed_contacts.get(key) == contact:
-            kept = self._route_to_keep(key, route)
-            if kept is not None and kept.curve_public == route.curve_public:
-                route = kept
-        self._set_route(contact, route)
+        is_same_contact = self._routed_contacts.get(key) == contact
+        kept = self._route_to_keep(key, route) if is_same_contact else None
+        if kept is not None and kept.curve_public == route.curve_public:
+            self._set_route(contact, kept)
+        else:
+            self._set_route(contact, route)
 
     def _remember_working_host(self, contact: Contact, host: str) -> None:
         """Remember where a node has answered, as the guess for the other nodes of its machine."""

@@ -242,7 +242,7 @@ class ControlProcess(MachineProcess):
         member = self.machine.view.members.get(node_id)
         if member is not None:
             self.addresses.address_of[node_id] = member.contact.hosts[0]
-            self._notices.settle(node_id)
+            self._notices.notify_if_ready(node_id)
 
     def update_record(self, record: NodeRecord) -> None:
         self.record = record
@@ -302,9 +302,9 @@ class ControlProcess(MachineProcess):
                 # In a large mesh, the node learns a member's address only once it has asked for it with ``find``.
                 if self.machine.view.is_small_mesh or alive.node_id in self.addresses.address_of:
                     self.addresses.address_of[alive.node_id] = alive.contact.hosts[0]
-                self._notices.member(kind, alive, reason, has_ended=has_ended)
+                self._notices.handle_event(kind, alive, reason, has_ended=has_ended)
             case NotifyRecord(alive, record):
-                self._notices.record(alive, record)
+                self._notices.handle_record(alive, record)
             case _:
                 self._perform_rare_effect(effect)
 

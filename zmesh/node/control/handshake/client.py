@@ -11,9 +11,6 @@ Even with a valid certificate, a node is refused if its name conflicts. Each con
 - "superseded": the mesh knows a higher *incarnation* of the name. That number grows with each start of a node.
 
 A *seed* is an address that the user has given. *Rulings* are the CA's signed decisions, such as revocations.
-
-``membership.machine`` is the membership's state machine, whose ``refuses`` returns the code of a conflict. In contrast,
-the ``machine`` of a contact or a record identifies the computer on which a node runs.
 """
 
 from __future__ import annotations
@@ -114,6 +111,7 @@ class HandshakeClient:
         self._mesh_id = context.identity.mesh_id
         self._verifier = context.verifier
         self._membership = membership
+        self._membership_protocol = membership.machine
         # The allow list has the admitted nodes, which may connect to this one.
         self.allowed = context.allowed
         self._incidents = context.incidents
@@ -122,16 +120,15 @@ class HandshakeClient:
         self._dialler = Dialler(
             timings.redial_interval_s, timings.redial_interval_max_s, context.random, timeout_scale_of(timings)
         )
-        self._sockets = HandshakeSockets(context, self.request, self._on_answer, self._on_failure, self._on_unresolved)
+        self._sockets = HandshakeSockets(
+            context, self.request, self._on_answer, self._on_connection_failure, self._on_unresolved
+        )
         # This counts, for each dial, how often the peer has closed the connection.
         self._hang_ups: dict[int, int] = {}
         # These addresses have just been reported as belonging to another mesh.
-        self._foreign: dict[str, None] = {}
+        self._reported_as_foreign: dict[str, None] = {}
         # The nodes at these addresses have refused this node's incarnation.
         self._to_ask_again: dict[_Address, None] = {}
-        # The dialler knows no certificates. So ``_accept_welcome`` leaves the peer's certificate here, verified and
-        # encoded, and ``_succeed`` picks it up when the dialler reports the success.
-        self._certificate_by_name: dict[str, tuple[VerifiedCertificate, bytes]] = {}
         # These seeds accepted a connection, but did not answer. The set is immutable, because other threads read it.
         self.stalled_seeds = frozenset[str]()
         # This counts successful handshakes, in both directions.
@@ -149,32 +146,6 @@ class HandshakeClient:
     def is_answering(self, node_id: str) -> bool:
         """Whether a dial to this node is connected, so that an answer may still come."""
         return not set(self._dialler.dials_to(node_id)).isdisjoint(self._sockets.connected())
-
-    # -- time, and the admission delay ---------------------------------------------------------------------------------
-
-    def next_deadline(self) -> float | None:
-        """When ``handle_timeout`` is due, by this object's clock."""
-        return self._admission_delay.until if self._held_welcomes else self._dialler.next_deadline()
-
-    def handle_timeout(self) -> None:
-        self._retry_held()
-        connected = self._sockets.connected()
-        for dial in connected:
-            self._dialler.explain(dial, DialFailure.SILENT.value)
-        self._perform(self._dialler.handle_timeout(self._clock(), connected))
-
-    def _mark_rulings_known(self, node_id: str) -> None:
-        """Record that this node has all rulings that the other node has."""
-        should_retry = self._admission_delay.add_rulings_from(self._clock(), node_id)
-        if should_retry:
-            self._retry_held()
-
-    def _retry_held(self) -> None:
-        held = self._held_welcomes
-        self._held_welcomes = []
-        for dial, address, welcome in held:
-            if self._dialler.is_open(dial):
-                self._on_welcome(dial, address, welcome)
 
     # -- dialling ------------------------------------------------------------------------------------------------------
 
@@ -218,38 +189,6 @@ class HandshakeClient:
         """Close all dials."""
         self._sockets.close_all()
 
-    # -- the requests of other nodes -----------------------------------------------------------------------------------
-
-    def accept(self, verified: VerifiedCertificate, request: HandshakeRequest) -> HandshakeMessage | None:
-        """Answer a node that introduces itself with a valid certificate. None means to ask again in a moment."""
-        contact = request.contact
-        conflict = self._membership.machine.refuses(contact)
-        if conflict == "self":
-            return Rejection("self", "that is this node's own address")
-        if conflict:
-            return self._reject_request(contact, conflict)
-        if request.rulings == self._membership.rulings.digest:
-            self._mark_rulings_known(contact.node_id)
-        if self._admission_delay.must_wait(self._clock(), contact.node_id):
-            return None
-        self.allowed.admit(verified, request.certificate)
-        self.completed += 1
-        self._membership.handshake_received(contact)
-        return Welcome(CONTROL_VERSION, self._membership.record.certificate, self._membership.own_contact)
-
-    def _reject_request(self, contact: Contact, conflict: str) -> Rejection:
-        """Report a node whose name conflicts, and return the answer to its request."""
-        # If a higher incarnation has ended, the answer names it, so that the node can choose one above it.
-        ended_incarnation = self._membership.machine.ended_in(contact) if conflict == "superseded" else 0
-        if ended_incarnation:
-            who = f"node {contact.node_id}"
-            why = LATER_START_REASON
-        else:
-            who = f"a second node named {contact.node_id}"
-            why = _REFUSAL_REASONS[conflict]
-        self._incidents.report(IncidentKind(conflict), source=contact.node_id, reason=f"{who} was refused: {why}")
-        return Rejection(conflict, why, ended_incarnation)
-
     # -- this node's request -------------------------------------------------------------------------------------------
 
     def ask_again(self) -> None:
@@ -278,35 +217,20 @@ class HandshakeClient:
         try:
             answer = decode_answer(frame)
         except ProtocolViolation as violation:
-            self._fail_dial(dial, address, IncidentKind(violation.reason), str(violation))
+            self._report_and_end_dial(dial, address, IncidentKind(violation.reason), str(violation))
             return
         if isinstance(answer, Welcome | Rejection) and answer.rulings:
             self._membership.learn_rulings(answer.rulings)
         if isinstance(answer, Welcome):
             self._on_welcome(dial, address, answer)
         elif isinstance(answer, Rejection) and answer.code == "self":
-            self._perform(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
+            self._end_dial(dial, OWN_ADDRESS, code="self")
         elif isinstance(answer, Rejection) and answer.code == "superseded":
-            self._on_superseded(dial, address, answer)
+            self._on_own_incarnation_refused(dial, address, answer)
         elif isinstance(answer, Rejection):
-            self._fail_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
+            self._report_and_end_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
         else:
-            self._fail_dial(dial, address, IncidentKind.MALFORMED_FRAME, "it is not a handshake reply")
-
-    def _on_superseded(self, dial: int, address: _Address, answer: Rejection) -> None:
-        """Handle a peer that knows a higher incarnation of this node's name.
-
-        If that incarnation has ended, this node takes a greater one. Otherwise another node with our name is running.
-        """
-        # The answer names an incarnation only if it has ended. ``superseded`` returns whether this node raises its own.
-        if answer.incarnation and self._membership.superseded(answer.incarnation):
-            if len(self._to_ask_again) < MAX_ASKED_AGAIN:
-                self._to_ask_again[address] = None
-            # The dialler gives this code no special treatment. ``ask_again`` redials with the new incarnation.
-            self._perform(self._dialler.rejected(self._clock(), dial, "renumbered", answer.detail))
-        else:
-            # The other node may have ended just now, so the dialler treats this refusal as transient.
-            self._fail_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
+            self._report_and_end_dial(dial, address, IncidentKind.MALFORMED_FRAME, "it is not a handshake reply")
 
     def _on_welcome(self, dial: int, address: _Address, welcome: Welcome) -> None:
         """Verify the node that has accepted this node's handshake. Then admit it, refuse it, or hold its welcome."""
@@ -315,15 +239,17 @@ class HandshakeClient:
             verified = self._verifier.verify(welcome.certificate, now_ms())
             self.allowed.refuse_key_of_other_machine(verified)
         except CertificateRefused as refusal:
-            self._fail_dial(dial, address, IncidentKind.REFUSED_CERTIFICATE, str(refusal), str(refusal.reason_code))
+            self._report_and_end_dial(
+                dial, address, IncidentKind.REFUSED_CERTIFICATE, str(refusal), str(refusal.reason_code)
+            )
             return
-        conflict = self._membership.machine.refuses(contact)
+        conflict = self._membership_protocol.refuses(contact)
         if verified.name != contact.node_id:
             reason = f"the certificate is for {verified.name}, not {contact.node_id}"
-            self._fail_dial(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
+            self._report_and_end_dial(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
             return
-        # A welcome with a digest has brought all rulings that this node lacked.
-        if welcome.digest:
+        # A welcome brings all rulings that this node lacked, unless the peer is too old to send them and their digest.
+        if welcome.digest != 0:
             self._mark_rulings_known(contact.node_id)
 
         if conflict:
@@ -334,42 +260,83 @@ class HandshakeClient:
             self._accept_welcome(dial, address, welcome, verified)
 
     def _accept_welcome(self, dial: int, address: _Address, welcome: Welcome, verified: VerifiedCertificate) -> None:
-        contact = welcome.contact
+        """End a dial with a valid welcome. The dial still fails if it was meant for another node."""
         host, _ = address
-        self._certificate_by_name[contact.node_id] = (verified, welcome.certificate)
-        self._perform(self._dialler.answered(self._clock(), dial, contact, host))
-        self._certificate_by_name.clear()
+        for effect in self._dialler.answered(self._clock(), dial, welcome.contact, host):
+            if isinstance(effect, DialSucceeded):
+                self._admit(welcome, verified, effect.host, effect.port)
+            else:
+                self._perform([effect])
         self._welcomed(welcome)
+
+    def _admit(self, welcome: Welcome, verified: VerifiedCertificate, host: str, port: int) -> None:
+        """Admit the node that has answered, with the address at which it did so as its route."""
+        contact = welcome.contact
+        self.stalled_seeds = frozenset()
+        self.completed += 1
+        # The control port is the one after the introduction port, at the address that answered (docs/spec/02).
+        route = ControlAddress(host, port + 1, verified.curve_public, self._relays.path_to(host))
+        self._membership.introduced(verified, welcome.certificate, contact, route)
+        # One working address is enough, so the dialler must not report the node's other addresses as unanswered seeds.
+        addresses = [(name, first_port) for name, first_port in addresses_of(contact) if not is_loopback(name)]
+        self._perform(self._dialler.met(self._clock(), contact.node_id, addresses))
+
+    # -- dials that fail -----------------------------------------------------------------------------------------------
+
+    def _on_own_incarnation_refused(self, dial: int, address: _Address, answer: Rejection) -> None:
+        """Handle a peer that knows a higher incarnation of this node's name.
+
+        If that incarnation has ended, this node takes a greater one. Otherwise another node with our name is running.
+        """
+        ended_incarnation = answer.incarnation  # It is 0 while the other node is a member.
+        if ended_incarnation and self._membership.try_incarnation_above(ended_incarnation):
+            if len(self._to_ask_again) < MAX_ASKED_AGAIN:
+                self._to_ask_again[address] = None
+            # ``ask_again`` redials with the new incarnation.
+            self._end_dial(dial, answer.detail, code="renumbered")
+        else:
+            # The other node may have ended just now, so the dialler treats this refusal as transient.
+            self._report_and_end_dial(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
 
     def _on_name_conflict(self, dial: int, address: _Address, contact: Contact, conflict: str) -> None:
         """End a dial whose peer has a conflicting name. The first two cases are harmless, and cause no incident."""
         if conflict == "self":
-            self._perform(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
+            self._end_dial(dial, OWN_ADDRESS, code="self")
         elif conflict == "superseded" and self._has_exited(contact):
-            # Without a code, the dialler treats this like any failed dial.
-            self._perform(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
+            self._end_dial(dial, f"{contact.node_id} has left the mesh")
         else:
             reason = f"{contact.node_id}: {_REFUSAL_REASONS[conflict]}"
-            self._fail_dial(dial, address, IncidentKind(conflict), reason, conflict)
+            self._report_and_end_dial(dial, address, IncidentKind(conflict), reason, conflict)
 
-    def _has_exited(self, superseded: Contact) -> bool:
+    def _has_exited(self, peer: Contact) -> bool:
         """Whether the process has exited since it sent its welcome, which is not worth an incident.
 
         Either its ``Left`` has overtaken the welcome, or it ran on this machine, where a name has one holder at a time.
         """
-        has_left = self._membership.machine.ended_in(superseded) == superseded.incarnation
-        return has_left or (bool(superseded.machine) and superseded.machine == self._membership.record.machine)
+        has_left = self._membership_protocol.ended_in(peer) == peer.incarnation
+        return has_left or (bool(peer.machine) and peer.machine == self._membership.record.machine)
 
-    def _fail_dial(self, dial: int, address: _Address, kind: IncidentKind, reason: str, code: str = "") -> None:
-        """Report a failed handshake, and end its dial. The dialler decides by ``code`` how to retry."""
+    def _report_and_end_dial(
+        self, dial: int, address: _Address, kind: IncidentKind, reason: str, code: str = ""
+    ) -> None:
+        """Report a failed handshake, and end its dial with ``code``."""
         where = shown_address(*address)
         self._incidents.report(kind, source=where, reason=f"the handshake with {where} failed: {reason}")
+        self._end_dial(dial, reason, code=code)
+
+    def _end_dial(self, dial: int, reason: str, *, code: str = "") -> None:
+        """End a dial that has failed. The code matters only if the address is a seed:
+
+        - After "self", the seed is dropped.
+        - After one of the dialler's ``TRANSIENT_REFUSALS``, the seed is dialled until it accepts, without backoff.
+        - Any other code, or none, is an ordinary failure.
+        """
         self._perform(self._dialler.rejected(self._clock(), dial, code, reason))
 
     def _on_unresolved(self, dial: int, reason: str) -> None:
-        self._perform(self._dialler.rejected(self._clock(), dial, "unreachable", reason))
+        self._end_dial(dial, reason, code="unreachable")
 
-    def _on_failure(self, dial: int, address: _Address, failure: DialFailure) -> None:
+    def _on_connection_failure(self, dial: int, address: _Address, failure: DialFailure) -> None:
         """Note why a connection has failed. The dial stays open, because ZeroMQ may still connect."""
         host, _ = address
         if self._relays.path_to(host).relay:
@@ -380,14 +347,74 @@ class HandshakeClient:
             if self._hang_ups[dial] >= HANG_UPS_BEFORE_REPORT:
                 where = endpoint_of(*address)
                 failure = DialFailure.FOREIGN
-                self._foreign[where] = None
+                self._reported_as_foreign[where] = None
                 reason = f"cannot join at {where}: {failure.value}"
                 self._incidents.report(IncidentKind.FOREIGN_MESH, source=where, reason=reason)
         self._dialler.explain(dial, failure.value)
 
+    # -- the requests of other nodes -----------------------------------------------------------------------------------
+
+    def accept(self, verified: VerifiedCertificate, request: HandshakeRequest) -> HandshakeMessage | None:
+        """Answer a node that introduces itself with a valid certificate. None means to ask again in a moment."""
+        contact = request.contact
+        conflict = self._membership_protocol.refuses(contact)
+        if conflict == "self":
+            return Rejection("self", "that is this node's own address")
+        if conflict:
+            return self._reject_request(contact, conflict)
+        peer_digest = request.rulings
+        if peer_digest == self._membership.rulings.digest:
+            self._mark_rulings_known(contact.node_id)
+        if self._admission_delay.must_wait(self._clock(), contact.node_id):
+            return None
+        self.allowed.admit(verified, request.certificate)
+        self.completed += 1
+        self._membership.handshake_received(contact)
+        return Welcome(CONTROL_VERSION, self._membership.record.certificate, self._membership.own_contact)
+
+    def _reject_request(self, contact: Contact, conflict: str) -> Rejection:
+        """Report a node whose name conflicts, and return the answer to its request."""
+        # If a higher incarnation has ended, the answer names it, so that the node can choose one above it.
+        ended_incarnation = self._membership_protocol.ended_in(contact) if conflict == "superseded" else 0
+        if ended_incarnation:
+            who = f"node {contact.node_id}"
+            why = LATER_START_REASON
+        else:
+            who = f"a second node named {contact.node_id}"
+            why = _REFUSAL_REASONS[conflict]
+        self._incidents.report(IncidentKind(conflict), source=contact.node_id, reason=f"{who} was refused: {why}")
+        return Rejection(conflict, why, ended_incarnation)
+
+    # -- time, and the admission delay ---------------------------------------------------------------------------------
+
+    def next_deadline(self) -> float | None:
+        """When ``handle_timeout`` is due, by this object's clock."""
+        return self._admission_delay.until if self._held_welcomes else self._dialler.next_deadline()
+
+    def handle_timeout(self) -> None:
+        self._retry_held()
+        connected = self._sockets.connected()
+        for dial in connected:
+            self._dialler.explain(dial, DialFailure.SILENT.value)
+        self._perform(self._dialler.handle_timeout(self._clock(), connected))
+
+    def _mark_rulings_known(self, node_id: str) -> None:
+        """Record that this node has all rulings that the other node has."""
+        should_retry = self._admission_delay.add_rulings_from(self._clock(), node_id)
+        if should_retry:
+            self._retry_held()
+
+    def _retry_held(self) -> None:
+        held = self._held_welcomes
+        self._held_welcomes = []
+        for dial, address, welcome in held:
+            if self._dialler.is_open(dial):
+                self._on_welcome(dial, address, welcome)
+
     # -- effects -------------------------------------------------------------------------------------------------------
 
     def _perform(self, effects: list[DialEffect]) -> None:
+        """Carry out the dialler's effects. ``DialSucceeded`` occurs only in ``_accept_welcome``, which handles it."""
         for effect in effects:
             match effect:
                 case OpenDial(dial, host, port):
@@ -395,8 +422,6 @@ class HandshakeClient:
                 case CloseDial(dial):
                     self._hang_ups.pop(dial, None)
                     self._sockets.close(dial)
-                case DialSucceeded(contact, host, port):
-                    self._succeed(contact, host, port)
                 case DialFailed(node_id, reason):
                     self._membership.handshake_failed(node_id, reason)
                 case SeedUnanswered(host, port, reason):
@@ -407,21 +432,9 @@ class HandshakeClient:
         self.stalled_seeds -= {where}
         if reason == DialFailure.SILENT.value:
             self.stalled_seeds |= {where}
-        if where in self._foreign:
+        if where in self._reported_as_foreign:
             # Do not report the same address a second time.
-            del self._foreign[where]
+            del self._reported_as_foreign[where]
         else:
             reason = f"{where}: {reason}; retrying"
             self._incidents.report(IncidentKind.SEED_UNANSWERED, source=where, reason=reason)
-
-    def _succeed(self, contact: Contact, host: str, port: int) -> None:
-        """Admit the node that has answered, with the address at which it did so as its route."""
-        verified, certificate = self._certificate_by_name[contact.node_id]
-        self.stalled_seeds = frozenset()
-        self.completed += 1
-        # The control port is the one after the introduction port, at the address that answered (docs/spec/02).
-        route = ControlAddress(host, port + 1, verified.curve_public, self._relays.path_to(host))
-        self._membership.introduced(verified, certificate, contact, route)
-        # One working address is enough, so the dialler must not report the node's other addresses as unanswered seeds.
-        addresses = [(name, first_port) for name, first_port in addresses_of(contact) if not is_loopback(name)]
-        self._perform(self._dialler.met(self._clock(), contact.node_id, addresses))

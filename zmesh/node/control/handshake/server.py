@@ -100,6 +100,38 @@ class _CachedEnrolment(Struct, frozen=True):
     answer: EnrolAnswer
 
 
+class _EphemeralMachines:
+    """The ephemeral machines that have made a handshake here, so that the CA can reuse their names once they are gone.
+
+    A name's *holder* is the hash of the keys of the machine that has the name.
+    """
+
+    def __init__(self, identity: Identity, ended_in: Callable[[Contact], int]) -> None:
+        self._identity = identity
+        self._ended_in = ended_in
+        # Each name maps to its holder and the contact of its latest node. The most recent handshake is last.
+        self._by_name: dict[str, tuple[bytes, Contact]] = {}
+
+    def add(self, request: HandshakeRequest) -> None:
+        machine, certificate = machine_certificate((request.contact.node_id, request.certificate))
+        # ``prove`` verifies a chain and lists its keys, here the machine's first.
+        _, _, keys = prove(certificate, self._identity.mesh_id, self._identity.authority_public)
+        self._by_name.pop(machine, None)
+        self._by_name[machine] = keys.public_keys[0].holder, request.contact
+        if len(self._by_name) > MAX_EPHEMERAL:
+            del self._by_name[next(iter(self._by_name))]
+
+    def forget(self, name: str) -> None:
+        self._by_name.pop(name, None)
+
+    def has_departed(self, name: str, holder: bytes) -> bool:
+        """Whether a machine has run, and is gone. One that is still starting keeps its name."""
+        if name not in self._by_name:
+            return False
+        known_holder, contact = self._by_name[name]
+        return known_holder == holder and self._ended_in(contact) >= contact.incarnation
+
+
 class HandshakeServer:
     """Answers requests on the introduction port: handshakes, enrolments and renewals of certificates.
 
@@ -128,9 +160,7 @@ class HandshakeServer:
         ``answer_question`` gets an accepted request that asks something, and a callback for the answer. ``ended_in``
         returns the incarnation in which a node has left or died, or 0.
         """
-        self._ended_in = ended_in
-        # This maps each ephemeral machine's name to the hash of its keys and the contact of its latest node.
-        self._ephemeral: dict[str, tuple[bytes, Contact]] = {}
+        self._ephemeral_machines = _EphemeralMachines(identity, ended_in)
         self._answer_question = answer_question
         self._rulings = rulings
         self._members = members
@@ -160,24 +190,6 @@ class HandshakeServer:
                 self._send(frames[0].bytes, encode_answer(answer))
             if time.monotonic() > until:
                 return
-
-    def next_deadline(self) -> float | None:
-        """When ``handle_timeout`` is due, by the monotonic clock."""
-        return self._retry_at if self._waiting else None
-
-    def handle_timeout(self) -> None:
-        """Try again to answer the waiting requests."""
-        waiting = self._waiting
-        self._waiting = []
-        for queued in waiting:
-            answer = self._answer_request(queued.request, queued.key, queued.source, queued.routing_id)
-            if answer is not None:
-                self._send(queued.routing_id, encode_answer(answer))
-
-    def _wait(self, waiting: _WaitingRequest) -> None:
-        self._retry_at = time.monotonic() + RETRY_WAITING_S
-        if len(self._waiting) < MAX_WAITING:
-            self._waiting.append(waiting)
 
     def _send(self, routing_id: bytes, answer: bytes) -> None:
         try:
@@ -211,6 +223,8 @@ class HandshakeServer:
         self._incidents.report(IncidentKind.MALFORMED_FRAME, source=source, reason=reason)
         return None
 
+    # -- handshakes ----------------------------------------------------------------------------------------------------
+
     def _answer_request(
         self, request: HandshakeRequest, key: bytes, source: str, routing_id: bytes
     ) -> HandshakeMessage | None:
@@ -234,12 +248,18 @@ class HandshakeServer:
 
         answer = self._accept(verified, request)
         if answer is None:
-            self._wait(_WaitingRequest(routing_id, request, key, source))
-        if not isinstance(answer, Welcome):
-            return answer
+            self._retry_later(_WaitingRequest(routing_id, request, key, source))
+            return None
+        if isinstance(answer, Welcome):
+            return self._complete_welcome(answer, request, source, routing_id)
+        return answer
 
+    def _complete_welcome(
+        self, answer: Welcome, request: HandshakeRequest, source: str, routing_id: bytes
+    ) -> Welcome | None:
+        """Add what an accepted client needs to know. Returns None if ``_send_late`` will send the welcome."""
         if is_ephemeral(request.certificate):
-            self._note_ephemeral(request)
+            self._ephemeral_machines.add(request)
         # Tell the client from which address its request came.
         welcome = replace(answer, seen_at=source)
         if request.rulings:
@@ -256,6 +276,26 @@ class HandshakeServer:
     def _missing_rulings(self, digest: int) -> tuple[bytes, ...]:
         """The rulings that a node with this digest lacks. Earlier versions send 0, and could not read rulings."""
         return self._rulings.data() if digest and digest != self._rulings.digest else ()
+
+    def _retry_later(self, waiting: _WaitingRequest) -> None:
+        self._retry_at = time.monotonic() + RETRY_WAITING_S
+        if len(self._waiting) < MAX_WAITING:
+            self._waiting.append(waiting)
+
+    def next_deadline(self) -> float | None:
+        """When ``handle_timeout`` is due, by the monotonic clock."""
+        return self._retry_at if self._waiting else None
+
+    def handle_timeout(self) -> None:
+        """Try again to answer the waiting requests."""
+        waiting = self._waiting
+        self._waiting = []
+        for queued in waiting:
+            answer = self._answer_request(queued.request, queued.key, queued.source, queued.routing_id)
+            if answer is not None:
+                self._send(queued.routing_id, encode_answer(answer))
+
+    # -- enrolments ----------------------------------------------------------------------------------------------------
 
     def _answer_enrol(self, enrol: Enrol, key: bytes, source: str) -> HandshakeMessage:
         authority = self._authority()
@@ -301,26 +341,12 @@ class HandshakeServer:
                 self._is_taken,
                 lambda label: self._is_withdrawn(label, authority),
                 needs_name=enrol.needs_name,
-                names=NameReuse(authority, self._rulings, self._identity.node_id, self._has_departed),
+                names=NameReuse(
+                    authority, self._rulings, self._identity.node_id, self._ephemeral_machines.has_departed
+                ),
             )
             self._enrolled[enrol] = _CachedEnrolment(now, answer)
         return self._enrolled[enrol].answer
-
-    def _note_ephemeral(self, request: HandshakeRequest) -> None:
-        machine, certificate = machine_certificate((request.contact.node_id, request.certificate))
-        # ``prove`` verifies a chain and lists its keys, here the machine's first. ``holder`` is the hash of those keys.
-        _, _, keys = prove(certificate, self._identity.mesh_id, self._identity.authority_public)
-        self._ephemeral.pop(machine, None)
-        self._ephemeral[machine] = keys.public_keys[0].holder, request.contact
-        if len(self._ephemeral) > MAX_EPHEMERAL:
-            del self._ephemeral[next(iter(self._ephemeral))]
-
-    def _has_departed(self, name: str, holder: bytes) -> bool:
-        """Whether an ephemeral machine has run, and is gone. One that is still starting keeps its name."""
-        if name not in self._ephemeral:
-            return False
-        known_holder, contact = self._ephemeral[name]
-        return known_holder == holder and self._ended_in(contact) >= contact.incarnation
 
     def _is_revoked(self, keys: KeyNames) -> bool:
         ruling = self._rulings.ruling_on(keys)
@@ -344,6 +370,8 @@ class HandshakeServer:
         except CertificateRefused:
             return False
         return self._rulings.objection(keys) is None and keys.public_keys[0].holder != holder
+
+    # -- renewals ------------------------------------------------------------------------------------------------------
 
     def _answer_renew(self, renew: Renew, key: bytes, source: str) -> HandshakeMessage:
         """Renew a member's certificate. The member has proved its keys, and shown a valid certificate for them."""
@@ -377,7 +405,7 @@ class HandshakeServer:
             self._renewed_at.clear()
         self._renewed_at[verified.name] = time.monotonic()
         # The machine is starting again, so it must not count as departed.
-        self._ephemeral.pop(verified.name, None)
+        self._ephemeral_machines.forget(verified.name)
         return SealedEnrolment(sealed, self._missing_rulings(renew.rulings))
 
     def _reject(self, code: str, detail: str, source: str) -> Rejection:

@@ -45,6 +45,15 @@ from zmesh.transport.zeromq import (
 _Address = tuple[str, int]
 
 
+class DialFailure(enum.Enum):
+    """The reasons why a CURVE handshake failed."""
+
+    SILENT = "the port is open but did not respond, possibly because the node is busy"
+    # The peer may be a node of another mesh, a node that has just stopped, or a proxy.
+    HUNG_UP = "the connection was closed"
+    FOREIGN = "the process at that address is not a node of this mesh"
+
+
 class _Dealer(Struct):
     """One socket of a dial, and what its monitor has reported so far."""
 
@@ -60,6 +69,27 @@ class _Dealer(Struct):
     # The CURVE handshake has succeeded, or has failed with a reason.
     has_handshake_ended: bool = False
 
+    def handle_event(self, event: MonitorEvent) -> DialFailure | None:
+        """Update the state from an event of the monitor. Returns the failure that the event shows, if any."""
+        if event.event == zmq.EVENT_CONNECTED:
+            self.is_answering = True
+            self.is_connected = not self.is_broken
+        elif event.event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            self.has_handshake_ended = True
+        elif event.is_handshake_failure:
+            self.has_handshake_ended = True
+            failure = _failure_of(event)
+            self.is_answering = failure is DialFailure.SILENT
+            return failure
+        elif event.event == zmq.EVENT_DISCONNECTED:
+            self.is_connected = False
+            self.is_broken = True
+            if not self.has_handshake_ended:
+                self.is_answering = False
+                # libzmq has no separate event for a peer that speaks another protocol.
+                return DialFailure.FOREIGN
+        return None
+
 
 class _Dial(Struct):
     """One attempt to reach a host. ``question`` and ``report`` are sent along with the handshake request."""
@@ -71,15 +101,6 @@ class _Dial(Struct):
     # A report says that one node cannot dial another. It travels through a third member.
     report: PathReport | None = None
     dealers: list[_Dealer] = field(default_factory=list)
-
-
-class DialFailure(enum.Enum):
-    """The reasons why a CURVE handshake failed."""
-
-    SILENT = "the port is open but did not respond, possibly because the node is busy"
-    # The peer may be a node of another mesh, a node that has just stopped, or a proxy.
-    HUNG_UP = "the connection was closed"
-    FOREIGN = "the process at that address is not a node of this mesh"
 
 
 class HandshakeSockets:
@@ -138,7 +159,7 @@ class HandshakeSockets:
             self._connect(dial, host)
         else:
             self._resolver.resolve(
-                host, lambda found, error: self._reactor.call(partial(self._resolved, dial, host, found, error))
+                host, lambda found, error: self._reactor.call(partial(self._resolved, dial, found, error))
             )
 
     def close(self, dial: int) -> None:
@@ -155,7 +176,7 @@ class HandshakeSockets:
         for dial in list(self._dials):
             self.close(dial)
 
-    def _resolved(self, dial: int, _host: str, addresses: tuple[str, ...], error: str) -> None:
+    def _resolved(self, dial: int, addresses: tuple[str, ...], error: str) -> None:
         if dial not in self._dials:
             return
         if error:
@@ -216,23 +237,9 @@ class HandshakeSockets:
         for event in dealer.monitor.events():
             if dial not in self._dials:
                 return
-            if event.event == zmq.EVENT_DISCONNECTED:
-                dealer.is_connected = False
-                dealer.is_broken = True
-            if event.event == zmq.EVENT_CONNECTED:
-                dealer.is_answering = True
-                dealer.is_connected = not dealer.is_broken
-            elif event.is_handshake_failure:
-                dealer.has_handshake_ended = True
-                failure = _failure_of(event)
-                dealer.is_answering = failure is DialFailure.SILENT
+            failure = dealer.handle_event(event)
+            if failure is not None:
                 self._on_failure(dial, address, failure)
-            elif event.event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                dealer.has_handshake_ended = True
-            elif event.event == zmq.EVENT_DISCONNECTED and not dealer.has_handshake_ended:
-                dealer.is_answering = False
-                # libzmq has no separate event for a peer that speaks another protocol.
-                self._on_failure(dial, address, DialFailure.FOREIGN)
 
 
 def _failure_of(event: MonitorEvent) -> DialFailure:
