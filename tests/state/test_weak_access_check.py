@@ -116,11 +116,11 @@ def test_a_name_to_write_in_is_neither_given_nor_taken(guard: WeakAccessCheck) -
 @pytest.mark.parametrize("message", [Observe(3, False), push("rooms.hall", OWN)])
 def test_a_node_that_may_neither_read_nor_write_gets_nothing(guard: WeakAccessCheck, message: Message) -> None:
     assert guard.admit("radio", message) is None
-    assert not guard.may_have("radio")
+    assert not guard.may_have_copies("radio")
 
 
 def test_a_former_replica_hands_its_copies_over_first(guard: WeakAccessCheck, now: list[float]) -> None:
-    guard.policy_changed(["phone"])
+    guard.begin_hand_over(["phone"])
     message = push("doors.front", OTHERS)
     assert guard.admit("phone", message) == message
     assert guard.admit("screen", message) != message
@@ -129,7 +129,7 @@ def test_a_former_replica_hands_its_copies_over_first(guard: WeakAccessCheck, no
 
 
 def test_a_node_that_only_reads_gets_copies_and_changes_nothing(guard):
-    assert (guard.may_have("screen"), guard.may_replicate("screen")) == (True, False)
+    assert (guard.may_have_copies("screen"), guard.may_replicate("screen")) == (True, False)
     assert guard.admit("screen", push("rooms.hall", Dot("screen~ab", 1), OTHERS)) == Push(3, (), 0, ())
 
 

@@ -156,7 +156,7 @@ class CausalAnnouncer:
             self._channel.send(node_id, Service.CAUSES, part, is_urgent=True)
 
     def _receive(self, node_id: str, payload: bytes) -> None:
-        if self._access_check.may_have(node_id):
+        if self._access_check.may_have_copies(node_id):
             vectors = decode_causes(payload)
             self.add(vectors, node_id)
             for call in self.on_received:

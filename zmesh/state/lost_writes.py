@@ -313,7 +313,7 @@ class LostWrites:
         protocol = self._store.replicator.machine
         if protocol is None or copy is None:
             return True  # The caller opens the copy, and asks again.
-        if self._store.replicator.recovery.has_stored_writes(number, copy.shard, replica_id):
+        if self._store.replicator.replica_ids.has_stored_writes(number, copy.shard, replica_id):
             return True  # A write that never reached its writer's disk was never sent, so no absent replica has it.
         if protocol.is_ephemeral:
             return False  # This node could not open its disk, and that disk may have the write.
@@ -411,6 +411,6 @@ class _Absences:
         }
         if self._clock() < self._member_list_trusted_at:
             # Add the nodes that are known to have stored shards, but that this process has never met.
-            storing = shard_map.epoch.nodes if shard_map.epoch else self._store.replicator.recovery.former_partners
+            storing = shard_map.epoch.nodes if shard_map.epoch else self._store.replicator.replica_ids.former_partners
             absent |= {candidate.node: candidate for candidate in storing if candidate.node not in self._members}
         return absent

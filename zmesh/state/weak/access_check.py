@@ -56,7 +56,7 @@ class WeakAccessCheck:
     """Applies the mesh's policy to the weak store. Used on the event loop's thread.
 
     Local calls are checked by key. Messages carry many keys, so they are filtered: ``admit`` reduces an incoming
-    message to what its sender may write, and ``may_get`` and ``as_sent`` apply to outgoing messages.
+    message to what its sender may write, and ``may_receive`` and ``hide_unwritable_dots`` apply to outgoing ones.
     """
 
     def __init__(
@@ -76,38 +76,13 @@ class WeakAccessCheck:
         """Whether every node may do everything: there is no policy, or it is only observed."""
         return self._access.enforced is None
 
-    def policy_changed(self, replicas: Iterable[str]) -> None:
+    def begin_hand_over(self, replicas: Iterable[str]) -> None:
         """Let the nodes that held copies until now hand them over for ``HAND_OVER_S``."""
         now = self._clock()
         self._hand_over_deadlines = {node: until for node, until in self._hand_over_deadlines.items() if now < until}
         self._hand_over_deadlines |= dict.fromkeys(replicas, now + HAND_OVER_S)
 
-    def find_unwritable_dots(self, machine: str, copies: Mapping[int, ShardCopy]) -> None:
-        """Find this machine's writes that other nodes would refuse now."""
-        self._unwritable = {}
-        if self.may_write(ANYTHING):
-            return
-        for number, copy in copies.items():
-            keys = (key for key in copy.shard.all_keys() if not self.may_write(key))
-            if dots := [dot for key in keys for dot in copy.shard.items(key) if _is_of(machine, dot.replica_id)]:
-                self._unwritable[number] = dots
-
-    def as_sent(self, node_id: str, message: Message) -> Message:
-        """Remove the unwritable dots from an outgoing message's context. Digests keep them during a hand-over."""
-        if not self._unwritable:
-            return message
-        if isinstance(message, ShardPage):
-            return replace(message, context=message.context.without(self._unwritable.get(message.shard, ())))
-        # During a hand-over, the receiver may still accept these writes, so a digest lists them. Stop ``LATE_S`` before
-        # the deadline, because the receiver may have got the policy earlier, and then stops accepting them earlier.
-        if isinstance(message, Digest) and self._clock() >= self._hand_over_deadlines.get(node_id, -inf) - LATE_S:
-            unwritable_in = self._unwritable.get
-            shards = (
-                replace(reported, context=reported.context.without(unwritable_in(reported.shard, ())))
-                for reported in message.shards
-            )
-            return replace(message, shards=tuple(shards))
-        return message
+    # -- local calls ---------------------------------------------------------------------------------------------------
 
     def may_write(self, key: str) -> bool:
         """Whether this node may write a key."""
@@ -138,21 +113,54 @@ class WeakAccessCheck:
         return not key.startswith(RESERVED_KEYS) and self._access.may_show_key(key)
 
     @property
-    def is_restricted(self) -> bool:
-        """Whether there are keys that this node may not read. Restrictions on writing do not count here."""
+    def has_unreadable_keys(self) -> bool:
+        """Whether there are keys that this node may not read."""
         return not self._access.allows(Act.READ, ANYTHING)
+
+    # -- the rights of other nodes -------------------------------------------------------------------------------------
 
     def may_replicate(self, node_id: str) -> bool:
         """Whether a node may hold shards."""
         return self._access.may_replicate_state(node_id)
 
-    def may_have(self, node_id: str) -> bool:
+    def may_have_copies(self, node_id: str) -> bool:
         """Whether a node may have copies of shards at all."""
         return self._access.may_on_some_target(node_id, Act.READ) or self._access.may_on_some_target(node_id, Act.WRITE)
 
-    def may_get(self, node_id: str, message: Message) -> bool:
+    # -- outgoing messages ---------------------------------------------------------------------------------------------
+
+    def may_receive(self, node_id: str, message: Message) -> bool:
         """Whether a node may get a message. Messages without data are always allowed, so that hand-overs work."""
-        return isinstance(message, Digest | PageRequest | Unobserve) or self.may_have(node_id)
+        return isinstance(message, Digest | PageRequest | Unobserve) or self.may_have_copies(node_id)
+
+    def update_unwritable_dots(self, machine: str, copies: Mapping[int, ShardCopy]) -> None:
+        """Find this machine's writes that other nodes would refuse now."""
+        self._unwritable = {}
+        if self.may_write(ANYTHING):
+            return
+        for number, copy in copies.items():
+            keys = (key for key in copy.shard.all_keys() if not self.may_write(key))
+            if dots := [dot for key in keys for dot in copy.shard.items(key) if _is_of(machine, dot.replica_id)]:
+                self._unwritable[number] = dots
+
+    def hide_unwritable_dots(self, node_id: str, message: Message) -> Message:
+        """Remove the unwritable dots from an outgoing message's context. Digests keep them during a hand-over."""
+        if not self._unwritable:
+            return message
+        if isinstance(message, ShardPage):
+            return replace(message, context=message.context.without(self._unwritable.get(message.shard, ())))
+        # During a hand-over, the receiver may still accept these writes, so a digest lists them. Stop ``LATE_S`` before
+        # the deadline, because the receiver may have got the policy earlier, and then stops accepting them earlier.
+        if isinstance(message, Digest) and self._clock() >= self._hand_over_deadlines.get(node_id, -inf) - LATE_S:
+            unwritable_in = self._unwritable.get
+            shards = (
+                replace(reported, context=reported.context.without(unwritable_in(reported.shard, ())))
+                for reported in message.shards
+            )
+            return replace(message, shards=tuple(shards))
+        return message
+
+    # -- incoming messages ---------------------------------------------------------------------------------------------
 
     def admit(self, node_id: str, message: Message) -> Message | None:
         """The part of a message that the policy allows, or None if it allows nothing."""
@@ -165,7 +173,7 @@ class WeakAccessCheck:
         # This node is *suspended*, and refuses every write, while it cannot write a required audit log. Drop the whole
         # message then. If it were filtered, valid writes would count as seen and removed, and their writer would delete
         # them too.
-        if not self.may_have(node_id) or isinstance(message, ReplicaIdTransfer) or self._access.is_suspended:
+        if not self.may_have_copies(node_id) or isinstance(message, ReplicaIdTransfer) or self._access.is_suspended:
             return None
         return self._own_part(node_id, message)
 

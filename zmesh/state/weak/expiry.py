@@ -166,8 +166,9 @@ class ItemTtls:
             # ``left_ms`` was measured before the message was sent, so ``ends_at_ms`` is late by the time in transit. A
             # small excess over the item's own expiry is therefore ignored. Only an excess above the tolerated clock
             # skew shows that the sender's clock is behind, and postpones the expiry.
-            if ends_at_ms <= item.expires_ms + MAX_SKEW_MS:
-                ends_at_ms = min(ends_at_ms, item.expires_ms)
+            excess_ms = ends_at_ms - item.expires_ms
+            if 0 < excess_ms <= MAX_SKEW_MS:
+                ends_at_ms = item.expires_ms
             self.start(number, key, item, ends_at_ms)
 
 

@@ -214,7 +214,7 @@ class DiskRedactor:
         # A policy that is only observed forbids nothing, but counts it if it would forbid this node to be a replica.
         if any(copy.is_replica for copy in copies.values()):
             self._access.count_replica_refusal()
-        self._unreadable.rights_changed(copies, is_restricted=self._access_check.is_restricted)
+        self._unreadable.rights_changed(copies, is_restricted=self._access_check.has_unreadable_keys)
 
     def stored_elsewhere(self, digest: Digest, copies: Mapping[int, ShardCopy]) -> None:
         """Record the writes that a full replica has stored, so that unreadable values can be deleted here."""

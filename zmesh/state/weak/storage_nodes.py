@@ -177,17 +177,23 @@ class StorageNodes:
         if inputs == self._cache_key:
             return
         self._cache_key = inputs
-        records = [record for record in self._registry.records_up() if not record.client]
+        eligible = [record for record in self._registry.records_up() if not record.client]
         if not self._access_check.allows_everything:
-            records = [record for record in records if self._access_check.may_replicate(record.node_id)]
-        fields = {record.node_id: _placement_fields(record) for record in records}
+            eligible = [record for record in eligible if self._access_check.may_replicate(record.node_id)]
+        fields = {record.node_id: _placement_fields(record) for record in eligible}
         if fields == self._fields_by_node:
             return
         self._fields_by_node = fields
         self._version += 1
-        records.sort(key=attrgetter("node_id"))
-        self._eligible = records
-        # ``sparse_heartbeats`` serves as a version check: only releases that support ephemeral machines set it.
-        if all(record.sparse_heartbeats for record in records):
-            records = [record for record in records if not is_ephemeral(record.certificate)] or records
-        self._live_candidates = [PlacementCandidate(record.node_id, record.zone) for record in records]
+        self._eligible = sorted(eligible, key=attrgetter("node_id"))
+        preferred = _prefer_permanent(self._eligible)
+        self._live_candidates = [PlacementCandidate(record.node_id, record.zone) for record in preferred]
+
+
+def _prefer_permanent(eligible: list[NodeRecord]) -> list[NodeRecord]:
+    """Leave out the nodes on ephemeral machines, except in the two cases that ``find_candidates`` lists."""
+    # ``sparse_heartbeats`` serves as a version check: only releases that support ephemeral machines set it.
+    if not all(record.sparse_heartbeats for record in eligible):
+        return eligible
+    permanent = [record for record in eligible if not is_ephemeral(record.certificate)]
+    return permanent or eligible

@@ -17,6 +17,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.records import NodeRecord
 from zmesh.node_interface import NodeParts
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.state.channel import Service
@@ -44,6 +45,18 @@ _NEVER_MEASURED: Final = _ClockOffset(0, -inf)
 
 def _hash(text: str) -> bytes:
     return blake2b(text.encode(), digest_size=8).digest()
+
+
+def _most_stable_nodes(records: list[NodeRecord]) -> list[str]:
+    """Return the names of the nodes that are most likely to keep running.
+
+    A permanent machine is better than an ephemeral one. After that, a machine's first process ("desk") is better than a
+    further one ("desk/2").
+    """
+    permanent = [record for record in records if not is_ephemeral(record.certificate)]
+    names = [record.node_id for record in permanent or records]
+    first_processes = [name for name in names if "/" not in name]
+    return first_processes or names
 
 
 class RetainedChannel:
@@ -105,16 +118,8 @@ class RetainedChannel:
         # those among its user's keys, so nothing is written while such a node is up.
         self._has_older_nodes = not all(record.is_revision_7 for record in records)
 
-        # Only the nodes that are most likely to keep running become servers. A permanent machine is better than an
-        # ephemeral one, and its first process ("desk") is better than a further one ("desk/2"). Each node gets a flag
-        # for each of these two drawbacks, and those with the lowest pair win.
-        flags_by_node: dict[str, tuple[bool, bool]] = {}
-        for record in records:
-            if record.is_revision_7 and access.may_replicate_state(record.node_id):
-                is_further_process = "/" in record.node_id
-                flags_by_node[record.node_id] = is_ephemeral(record.certificate), is_further_process
-        best = min(flags_by_node.values(), default=None)
-        servers = sorted((name for name, flags in flags_by_node.items() if flags == best), key=_hash)[:MAX_SERVERS]
+        eligible = [record for record in records if record.is_revision_7 and access.may_replicate_state(record.node_id)]
+        servers = sorted(_most_stable_nodes(eligible), key=_hash)[:MAX_SERVERS]
         if servers != self._servers:
             self._servers = servers
             self._rankings = {}

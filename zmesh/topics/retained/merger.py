@@ -224,9 +224,13 @@ class RetainedMerger:
         """Deliver the values that the agent has lacked since the last poll. Newer ones may still be on their way."""
         # A subscriber that has stopped reading gets no more values, so that its mailbox stays bounded.
         if not self._unread_bytes:
-            received = self._registers.last_received
-            behind = self._registers.behind_at_last_poll
-            self._deliver([register for register, last in behind.items() if received.get(register) == last])
+            received_now = self._registers.last_received
+            overdue = [
+                register
+                for register, received_then in self._registers.behind_at_last_poll.items()
+                if received_now.get(register) == received_then
+            ]
+            self._deliver(overdue)
         self._registers.end_poll()
 
     def _deliver(self, registers: list[RegisterId]) -> None:
@@ -272,8 +276,9 @@ class RetainedMerger:
             # The merger acts as the batch's credit window: it gets ``credit_bytes`` back for each unread message that
             # the agent takes.
             credit_bytes = size // len(messages)
+            batch = Batch(iter(messages), len(messages), self, None, credit_bytes, None)
             # Keep these two statements apart, because ``deliver`` may run handlers that call ``release``.
-            unread = self.mailbox.deliver(Batch(iter(messages), len(messages), self, None, credit_bytes, None))
+            unread = self.mailbox.deliver(batch)
             self._unread_bytes += unread * credit_bytes
 
     def release(self, size: int) -> None:
