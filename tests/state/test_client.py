@@ -46,7 +46,7 @@ async def _asked_when_the_leader_is_lost(answers: int) -> list[str]:
     # Time goes by with each reading of the clock, a hundredth of a second in a thousand of them.
     requests = GroupRequests(loop, lambda: next(ticks) * 1e-5, send, lambda: ["c", "a", "b"], lambda _: ())
     for _ in range(2):
-        request = requests.submit(SubmitCommands, b"command", requests.deadline(5.0))
+        request = requests.submit(SubmitCommands, b"command", requests.timeouts.deadline(5.0))
         if asked:
             requests.node_lost("a")
         assert await asyncio.wait_for(request.future, PATIENCE_S) == b"done"
@@ -88,7 +88,7 @@ async def _asked_where_the_rest_is_not_known_yet() -> tuple[list[str], float]:
     requests = GroupRequests(loop, clock, send, lambda: listed, lambda _: ())
     requests.node_lost("a")
     began = clock()
-    request = requests.submit(SubmitCommands, b"command", requests.deadline(60.0))
+    request = requests.submit(SubmitCommands, b"command", requests.timeouts.deadline(60.0))
     while not request.future.done():
         await asyncio.sleep(0)
         requests.handle_timeout(clock())
@@ -125,7 +125,7 @@ def test_a_restarted_member_is_asked_before_one_that_was_lost_since(is_notified:
             if is_notified:
                 requests.node_restarted(node_id)
         requests.node_lost("b")
-        requests.submit(SubmitCommands, b"command", requests.deadline(60.0))
+        requests.submit(SubmitCommands, b"command", requests.timeouts.deadline(60.0))
         await asyncio.sleep(0)
         return asked[0]
 
@@ -145,7 +145,7 @@ def test_a_command_fails_when_all_who_are_up_miss_most_voters(knows: list[str], 
 
         loop = asyncio.get_running_loop()
         requests = GroupRequests(loop, loop.time, send, lambda: ["c", "b"], lambda voters: voters[:2])
-        return await requests.submit(SubmitCommands, b"command", requests.deadline(60.0)).future
+        return await requests.submit(SubmitCommands, b"command", requests.timeouts.deadline(60.0)).future
 
     if answer is None:
         with pytest.raises(MinorityPartition, match=r"restart x, y.*partitioned.*create a second store"):
@@ -158,7 +158,7 @@ def test_a_command_fails_when_all_who_are_up_miss_most_voters(knows: list[str], 
 async def test_where_nobody_can_begin_the_store_the_error_says_where_to_start_a_node() -> None:
     now = 0.0
     requests = GroupRequests(asyncio.get_running_loop(), lambda: now, lambda *_: None, list, lambda _: ())
-    request = requests.submit(SubmitCommands, b"command", requests.deadline(5.0))
+    request = requests.submit(SubmitCommands, b"command", requests.timeouts.deadline(5.0))
     now = 5.0
     with pytest.raises(MinorityPartition, match=r"that created the mesh; nothing was changed") as failure:
         await request.future
@@ -177,7 +177,7 @@ async def _answered_after_the_leader_stopped(size: int) -> float:
             loop.call_soon(requests.receive, "b", answer)
 
     requests = GroupRequests(loop, lambda: now, send, lambda: ["b", "a"], lambda _: ())
-    request = requests.submit(SubmitCommands, bytes(size), requests.deadline(60.0))
+    request = requests.submit(SubmitCommands, bytes(size), requests.timeouts.deadline(60.0))
     while not request.future.done():
         await asyncio.sleep(0)
         now += 0.02

@@ -65,6 +65,23 @@ def explain_locked(member: str, holder: str) -> str:
     )
 
 
+class _SeenMembers:
+    """The members that this process has seen running. They stand in for the voters until someone names those."""
+
+    def __init__(self) -> None:
+        # These members were up at the latest call of ``record``. All of them are in ``last_up_at``.
+        self.up: list[str] = []
+        self.last_up_at: dict[str, float] = {}
+
+    def record(self, now: float, members_up: list[str]) -> None:
+        # The last call may be long ago, and the members that were up then have been up until now.
+        self.last_up_at |= dict.fromkeys(self.up, now)
+        self.up = members_up
+        if members_up:
+            recently_seen = {name: at for name, at in self.last_up_at.items() if now - at < FORGET_MEMBER_S}
+            self.last_up_at = recently_seen | dict.fromkeys(members_up, now)
+
+
 class QuorumMonitor:
     """Tracks whether a majority of the voters is up, so that calls fail fast if not. Used on the event loop's thread.
 
@@ -111,18 +128,15 @@ class QuorumMonitor:
         # up. ``has_all_records``: no node at all is still awaited.
         self._initial_sync = peers
         self._clock = clock
-        self._check = check
-        self._is_leaderless = is_leaderless
+        self._send_check = check
+        self._requests_find_no_leader = is_leaderless
         self._started_at = clock()
 
         # This is true while ``voters`` comes from an earlier process, or from a node that is no member.
         self._are_voters_unconfirmed = True
         self._saved = _SavedVoters(memory, tasks)
 
-        # Each member that this node knows maps to the time when it was last up.
-        self._seen_at: dict[str, float] = {}
-        # These members were up at the last ``reconcile``.
-        self._members_last_up: list[str] = []
+        self._seen = _SeenMembers()
         # The members or the voters last changed at this time.
         self._changed_at = self._started_at
         self._has_seen_leader = False
@@ -144,6 +158,19 @@ class QuorumMonitor:
         """Wait until the voters are on the disk."""
         await self._saved.flush()
 
+    @property
+    def absence(self) -> str:
+        """Why the store cannot be used now, or "". The absence ends as soon as enough voters are up again."""
+        if self._has_check_failed:
+            missing = self.missing()
+            if missing:
+                return explain_missing(missing)
+        if self._requests_find_no_leader():
+            return self.explain()
+        if self._clock() - self._unopened_since > OPENING_S and self._needs_unopened_replicas():
+            return self._explain_unopened_replicas()
+        return ""
+
     # -- updates -------------------------------------------------------------------------------------------------------
 
     def reconcile(self, now: float, status: RaftStatus | None, member: str, *, is_opening: bool) -> bool:
@@ -151,29 +178,33 @@ class QuorumMonitor:
 
         Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
         """
+        # Step 1: learn who the members and the voters are.
         placement = self._placement.current
         records = placement.member_records()
         members = [record.node_id for record in records]
-        previous_members = self._members_last_up
+        previous_members = self._seen.up
         previous_voters = self.voters
-        self._record_members_up(now, members)
+        self._seen.record(now, members)
         self._update_voters(records, status, member)
         if members != previous_members or self.voters != previous_voters:
             self._changed_at = now
         voters = self.voters_or_members
-        if self._seen_at and not self._saved.matches(voters):
+        if self._seen.last_up_at and not self._saved.matches(voters):
             self._saved.save_unless_busy(voters)
         self._remember_hosts(voters, placement.hosts)
 
+        # Step 2: compare them with what is up.
         has_leader = self._seems_to_have_leader(records, status, member)
         if has_leader:
             self._has_seen_leader = True
         lacks_majority = bool(self.missing())
         self._time_unopened_replicas(now, lacks_majority=lacks_majority, is_opening=is_opening)
 
+        # Step 3: send a check if the leader or the majority seems to be gone.
         if not members:
             # A check would ask some node to create a new store, so the missing majority alone counts as its failure.
             self._has_check_failed = lacks_majority
+            # A store that this node has never heard of is not in doubt.
             return bool(voters)
         if not lacks_majority:
             self._has_check_failed = False
@@ -190,18 +221,10 @@ class QuorumMonitor:
             self._start_check()
 
         is_settled = self._is_settled(now, voters)
-        may_be_absent = lacks_majority or self._is_checking or self._is_leaderless()
+        may_be_absent = lacks_majority or self._is_checking or self._requests_find_no_leader()
         return may_be_absent or not has_leader or not is_settled
 
-    def _record_members_up(self, now: float, members: list[str]) -> None:
-        # The last call may be long ago, and the members that were up then have been up until now.
-        self._seen_at |= dict.fromkeys(self._members_last_up, now)
-        self._members_last_up = members
-        if members:
-            recently_seen = {name: at for name, at in self._seen_at.items() if now - at < FORGET_MEMBER_S}
-            self._seen_at = recently_seen | dict.fromkeys(members, now)
-
-    def _update_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None, member: str) -> None:
+    def _update_voters(self, records: Sequence[NodeRecord], status: RaftStatus | None, own_member: str) -> None:
         """Take the voters from the best available source."""
         if status is not None and status.leader and status.configuration.voters:
             # While the voters are being changed, the electorate has both the old and the new ones.
@@ -210,28 +233,47 @@ class QuorumMonitor:
             return
 
         # Only a leader lists the voters in its record.
-        leaders = [record for record in members if record.voters]
+        leaders = [record for record in records if record.voters]
         if leaders:
             self.voters = leaders[0].voters
             self._are_voters_unconfirmed = False
         elif status is not None:
-            self.record_reported_voters(member, status.configuration.electorate)
+            self.record_reported_voters(own_member, status.configuration.electorate)
+
+    def record_reported_voters(self, node_id: str, voters: Sequence[str]) -> None:
+        """Adopt the list of voters that a node reports, unless this node has a more reliable list.
+
+        A member that has lost its vote is less reliable, because it may not have heard of later changes.
+        """
+        if not voters:
+            return
+        is_from_member = node_id in self.members_up()
+        if not is_from_member:
+            # The list of a node without a replica is only better than nothing.
+            if not self.voters_or_members:
+                self.voters = tuple(voters)
+            return
+        has_confirmed_list = self.voters and not self._are_voters_unconfirmed
+        is_from_voter = node_id in self.voters
+        if is_from_voter or not has_confirmed_list:
+            self.voters = tuple(voters)
+            self._are_voters_unconfirmed = False
 
     def _remember_hosts(self, voters: Sequence[str], hosts: Mapping[str, tuple[str, ...]]) -> None:
         self._last_hosts = {
             name: hosts[name][-1] if name in hosts else self._last_hosts.get(name, "") for name in voters
         }
 
-    def _seems_to_have_leader(self, members: Sequence[NodeRecord], status: RaftStatus | None, member: str) -> bool:
+    def _seems_to_have_leader(self, records: Sequence[NodeRecord], status: RaftStatus | None, own_member: str) -> bool:
         if status is not None and status.leader and status.configuration.voters:
             return True
         # A voter would have heard from the leader directly, so it does not rely on the records.
-        is_voter = status is not None and member in self.voters
-        if is_voter or not members:
+        is_voter = status is not None and own_member in self.voters
+        if is_voter or not records:
             return False
-        leaders = [record for record in members if record.voters]
+        leaders = [record for record in records if record.voters]
         # A leader of an earlier version does not list the voters, so any member of such a version may lead.
-        return bool(leaders) or any(record.voter_preference == VoterPreference.UNKNOWN for record in members)
+        return bool(leaders) or any(record.voter_preference == VoterPreference.UNKNOWN for record in records)
 
     def _time_unopened_replicas(self, now: float, *, lacks_majority: bool, is_opening: bool) -> None:
         """Start or reset the timer for voters that are up, but have not opened their replicas.
@@ -253,7 +295,7 @@ class QuorumMonitor:
             # A large mesh leaves this check to the members. Otherwise, all nodes would connect to the voters during
             # each election, and that load might cause the next election.
             return False
-        has_lost_member = not set(previous_members).issubset(self._members_last_up)
+        has_lost_member = not set(previous_members).issubset(self._seen.up)
         if has_lost_member and not placement.has_leader:
             # No leader announces the voters, so only a check can show whether that member was needed.
             return True
@@ -265,9 +307,9 @@ class QuorumMonitor:
         return is_quiet and self._initial_sync.is_complete() and self._saved.matches(voters)
 
     def _start_check(self) -> None:
-        if not self._is_checking and not self._is_leaderless():
+        if not self._is_checking and not self._requests_find_no_leader():
             self._is_checking = True
-            self._check().add_done_callback(self._handle_check_result)
+            self._send_check().add_done_callback(self._handle_check_result)
 
     def _handle_check_result(self, answer: asyncio.Future[bytes]) -> None:
         self._is_checking = False
@@ -276,21 +318,6 @@ class QuorumMonitor:
         if not self._has_check_failed and not self._placement.current.has_leader:
             # The leader is of an earlier version, and may have changed the voters without announcing that.
             self.voters = ()
-
-    def record_reported_voters(self, node_id: str, voters: Sequence[str]) -> None:
-        """Adopt the list of voters that a node reports, unless this node has a more reliable list.
-
-        A member that has lost its vote is less reliable, because it may not have heard of later changes.
-        """
-        if not voters:
-            return
-        if node_id not in self.members_up():
-            # The list of a node without a replica is only better than nothing.
-            if not self.voters_or_members:
-                self.voters = tuple(voters)
-        elif self._are_voters_unconfirmed or not self.voters or node_id in self.voters:
-            self.voters = tuple(voters)
-            self._are_voters_unconfirmed = False
 
     def answered(self) -> None:
         """Record that the leader has answered a request."""
@@ -301,12 +328,12 @@ class QuorumMonitor:
     @property
     def voters_or_members(self) -> Sequence[str]:
         """The voters or, if nobody has named them, the members. Empty if this node has never heard of a store."""
-        return self.voters or tuple(self._seen_at)
+        return self.voters or tuple(self._seen.last_up_at)
 
     @property
     def is_to_be_created(self) -> bool:
         """Whether this node knows of no store, and a node is up that may create it."""
-        if self.voters or self._seen_at:
+        if self.voters or self._seen.last_up_at:
             return False
         parts = [record.strong for record in self._registry.records_up()]
         return StrongPart.FOUNDER in parts and StrongPart.MEMBER not in parts
@@ -316,7 +343,7 @@ class QuorumMonitor:
         """Whether a node is up that runs a known voter, or will as soon as it has opened the file."""
         return any(map(self._placement.current.has_possible_host, self.voters_or_members))
 
-    def _awaited_voters(self) -> list[str]:
+    def _needed_moving_voters(self) -> list[str]:
         """Return the voters that running nodes are about to take over, if the majority depends on them."""
         placement = self._placement.current
         voters = self.voters_or_members
@@ -331,7 +358,7 @@ class QuorumMonitor:
 
     def _needs_unopened_replicas(self) -> bool:
         """Whether no replica is running, or the majority depends on replicas that have yet to be taken over."""
-        return not self.members_up() or bool(self._awaited_voters())
+        return not self.members_up() or bool(self._needed_moving_voters())
 
     def members_up(self) -> list[str]:
         """The names of the members whose replicas run."""
@@ -364,7 +391,7 @@ class QuorumMonitor:
             needed = len(voters) // 2 + 1
         elif not self.voters:
             # Nobody has named the voters. Any member might be the only one, so all members must be gone.
-            names = list(self._seen_at)
+            names = list(self._seen.last_up_at)
             needed = 1
         elif self._are_voters_unconfirmed:
             return self._missing_unconfirmed_voters()
@@ -374,7 +401,7 @@ class QuorumMonitor:
 
         if not self._initial_sync.are_met():
             return []
-        gone = [name for name in names if not self._was_up_recently(name)]
+        gone = [name for name in names if not self._counts_as_up(name)]
         up_count = len(names) - len(gone)
         return gone if up_count < needed else []
 
@@ -382,8 +409,10 @@ class QuorumMonitor:
         """Like ``missing``, for a list that may be outdated. The node first takes more time to find other machines."""
         if not self._had_time_to_meet_all():
             return []
-        gone = [name for name in self.voters if not self._may_be_up(name)]
-        return gone if 2 * len(gone) >= len(self.voters) else []
+        gone = [name for name in self.voters if not self._is_up_or_starting(name)]
+        voter_count = len(self.voters)
+        needed = voter_count // 2 + 1
+        return gone if voter_count - len(gone) < needed else []
 
     @property
     def has_majority(self) -> bool | None:
@@ -396,21 +425,22 @@ class QuorumMonitor:
             return not self.missing()
 
         # The voters are unknown, so estimate from the members that this node has seen.
-        member_count = len(self._seen_at)
+        member_count = len(self._seen.last_up_at)
         if not member_count:
             return None
-        up_count = sum(map(self._was_up_recently, self._seen_at))
+        up_count = sum(map(self._counts_as_up, self._seen.last_up_at))
         if member_count == 2 and up_count == 1:
             return None  # Either of the two may be the only voter.
         # Some members may have replaced others, so not all of them count as voters.
         likely_voter_count = min(member_count, USUAL_VOTERS)
         return up_count > likely_voter_count // 2
 
-    def _was_up_recently(self, node_id: str) -> bool:
-        was_seen = self._clock() - self._seen_at.get(node_id, self._started_at) <= GONE_S
-        return was_seen or node_id in self._members_last_up or self._may_be_up(node_id)
+    def _counts_as_up(self, node_id: str) -> bool:
+        """Whether a member is up, is starting, or has been gone for at most ``GONE_S``."""
+        gone_for_s = self._clock() - self._seen.last_up_at.get(node_id, self._started_at)
+        return gone_for_s <= GONE_S or node_id in self._seen.up or self._is_up_or_starting(node_id)
 
-    def _may_be_up(self, node_id: str) -> bool:
+    def _is_up_or_starting(self, node_id: str) -> bool:
         return (
             self.is_up(node_id)
             or self._initial_sync.is_connecting(node_id)
@@ -436,24 +466,11 @@ class QuorumMonitor:
 
     # -- explanations for errors and for ``zmesh doctor`` --------------------------------------------------------------
 
-    @property
-    def absence(self) -> str:
-        """Why the store cannot be used now, or "". The absence ends as soon as enough voters are up again."""
-        if self._has_check_failed:
-            missing = self.missing()
-            if missing:
-                return explain_missing(missing)
-        if self._is_leaderless():
-            return self.explain()
-        if self._clock() - self._unopened_since > OPENING_S and self._needs_unopened_replicas():
-            return self._explain_unopened_replicas()
-        return ""
-
     def _explain_unopened_replicas(self) -> str:
         hint = ""
-        awaited = self._awaited_voters()
-        if awaited:
-            member = awaited[0]
+        moving = self._needed_moving_voters()
+        if moving:
+            member = moving[0]
             if member in self.lock_holders:
                 return f"the Raft store is unavailable: {explain_locked(member, self.lock_holders[member])}"
             hint = self._hint_at_last_host(member)
@@ -479,11 +496,11 @@ class QuorumMonitor:
         """Explain the delay if running nodes are about to create the store or to take it over. Otherwise return ""."""
         if self.is_to_be_created:
             return NO_REPLICA
-        awaited = self._awaited_voters()
-        if not awaited:
+        moving = self._needed_moving_voters()
+        if not moving:
             return ""
-        advice = self._hint_at_last_host(awaited[0]) or ". If this lasts, run 'zmesh doctor' on its machine"
-        return f"the Raft store is starting: no process has opened the replica {', '.join(awaited)} yet{advice}"
+        advice = self._hint_at_last_host(moving[0]) or ". If this lasts, run 'zmesh doctor' on its machine"
+        return f"the Raft store is starting: no process has opened the replica {', '.join(moving)} yet{advice}"
 
     def _hint_at_last_host(self, member: str) -> str:
         """A further sentence for an error, about the process that may still have a replica's lock; or ""."""

@@ -157,16 +157,20 @@ class DiskBackedStore:
         the disk with one that refers to separately stored values.
         """
         loader = SnapshotLoader()
+        has_rewrite_failed = False
         for stored in map(self.values.unpack, pieces):
-            piece, data, values = self.snapshot_packer.pack(stored)
-            try:
-                if values and rewrite is not None:
-                    rewrite(piece.number, data, values)
-            except JournalError:
-                # The disk is full, so the values stay in memory until the next snapshot.
-                rewrite = None
-            # Without a rewrite, the new references in ``piece`` would lead nowhere, so load the piece as it was stored.
-            loader.add(stored if rewrite is None else piece)
+            piece, data, unwritten_values = self.snapshot_packer.pack(stored)
+            if unwritten_values and rewrite is not None and not has_rewrite_failed:
+                try:
+                    rewrite(piece.number, data, unwritten_values)
+                except JournalError:
+                    # The disk is full, so the values stay in memory until the next snapshot.
+                    has_rewrite_failed = True
+            if rewrite is None or has_rewrite_failed:
+                # The new references in ``piece`` would lead nowhere.
+                loader.add(stored)
+            else:
+                loader.add(piece)
             if piece.is_last:
                 self.store = loader.store
 
@@ -180,9 +184,9 @@ class DiskBackedStore:
         # The leader's snapshot may have replaced the store meanwhile.
         if store is self.store:
             self.snapshot_packer = packer
-            self._adopt(packer)
+            self._replace_values_with_references(packer)
 
-    def _adopt(self, packer: SnapshotPacker) -> None:
+    def _replace_values_with_references(self, packer: SnapshotPacker) -> None:
         """Replace large values in the store with references to the copies that have just been written to the disk."""
         while packer.changed:
             self.store.adopt(packer.changed.pop())
@@ -209,7 +213,7 @@ class DiskBackedStore:
         packer = SnapshotPacker(self.values)
         for _, values in packer.batches(self.store.freeze()):
             await wait_for_callback(partial(self.disk.write, values))
-            self._adopt(packer)
+            self._replace_values_with_references(packer)
 
     def receive(self, effect: StorePiece) -> tuple[bytes, Values]:
         """Add a piece of the leader's snapshot. Returns what the disk must store."""

@@ -128,7 +128,7 @@ class EtcdService:
         self._tasks = Tasks(incidents)
         self._checking: asyncio.Task[None] | None = None
         self._measure_at = 0.0
-        channel.listen(Service.RAFT, self._refuse)
+        channel.listen(Service.RAFT, self._report_other_store)
         channel.listen(Service.STRONG, self._receive)
 
     def _receive(self, node_id: str, payload: bytes) -> None:
@@ -138,9 +138,9 @@ class EtcdService:
             # Answer that this node knows no Raft leader and no voters.
             self._channel.send(node_id, Service.STRONG, encode_strong(NotLeader(message.ticket, "", [])))
         else:
-            self._refuse(node_id, payload)
+            self._report_other_store(node_id, payload)
 
-    def _refuse(self, node_id: str, _payload: bytes) -> None:
+    def _report_other_store(self, node_id: str, _payload: bytes) -> None:
         reason = (
             f"node {node_id} uses the built-in Raft store, but this node uses etcd, so they do not see each other's "
             "strong keys and locks: give all nodes the same --strong"
@@ -238,7 +238,7 @@ class EtcdStore(StrongStore):
         self._absence = ""
         while self.gateway.is_failing:
             try:
-                await self._read_nothing(max(TIMEOUT_S, self._least_wait_s))
+                await self._ping(max(TIMEOUT_S, self._least_wait_s))
             except MinorityPartition as error:
                 remedy = f"start etcd on {self._machines}, or reduce its load"
                 self._absence = f"the etcd store is unavailable: {remedy} ({error.summary})"
@@ -249,15 +249,15 @@ class EtcdStore(StrongStore):
             await asyncio.sleep(CHECK_S)
         self._absence = ""
 
-    async def _read_nothing(self, timeout_s: float) -> None:
+    async def _ping(self, timeout_s: float) -> None:
         """Test whether etcd answers, by reading an arbitrary key."""
         await self.gateway.ask(TRANSACTION, unguarded(Txn((), (Get("~"),)), self._keys), TxnResponse, timeout_s)
 
-    async def _fail_for_absence(self) -> None:
+    async def _raise_if_still_absent(self) -> None:
         """Raise ``MinorityPartition`` if etcd is known to be absent, and a quick read confirms that."""
         if absence := self.absence:
             try:
-                await self._read_nothing(QUICK_CHECK_TIMEOUT_S)
+                await self._ping(QUICK_CHECK_TIMEOUT_S)
             except MinorityPartition:
                 raise MinorityPartition.with_ending(absence, "; nothing was changed") from None
 
@@ -275,7 +275,7 @@ class EtcdStore(StrongStore):
         return TxnDone(done.succeeded, done.revision, tuple(answers))
 
     async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
-        await self._fail_for_absence()
+        await self._raise_if_still_absent()
         if is_read(txn):
             return await self._transact_unguarded(txn, timeout_s)
         self.has_written = True
@@ -287,7 +287,7 @@ class EtcdStore(StrongStore):
 
         while True:
             session = await self._open_session(deadline)
-            done = await self._transact_in(session, txn, remaining_s)
+            done = await self._transact_guarded(session, txn, remaining_s)
             if done is not None:
                 return done
             # The session had expired, and nothing was written. Retry in a new one.
@@ -297,7 +297,9 @@ class EtcdStore(StrongStore):
         response = await self._ask(unguarded(txn, self._keys), timeout_s)
         return TxnDone(response.succeeded, response.header.revision, self._keys.answers(response.responses))
 
-    async def _transact_in(self, session: EtcdSession, txn: Txn, remaining_s: Callable[[], float]) -> TxnDone | None:
+    async def _transact_guarded(
+        self, session: EtcdSession, txn: Txn, remaining_s: Callable[[], float]
+    ) -> TxnDone | None:
         """Run a transaction with a guard. Returns None if nothing happened, because the session's lease has ended.
 
         The HTTP client resends a request whose answer is lost. If the guard has the version 4, the request means:
@@ -339,7 +341,7 @@ class EtcdStore(StrongStore):
         written = found.kvs[0]
         succeeded = written.value == THEN
         operations = txn.then if succeeded else txn.else_
-        question = history_of(operations, self._keys, written.mod_revision)
+        question = recovery_reads(operations, self._keys, written.mod_revision)
         try:
             history = await self._ask(question, timeout_s)
         except RevisionGone:
@@ -383,7 +385,7 @@ class EtcdStore(StrongStore):
     # -- leases --------------------------------------------------------------------------------------------------------
 
     async def grant(self, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
-        await self._fail_for_absence()
+        await self._raise_if_still_absent()
         lease = await self._grant(ttl_s, timeout_s)
         self.held_leases.hold(lease, lost)
         return lease
@@ -541,7 +543,7 @@ def guarded(txn: Txn, keys: KeySpace, guard: TransactionGuard, lease: int) -> Tx
     )
 
 
-def history_of(operations: Sequence[Operation], keys: KeySpace, revision: int) -> TxnRequest:
+def recovery_reads(operations: Sequence[Operation], keys: KeySpace, revision: int) -> TxnRequest:
     """Encode reads that restore a transaction's answers, from the revisions just before and after it.
 
     Raises ``MinorityPartition`` if the transaction read a range between two changes to it, since no revision shows
@@ -553,8 +555,8 @@ def history_of(operations: Sequence[Operation], keys: KeySpace, revision: int) -
     for index, operation in enumerate(operations):
         read = operation if isinstance(operation, Read) else Get(operation.key)
         # The answer is in the revision before the transaction if this or a later operation has destroyed it.
-        is_before = isinstance(operation, Delete) or _changes(operations[index + 1 :], read)
-        if is_before and _changes(operations[:index], read):
+        is_before = isinstance(operation, Delete) or _writes_to(operations[index + 1 :], read)
+        if is_before and _writes_to(operations[:index], read):
             raise MinorityPartition(
                 "the request succeeded, but its result is lost because the connection to etcd broke"
             )
@@ -562,7 +564,7 @@ def history_of(operations: Sequence[Operation], keys: KeySpace, revision: int) -
     return TxnRequest(success=reads)
 
 
-def _changes(operations: Sequence[Operation], read: Read) -> bool:
+def _writes_to(operations: Sequence[Operation], read: Read) -> bool:
     """Whether any of ``operations`` writes or deletes a key that ``read`` covers."""
     changed = [operation.key for operation in operations if isinstance(operation, Put | Delete)]
     if isinstance(read, Range):
@@ -573,7 +575,7 @@ def _changes(operations: Sequence[Operation], read: Read) -> bool:
 def recovered_result(
     operations: Sequence[Operation], found: Sequence[int | ReadResult], succeeded: bool, revision: int
 ) -> TxnDone:
-    """Convert the answers to ``history_of`` into the result that the transaction had."""
+    """Convert the answers to ``recovery_reads`` into the result that the transaction had."""
     return TxnDone(succeeded, revision, tuple(map(_as_answered, operations, found)))
 
 

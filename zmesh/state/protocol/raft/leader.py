@@ -145,7 +145,7 @@ class Peer(Struct, eq=False):
         """Search from ``next_index`` on, because the peer lacks an entry before ``next``."""
         self._become(PeerState.PROBE, next_index)
 
-    def send_snapshot(self, point: SnapshotPoint) -> OutgoingSnapshot:
+    def begin_snapshot(self, point: SnapshotPoint) -> OutgoingSnapshot:
         """Switch to sending the snapshot."""
         self._become(PeerState.SNAPSHOT, point.index + 1)
         self.snapshot = OutgoingSnapshot(point)
@@ -158,6 +158,75 @@ class Peer(Struct, eq=False):
         self.snapshot = None
         self.in_flight.clear()
         self.in_flight_bytes = 0
+
+
+class SpareCatchUp:
+    """The timer after which all peers, including the spares, get the entries and the commit index that they lack.
+
+    Suppose that A leads, B is needed for the majority, and C is a spare. A client writes the entries 5, 6 and 7, each
+    after the commit of the previous one. B gets three messages, and each write postpones the timer. When the client
+    pauses, the timer fires, and C gets all three entries in one message, for one write to its disk.
+    """
+
+    def __init__(self) -> None:
+        self.due_at = inf
+        # The log ended here when it was last sent to all peers. Spares wait for the entries after this index.
+        self.spares_last_index = 0
+        self._latest_due_at = 0.0
+
+    def schedule(self, now: float, settings: RaftSettings) -> None:
+        """Start or postpone the timer. It fires at most ``max_catch_up_s`` after its start."""
+        if self.due_at == inf:
+            self._latest_due_at = now + settings.max_catch_up_s
+        self.due_at = min(now + settings.catch_up_s, self._latest_due_at)
+
+
+class PendingReads:
+    """Reads that see everything acknowledged before them, without an entry in the log (ReadIndex; the thesis, 6.4).
+
+    A read waits until a majority has answered a question that was sent after the read began. So no other node was
+    leader at that moment, and this state machine has everything acknowledged by then. Reads that begin while a question
+    is unanswered wait together for the next one.
+
+    A leader lease would save the question, but is not safe here. A leader whose process seems to have ended is replaced
+    at once, before its lease would expire, and it may in fact still be running.
+    """
+
+    def __init__(self, ticket: int) -> None:
+        # Reads get consecutive tickets, of which this is the latest.
+        self.ticket = ticket
+        # With 5 confirmed, 7 asked and ``ticket`` at 9, the reads 6 and 7 wait for the answers of ``_question_round``,
+        # and 8 and 9 wait for the next question.
+        self._last_confirmed_ticket = ticket
+        self._last_asked_ticket = ticket
+        self._question_round = 0
+
+    @property
+    def are_open(self) -> bool:
+        """Whether any read is unanswered."""
+        return self.ticket > self._last_confirmed_ticket
+
+    @property
+    def are_awaiting_confirmation(self) -> bool:
+        """Whether a question is unanswered."""
+        return self._last_asked_ticket != self._last_confirmed_ticket
+
+    @property
+    def need_new_round(self) -> bool:
+        """Whether reads wait for the next question, and it can be sent."""
+        return self.ticket > self._last_asked_ticket and self._last_asked_ticket == self._last_confirmed_ticket
+
+    def asked(self, round_number: int) -> None:
+        """Record a question that was sent after all present reads began."""
+        self._question_round = round_number
+        self._last_asked_ticket = self.ticket
+
+    def confirmed(self, round_number: int) -> ReadsReady | None:
+        """Process a majority's answers to the questions up to this one."""
+        if not self.are_awaiting_confirmation or round_number < self._question_round:
+            return None
+        self._last_confirmed_ticket = self._last_asked_ticket
+        return ReadsReady(self._last_confirmed_ticket)
 
 
 class Leader:
@@ -272,7 +341,8 @@ class Leader:
     def _choose_spares(self) -> None:
         """Mark the peers that a majority does not need.
 
-        The voters with most of the log count as needed, so a slow or dead voter soon becomes a spare.
+        The voters with most of the log count as needed, so a slow or dead voter soon becomes a spare. In a tie, the
+        voters that were needed before stay so.
         """
         configuration = self.state.configuration
         # The leader itself completes the majority.
@@ -304,14 +374,14 @@ class Leader:
         self._uncommitted_bytes = max(self._uncommitted_bytes - state.commit_to(reached), 0)
         if self.peers:
             self._catch_up.schedule(now, self.state.settings)
-        self._finish_change(now)
+        self._advance_member_change(now)
         self._confirm_leadership(now)
 
     # -- sending the log -----------------------------------------------------------------------------------------------
 
     def _replicate_to_all(self) -> None:
         """Send all peers, including the spares, the entries that they lack."""
-        self._catch_up.last_index = self.state.log.last_index
+        self._catch_up.spares_last_index = self.state.log.last_index
         for peer in self.peers.values():
             self._replicate_to(peer)
 
@@ -319,16 +389,20 @@ class Leader:
         """Send the entries that a peer lacks, within its window."""
         state = self.state
         log = self.state.log
-        last = self._catch_up.last_index if peer.is_spare else log.last_index
+        last = self._catch_up.spares_last_index if peer.is_spare else log.last_index
         while peer.next <= last and peer.has_room(state.settings):
-            if peer.next <= log.base_index:
-                self._continue_snapshot(peer.heard_at, peer)
+            is_compacted = peer.next <= log.base_index
+            if is_compacted:
+                # Not all callers have the present time. An earlier one only brings the first check of a piece forward.
+                self._start_or_check_snapshot(peer.heard_at, peer)
                 return
             message, end = self._append_from(peer.next)
             size = sum([sum(map(len, batch.payloads)) for batch in message.batches])
             peer.sent(end, size)
             if peer.state is PeerState.PROBE and size > min(PROBE_BYTES, state.settings.append_bytes):
-                self._send_log_check(peer)  # A probe may be rejected, so it carries little data.
+                # A probe may be rejected, so leave out these large entries. They are not lost: ``peer.next`` does not
+                # advance for a probe, and they follow once the peer has accepted it.
+                self._send_log_check(peer)
             else:
                 peer.sent_commit = message.commit
                 state.effects.append(Send(peer.name, message, is_ordered=True))
@@ -365,7 +439,7 @@ class Leader:
             if peer.in_flight:
                 self._send_log_check(peer)
             if peer.state is PeerState.SNAPSHOT:
-                self._continue_snapshot(now, peer)
+                self._start_or_check_snapshot(now, peer)
 
     def _send_heartbeat(self, peer: Peer) -> None:
         """Send a heartbeat, which must not wait behind entries in flight.
@@ -405,7 +479,7 @@ class Leader:
     # -- answers -------------------------------------------------------------------------------------------------------
 
     def heard(self, now: float, sender: str, round_number: int) -> Peer | None:
-        """Record a peer's answer in this term, and return the peer.
+        """Record a peer's answer in this term, release the reads that it confirms, and return the peer.
 
         Returns None if the sender is no peer, or if the answer comes from an earlier process of that name.
         """
@@ -462,7 +536,9 @@ class Leader:
         # ``_replicate_to`` then sends the snapshot.
         if term > message.hint_term:
             last_common_index -= 1
-        next_index = max(min(last_common_index, message.hint_index), peer.match) + 1
+        # The peer has nothing useful beyond its hint, and certainly has everything up to its ``match``.
+        last_common_index = min(last_common_index, message.hint_index)
+        next_index = max(last_common_index, peer.match) + 1
         if next_index < peer.next:
             if peer.in_flight:
                 # The peer will reject each of these messages too. A new round marks those rejections as late.
@@ -478,7 +554,7 @@ class Leader:
         _, timeout_s = self.state.settings.election_timeout_s
         return any(peer.state is PeerState.SNAPSHOT and now - peer.heard_at < timeout_s for peer in self.peers.values())
 
-    def _continue_snapshot(self, now: float, peer: Peer) -> None:
+    def _start_or_check_snapshot(self, now: float, peer: Peer) -> None:
         """Start to send the latest snapshot, or check on its piece in flight if the answer is overdue.
 
         Each piece takes three steps. ``_read_piece`` asks the driver for its data, ``piece_read`` sends the data, and
@@ -487,7 +563,7 @@ class Leader:
         min_timeout_s, _ = self.state.settings.election_timeout_s
         snapshot = peer.snapshot
         if snapshot is None or snapshot.point != self.state.snapshot:
-            snapshot = peer.send_snapshot(self.state.snapshot)
+            snapshot = peer.begin_snapshot(self.state.snapshot)
             self._read_piece(now, peer.name, snapshot)
         elif now - snapshot.waiting_since >= min_timeout_s:
             self._ask_for_needed_piece(now, peer.name, snapshot)
@@ -571,7 +647,7 @@ class Leader:
         self._update_peers(now)
         self._replicate_to_all()
 
-    def _finish_change(self, now: float) -> None:
+    def _advance_member_change(self, now: float) -> None:
         """Take the next step of a change of members, once its last configuration is committed.
 
         A joint configuration is followed by the final one. If this node has no vote in the final one, it hands over.
@@ -682,6 +758,7 @@ class Leader:
         if ready is not None:
             self.state.effects.append(ready)
             self._ask_all_at = inf
+            # Reads that began during this question need the next one.
             self._confirm_leadership(now)
 
     # -- handing over --------------------------------------------------------------------------------------------------
@@ -707,71 +784,3 @@ class Leader:
         peer = self.peers.get(self._successor)
         if peer is not None and peer.match == self.state.log.last_index:
             self.state.send(peer.name, TimeoutNow(self.state.group_id, self.state.term))
-
-
-class SpareCatchUp:
-    """The timer after which all peers, including the spares, get the entries and the commit index that they lack.
-
-    Suppose that A leads, B is needed for the majority, and C is a spare. A client writes the entries 5, 6 and 7, each
-    after the commit of the previous one. B gets three messages, and each write postpones the timer. When the client
-    pauses, the timer fires, and C gets all three entries in one message, for one write to its disk.
-    """
-
-    def __init__(self) -> None:
-        self.due_at = inf
-        # The log ended here when it was last sent to all peers. Spares wait for the entries after this index.
-        self.last_index = 0
-        self._latest_due_at = 0.0
-
-    def schedule(self, now: float, settings: RaftSettings) -> None:
-        """Start or postpone the timer. It fires at most ``max_catch_up_s`` after its start."""
-        if self.due_at == inf:
-            self._latest_due_at = now + settings.max_catch_up_s
-        self.due_at = min(now + settings.catch_up_s, self._latest_due_at)
-
-
-class PendingReads:
-    """Reads that see everything acknowledged before them, without an entry in the log (ReadIndex; the thesis, 6.4).
-
-    A read waits until a majority has answered a question that was sent after the read began. So no other node was
-    leader at that moment, and this state machine has everything acknowledged by then. Reads that begin while a question
-    is unanswered wait together for the next one.
-
-    A leader lease would save the question, but is not safe here. A leader whose process seems to have ended is replaced
-    at once, before its lease would expire, and it may in fact still be running.
-    """
-
-    def __init__(self, ticket: int) -> None:
-        # Reads get consecutive tickets, of which this is the latest.
-        self.ticket = ticket
-        # The reads up to ``_ready`` are answered. Those up to ``_asked`` wait for the answers of ``_round``.
-        self._ready = ticket
-        self._asked = ticket
-        self._round = 0
-
-    @property
-    def are_open(self) -> bool:
-        """Whether any read is unanswered."""
-        return self.ticket > self._ready
-
-    @property
-    def are_awaiting_confirmation(self) -> bool:
-        """Whether a question is unanswered."""
-        return self._asked != self._ready
-
-    @property
-    def need_new_round(self) -> bool:
-        """Whether reads wait for the next question, and it can be sent."""
-        return self.ticket > self._asked and self._asked == self._ready
-
-    def asked(self, round_number: int) -> None:
-        """Record a question that was sent after all present reads began."""
-        self._round = round_number
-        self._asked = self.ticket
-
-    def confirmed(self, round_number: int) -> ReadsReady | None:
-        """Process a majority's answers to the questions up to this one."""
-        if not self.are_awaiting_confirmation or round_number < self._round:
-            return None
-        self._ready = self._asked
-        return ReadsReady(self._ready)

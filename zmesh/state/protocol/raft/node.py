@@ -302,15 +302,13 @@ class Raft:
         role = self._role
         if not message.is_pre_vote:
             state.timeout_scale.record_delay(now, now - self._campaigned_at)
-        if message.is_pre_vote and message.is_granted:
-            # A granted pre-vote repeats the term that this node would begin. Other answers have the voter's own term.
-            is_current = message.term == state.term + 1
-        elif message.term > state.term:
+        # A granted pre-vote repeats the term that this node would begin. Other answers have the voter's own term.
+        names_next_term = message.is_pre_vote and message.is_granted
+        if message.term > state.term and not names_next_term:
             self.become_follower(now, message.term)
             return
-        else:
-            is_current = message.term == state.term
-        if is_current and isinstance(role, Candidate) and role.is_pre_vote == message.is_pre_vote:
+        expected_term = state.term + 1 if names_next_term else state.term
+        if message.term == expected_term and isinstance(role, Candidate) and role.is_pre_vote == message.is_pre_vote:
             role.count_vote(sender, message.is_granted)
 
     def _handle_timeout_now(self, now: float, _sender: str, message: TimeoutNow) -> None:
@@ -538,8 +536,7 @@ class Follower:
         # The leader was told that the disk has the log up to this index.
         self._acknowledged_index = 0
         self._is_answer_requested = False
-        # This is true after each answer, until ``append`` has skipped one.
-        self._may_skip_commit_answer = False
+        self._has_answered_since_skip = False
         self._restart_timeout(now)
 
     def _restart_timeout(self, now: float) -> None:
@@ -594,8 +591,9 @@ class Follower:
             # repeat the previous one, so it is skipped. That message may also serve as a heartbeat, so two answers in a
             # row are never skipped.
             has_news = is_new_round or min(self._agreed_index, state.disk.stored_index) > self._acknowledged_index
-            if self._may_skip_commit_answer and not message.batches and not has_news:
-                self._may_skip_commit_answer = False
+            is_answer_redundant = not message.batches and not has_news
+            if is_answer_redundant and self._has_answered_since_skip:
+                self._has_answered_since_skip = False
                 return
 
         # New entries are answered only when they are on the disk, by ``Raft.persisted``.
@@ -623,7 +621,7 @@ class Follower:
             return
         if self._is_answer_requested or match > self._acknowledged_index:
             self._is_answer_requested = False
-            self._may_skip_commit_answer = True
+            self._has_answered_since_skip = True
             self._acknowledged_index = match
             state.send(self.leader, Appended(state.group_id, state.term, self._round, match))
 

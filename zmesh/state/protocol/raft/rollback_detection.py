@@ -100,6 +100,7 @@ class RollbackDetector:
         position = table[self._name][-1]
         if self._own:
             return not covers(self._own, position)
+        # No history was saved, so only the log itself shows how far this disk has come.
         return position.term > self._term_at_start or position.entries > self._index_at_start
 
     def merge(self, sender: str, table: Mapping[str, History]) -> None:
@@ -108,6 +109,10 @@ class RollbackDetector:
         A reported history replaces the known one if it extends it. If neither covers the other, that member's disk was
         rolled back, and the history from before the rollback must be kept as evidence. So the reported history is then
         taken only if it comes from a third member, and ends with an earlier start.
+
+        For example, B reaches entry 900 in its start 5, is rolled back to entry 700, and begins start 6. A member that
+        knows of the 900 ignores B's new history. A member that knows only the new one replaces it when C reports the
+        900. Either way, the evidence spreads until B sees it.
         """
         for name, reported in table.items():
             if name == self._name:

@@ -91,7 +91,7 @@ IN_FLIGHT: Final = 1000
 # At most this many callers may be joining the queues of locks at once. Without a limit, a burst of callers would fill
 # all ``IN_FLIGHT`` slots, and the commands that release locks would wait behind them. Meanwhile, the node would have to
 # renew and poll all their leases.
-MAX_ENTERING: Final = 128
+MAX_LOCK_QUEUE_TURNS: Final = 128
 # On a slow store, a default timeout allows for this many round trips, including a redirect, a session and a margin.
 ROUND_TRIPS: Final = 4
 STATUS_RETRY_S: Final = 0.05
@@ -135,23 +135,24 @@ class StrongClient(StrongStore):
         super().__init__(clock, incidents)
         self._check = check
         # This event is set, and replaced by a new one, whenever a policy or a role changes.
-        self._new_rights = asyncio.Event()
+        self._rights_changed = asyncio.Event()
         self._exists = exists
         self._host_of = host_of
         self._quorum_monitor = quorum_monitor
         self._candidates = candidates
         self._least_wait_s = least_wait_s
         self._requests = requests
+        self._timeouts = requests.timeouts
         self._watches = watches
         self._session: _Session | None = None
-        self._opening = asyncio.Lock()
+        self._session_lock = asyncio.Lock()
         # A command holds one of the ``IN_FLIGHT`` slots while it runs. The slots are counted by hand, because
         # ``asyncio.Semaphore`` would cost a tenth of a write's CPU time.
         self._free_slots = IN_FLIGHT
         self._slot_waiters: deque[asyncio.Future[None]] = deque()
         # This counts the calls that wait for a slot, or have just got one. No later call may overtake them.
         self._queued_calls = 0
-        self._entering = asyncio.Semaphore(MAX_ENTERING)
+        self._lock_queue_turns = asyncio.Semaphore(MAX_LOCK_QUEUE_TURNS)
         # These windows limit the bytes of large commands and of deferred results that are in flight.
         self._uploads = ByteWindow()
         self._downloads = ByteWindow()
@@ -166,7 +167,7 @@ class StrongClient(StrongStore):
         """Why the store is known to be unavailable, or "" if it is not."""
         return self._quorum_monitor.absence
 
-    async def _fail_for_absence(self) -> None:
+    async def _raise_if_still_absent(self) -> None:
         """Raise ``MinorityPartition``, unless the store is back after one iteration of the event loop."""
         self._requests.check_open()
         # Listing the members also requests the creation of a store if there is none. An operator may have allowed a new
@@ -185,12 +186,12 @@ class StrongClient(StrongStore):
         grows with the store's latency, or an overloaded store would only do work whose callers have given up.
         """
         if not isinstance(timeout_s, DefaultTimeout):
-            return self._requests.deadline(timeout_s)
-        timeout_s = max(timeout_s, ROUND_TRIPS * self._requests.latency_s)
+            return self._timeouts.deadline(timeout_s)
+        extended_s = max(timeout_s, ROUND_TRIPS * self._timeouts.latency_s)
         # A new store's first election and writes can be as slow as its creation.
         if self._quorum_monitor.is_to_be_created:
-            timeout_s = max(timeout_s, self._least_wait_s)
-        return self._requests.deadline(timeout_s + self._quorum_monitor.relay_setup_s(), STARTUP_S)
+            extended_s = max(extended_s, self._least_wait_s)
+        return self._timeouts.deadline(extended_s + self._quorum_monitor.relay_setup_s(), STARTUP_S)
 
     async def close(self, error: NetworkError) -> None:
         self._requests.close(error)
@@ -202,7 +203,7 @@ class StrongClient(StrongStore):
     async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
         self._check(txn)
         if self._quorum_monitor.absence:
-            await self._fail_for_absence()
+            await self._raise_if_still_absent()
         result = await self.execute(txn, timeout_s)
         if isinstance(result, TxnDone):
             return result
@@ -214,7 +215,7 @@ class StrongClient(StrongStore):
         txn = Txn((), reads)
         self._check(txn)
         if self._quorum_monitor.absence:
-            await self._fail_for_absence()
+            await self._raise_if_still_absent()
         deadline = self._deadline(timeout_s)
         request = self._requests.submit(SubmitReads, encode_command(txn), deadline)
         data = await request.future
@@ -258,7 +259,8 @@ class StrongClient(StrongStore):
                 session = self._session
                 if session is None or session.is_over:
                     session = await self._open_session(deadline)
-                if session.is_full and self._requests.remaining_s(deadline) > 0:
+                # Once the deadline has passed, ``submit`` below produces the timeout's error.
+                if session.is_full and self._timeouts.remaining_s(deadline) > 0:
                     await asyncio.sleep(FULL_SESSION_S)
                     continue
 
@@ -284,6 +286,7 @@ class StrongClient(StrongStore):
                     raise MinorityPartition(
                         "this node was disconnected for too long: the write may or may not have taken effect"
                     )
+                # The only copy was refused, so it is safe to try again in a new session.
         finally:
             self._release_slot()
 
@@ -324,10 +327,10 @@ class StrongClient(StrongStore):
     async def _wait_within(self, deadline: RequestDeadline, turn: Awaitable[object]) -> None:
         """Wait no longer than this call may, since the calls ahead of it may have longer timeouts."""
         try:
-            async with sliding_timeout(partial(self._requests.longest_wait_s, deadline)):
+            async with sliding_timeout(partial(self._timeouts.longest_wait_s, deadline)):
                 await turn
         except TimeoutError:
-            raise self._requests.timeout_error(is_sent=self._exists()) from None
+            raise self._requests.timeout_error(may_have_arrived=self._exists()) from None
 
     async def _fetch_deferred(self, kind: Submit, request: GroupRequest, deadline: RequestDeadline) -> bytes:
         """Repeat a request whose result was deferred, as soon as there is room for the result.
@@ -347,31 +350,31 @@ class StrongClient(StrongStore):
     @asynccontextmanager
     async def _reserve(self, window: ByteWindow, size: int, deadline: RequestDeadline) -> AsyncIterator[None]:
         try:
-            async with window.reserve(size, partial(self._requests.remaining_s, deadline)):
+            async with window.reserve(size, partial(self._timeouts.remaining_s, deadline)):
                 yield
         except TimeoutError:
-            raise self._requests.timeout_error(is_sent=self._exists()) from None
+            raise self._requests.timeout_error(may_have_arrived=self._exists()) from None
 
     async def _open_session(self, deadline: RequestDeadline) -> _Session:
-        if self._opening.locked():
-            await self._wait_within(deadline, self._opening.acquire())
+        if self._session_lock.locked():
+            await self._wait_within(deadline, self._session_lock.acquire())
         else:
-            await self._opening.acquire()
+            await self._session_lock.acquire()
         try:
             session = self._session
             if session is None or session.is_over:
-                lease = await self._grant(SESSION_S, deadline)
+                lease = await self._request_lease(SESSION_S, deadline)
                 session = _Session(lease)
                 self._session = session
                 self.held_leases.hold(lease, session.end)
             return session
         finally:
-            self._opening.release()
+            self._session_lock.release()
 
-    async def _grant(self, ttl_s: float, deadline: RequestDeadline) -> HeldLease:
+    async def _request_lease(self, ttl_s: float, deadline: RequestDeadline) -> HeldLease:
         """Get a lease outside of a session. If the command takes effect twice, the unused lease expires."""
         if self.absence:
-            await self._fail_for_absence()
+            await self._raise_if_still_absent()
         asked_at = self.clock()
         request = self._requests.submit(SubmitCommands, encode_command(GrantLease(int(ttl_s * 1000))), deadline)
         result = decode_result(await request.future)
@@ -384,24 +387,24 @@ class StrongClient(StrongStore):
     @asynccontextmanager
     async def turn_to_queue(self, timeout_s: float) -> AsyncIterator[None]:
         """Limit how many callers join the queues of locks. Each gets its lease and writes its key in this block."""
-        if self._entering.locked():
-            await self._wait_within(self._deadline(timeout_s), self._entering.acquire())
+        if self._lock_queue_turns.locked():
+            await self._wait_within(self._deadline(timeout_s), self._lock_queue_turns.acquire())
         else:
-            await self._entering.acquire()
+            await self._lock_queue_turns.acquire()
         try:
             yield
         finally:
-            self._entering.release()
+            self._lock_queue_turns.release()
 
     async def grant(self, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
         """Get a lease, and renew it until ``revoke``. ``lost`` is called when it can no longer be relied on."""
         deadline = self._deadline(timeout_s)
-        started_at = self._requests.store_started_at
-        lease = await self._grant(ttl_s, deadline)
-        has_waited_for_startup = self._requests.store_started_at != started_at
+        previous_wait_at = self._timeouts.waited_for_startup_at
+        lease = await self._request_lease(ttl_s, deadline)
+        has_waited_for_startup = self._timeouts.waited_for_startup_at != previous_wait_at
         if has_waited_for_startup and self.clock() >= lease.renew_at:
             # The wait for the store has used up much of the first lease.
-            lease = await self._grant(ttl_s, deadline)
+            lease = await self._request_lease(ttl_s, deadline)
         self.held_leases.hold(lease, lost)
         return lease
 
@@ -420,7 +423,7 @@ class StrongClient(StrongStore):
     async def revoke(self, lease: int, timeout_s: float) -> None:
         self.held_leases.stop_renewing(lease)
         if self.absence:
-            await self._fail_for_absence()
+            await self._raise_if_still_absent()
         await self.execute(RevokeLease(lease), timeout_s)
 
     # -- watches -------------------------------------------------------------------------------------------------------
@@ -435,8 +438,8 @@ class StrongClient(StrongStore):
     def rights_changed(self) -> None:
         """Continue the watches that have paused, and the calls that wait after a refusal."""
         self._watches.rights_changed()
-        changed = self._new_rights
-        self._new_rights = asyncio.Event()
+        changed = self._rights_changed
+        self._rights_changed = asyncio.Event()
         changed.set()
 
     def why_denied(self, key: str) -> str:
@@ -452,7 +455,7 @@ class StrongClient(StrongStore):
         wait_s = REFUSED_RETRY.longer(last_s)
         try:
             async with asyncio.timeout(wait_s):
-                await self._new_rights.wait()
+                await self._rights_changed.wait()
         except TimeoutError:
             return wait_s
         return 0.0
@@ -537,7 +540,7 @@ class StrongClient(StrongStore):
         await self.transact(Txn((), (choice,)), timeout_s)
         if vote is None:
             return await self.report(timeout_s)
-        new_plan = voter_records._replace(choices={**voter_records.choices, name: vote})
+        updated_records = voter_records._replace(choices={**voter_records.choices, name: vote})
 
         async def is_done() -> bool:
             current = await self.status(timeout_s)
@@ -546,7 +549,7 @@ class StrongClient(StrongStore):
                 return False
             if vote:
                 return name in voters
-            return not any(map(new_plan.is_removed, voters))
+            return not any(map(updated_records.is_removed, voters))
 
         if not await _poll(is_done, timeout_s=timeout_s):
             raise NetworkError(
@@ -635,7 +638,7 @@ class StrongClient(StrongStore):
     async def _ask(self, node_id: str, make: Callable[[int], MemberRequest]) -> GroupDescription | None:
         """Send a node ``make(ticket)``, where the ticket is a new request id. Returns None without an answer."""
         try:
-            answer = await self._requests.ask(make, max(self._requests.attempt_s, self._least_wait_s), node_id)
+            answer = await self._requests.ask(make, max(self._timeouts.attempt_s, self._least_wait_s), node_id)
         except MinorityPartition:
             return None
         return answer if isinstance(answer, GroupDescription) else None

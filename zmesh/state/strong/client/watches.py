@@ -118,9 +118,9 @@ class WatchClient:
         self._pauses = pauses
         self._own = own
         # These nodes claim to lead. The latest claim comes last.
-        self._leaders: list[str] = []
+        self._leader_claims: list[str] = []
         # Each watch without an answer maps to the time by which its member must answer.
-        self._unconfirmed: dict[int, float] = {}
+        self._confirm_deadlines: dict[int, float] = {}
         # These members may be serving watches of this node.
         self._used_members: dict[str, None] = {}
         self._loop = loop
@@ -131,7 +131,7 @@ class WatchClient:
         self._thread = LoopThread(loop)
         self._numbers = count(1)
         self._watches: dict[int, _Watch] = {}
-        self._next_index = 0
+        self._round_robin = 0
         self._close_error: NetworkError | None = None
 
     async def watch(
@@ -147,8 +147,8 @@ class WatchClient:
             raise type(self._close_error)(*self._close_error.args)
         watch = _Watch(next(self._numbers), watched, since, prefers_leader)
         self._watches[watch.number] = watch
-        self._send_to_member(watch.number)
-        # The flag is set only after ``_send_to_member``, so that a watch that is forbidden from the start fails.
+        self._start_or_move(watch.number)
+        # The flag is set only after ``_start_or_move``, so that a watch that is forbidden from the start fails.
         watch.may_pause = may_pause
         try:
             while True:
@@ -161,11 +161,11 @@ class WatchClient:
                 yield changes
         finally:
             self._unpause(watch)
-            self._unconfirmed.pop(watch.number, None)
+            self._confirm_deadlines.pop(watch.number, None)
             if self._watches.pop(watch.number, None) is not None and watch.node_id:
                 self._send(watch.node_id, CancelWatch(watch.number))
 
-    def _send_to_member(self, number: int, lost: str = "") -> None:
+    def _start_or_move(self, number: int, lost: str = "") -> None:
         """Start a watch at a member other than ``lost``, which may still be listed for some seconds.
 
         If the policy forbids the watch, it pauses or fails instead. If there is no member, this is retried later.
@@ -177,20 +177,20 @@ class WatchClient:
             self._check(Txn((), (watch.watched,)))
         except Refused as error:
             watch.node_id = ""
-            if not watch.may_pause:
-                self._fail(number, error)
-            else:
+            if watch.may_pause:
                 self._pause(watch, error)
+            else:
+                self._fail(number, error)
             return
         self._unpause(watch)
 
         members = [name for name in self._members() if name != lost]
         if not members:
             watch.node_id = ""
-            self._loop.call_later(WATCH_RETRY_S, self._send_to_member, number)
+            self._loop.call_later(WATCH_RETRY_S, self._start_or_move, number)
             return
-        self._next_index += 1
-        watch.assign_member(members, leader=self._leader, own=self._own, round_robin=self._next_index)
+        self._round_robin += 1
+        watch.assign_member(members, leader=self._leader, own=self._own, round_robin=self._round_robin)
         self._used_members[watch.node_id] = None
 
         is_prefix = isinstance(watch.watched, Range)
@@ -199,7 +199,7 @@ class WatchClient:
             # Say that the watch has moved from A to B. A's revision 5 was dropped, and its revision 6 is on its way. If
             # the watch returned to A under the same number, it would accept 6, and so skip 5.
             self._renumber(watch)
-        self._unconfirmed[watch.number] = self._loop.time() + watch.confirm_timeout_s
+        self._confirm_deadlines[watch.number] = self._loop.time() + watch.confirm_timeout_s
         self._send(watch.node_id, WatchKeys(watch.number, key, is_prefix, watch.next_revision))
 
     def receive(self, node_id: str, message: KeyEvents | WatchBroken) -> None:
@@ -212,7 +212,7 @@ class WatchClient:
                 if watch is not None and node_id not in watch.stale_senders:
                     watch.stale_senders += (node_id,)
             return
-        self._unconfirmed.pop(message.watch, None)
+        self._confirm_deadlines.pop(message.watch, None)
         watch.confirm_timeout_s = CONFIRMATION_TIMEOUT.first_s
         if isinstance(message, WatchBroken):
             self._handle_broken_watch(message, watch)
@@ -244,13 +244,13 @@ class WatchClient:
         is_compacted = message.oldest > watch.next_revision
         if not is_compacted:
             watch.node_id = ""
-            self._loop.call_later(WATCH_RETRY_S, self._send_to_member, message.watch)
+            self._loop.call_later(WATCH_RETRY_S, self._start_or_move, message.watch)
             return
         watch.asked_for_history.add(watch.node_id)
         if watch.asked_for_history.issuperset(self._members()):
             self._fail(message.watch, ChangesGone())
         else:
-            self._send_to_member(message.watch)
+            self._start_or_move(message.watch)
 
     def _fail(self, number: int, error: NetworkError) -> None:
         watch = self._watches.pop(number)
@@ -271,7 +271,7 @@ class WatchClient:
 
     @property
     def _leader(self) -> str:
-        return self._leaders[-1] if self._leaders else ""
+        return self._leader_claims[-1] if self._leader_claims else ""
 
     def update_leaders(self, claimants: Sequence[str]) -> None:
         """Record which nodes claim to lead, and move the watches that prefer the leader.
@@ -280,7 +280,7 @@ class WatchClient:
         """
         before = self._leader
         # Keep the remaining claims in their old order, and append the new ones.
-        self._leaders = [name for name in dict.fromkeys([*self._leaders, *claimants]) if name in claimants]
+        self._leader_claims = [name for name in dict.fromkeys([*self._leader_claims, *claimants]) if name in claimants]
         leader = self._leader
         if not leader or leader == before:
             return
@@ -289,12 +289,12 @@ class WatchClient:
             if watch.node_id and watch.node_id != leader:
                 self._send(watch.node_id, CancelWatch(watch.number))
                 self._renumber(watch)
-                self._send_to_member(watch.number)
+                self._start_or_move(watch.number)
 
     def _renumber(self, watch: _Watch) -> None:
         """Give a watch a new number before it restarts, so that late messages for its old number are ignored."""
         del self._watches[watch.number]
-        self._unconfirmed.pop(watch.number, None)
+        self._confirm_deadlines.pop(watch.number, None)
         watch.number = next(self._numbers)
         watch.stale_senders = ()
         self._watches[watch.number] = watch
@@ -303,7 +303,7 @@ class WatchClient:
         """Continue the watches of a lost member at another one."""
         for number, watch in list(self._watches.items()):
             if watch.node_id == node_id:
-                self._send_to_member(number, lost=node_id)
+                self._start_or_move(number, lost=node_id)
 
     def reconcile(self) -> bool:
         """Move watches away from members that are gone or silent. Returns whether any still awaits its first answer."""
@@ -312,22 +312,22 @@ class WatchClient:
             now = self._loop.time()
             if any(name not in members for name in self._used_members):
                 self._leave_departed_members(members)
-            for number in [number for number, until in self._unconfirmed.items() if now > until]:
+            for number in [number for number, until in self._confirm_deadlines.items() if now > until]:
                 self._leave_silent_member(number)
-        return bool(self._unconfirmed)
+        return bool(self._confirm_deadlines)
 
     def _leave_departed_members(self, members: Sequence[str]) -> None:
         self._used_members = dict.fromkeys(name for name in self._used_members if name in members)
         for number, watch in list(self._watches.items()):
             if watch.node_id and watch.node_id not in members:
-                self._send_to_member(number)
+                self._start_or_move(number)
 
     def _leave_silent_member(self, number: int) -> None:
-        del self._unconfirmed[number]
+        del self._confirm_deadlines[number]
         watch = self._watches.get(number)
         if watch is not None and watch.node_id:
             watch.confirm_timeout_s = CONFIRMATION_TIMEOUT.longer(watch.confirm_timeout_s)
-            self._send_to_member(number, lost=watch.node_id)
+            self._start_or_move(number, lost=watch.node_id)
 
     # -- the policy ----------------------------------------------------------------------------------------------------
 
@@ -351,7 +351,7 @@ class WatchClient:
         self._rights_changed.set()
         for number, watch in list(self._watches.items()):
             if watch.is_paused:
-                self._send_to_member(number)
+                self._start_or_move(number)
             elif not watch.may_pause:
                 try:
                     self._check(Txn((), (watch.watched,)))
