@@ -43,7 +43,15 @@ class AdaptiveLease:
     """Adapts the validity of one term's renewals to their latency.
 
     A *term* is the time for which one node holds the lock. To lengthen the validity, this class first stores the new
-    value and then uses it. To shorten it, the class first uses the new value, and stores it later.
+    value and then uses it. To shorten it, the class first uses the new value, and stores it later. The
+    stored validity thus always covers every renewal that the holder relies on:
+
+        event                                     in use   stored
+        the term begins                           0.6 s    0.6 s
+        renewals become slow                      0.6 s    1.2 s
+        that write is confirmed                   1.2 s    1.2 s
+        renewals become quick                     0.6 s    1.2 s
+        the last renewal for 1.2 s has expired    0.6 s    0.6 s
     """
 
     def __init__(
@@ -71,8 +79,8 @@ class AdaptiveLease:
         # The validity in use is ``lease.validity_s``, and never falls below this.
         self._min_validity_s = lease.validity_s
         # A write can time out with an unknown outcome, so the stored validity is known only to lie between these two.
-        self._min_stored_s = lease.validity_s
-        self._max_stored_s = lease.validity_s
+        self._stored_at_least_s = lease.validity_s
+        self._stored_at_most_s = lease.validity_s
         self._longer_validity_ends_at = 0.0
         # The latest revision of the store that this object has seen.
         self._revision = term.fencing_token
@@ -81,13 +89,13 @@ class AdaptiveLease:
 
     async def store_initial(self) -> None:
         """Write ``key`` for the first time, with the validity that renewals need now. Raises ``NetworkError``."""
+        # ``renewal_s`` is the measured latency of renewals.
         needed_s = self._validity_for(self._store.held_leases.renewal_s)
-        # ``held_leases.renewal_s`` above is the measured latency of renewals. The write has the timeout ``ANSWER_S``,
-        # and the fence makes it fail if the lock was lost.
+        # The fence makes the write fail if the lock was lost.
         done = await change(self._store, (), self._validity_writes(needed_s), ANSWER_S, self._lock.fence)
         self._revision = done.revision
-        self._min_stored_s = needed_s
-        self._max_stored_s = needed_s
+        self._stored_at_least_s = needed_s
+        self._stored_at_most_s = needed_s
         await self.extend()
 
     async def adapt(self) -> None:
@@ -103,9 +111,9 @@ class AdaptiveLease:
                 self._longer_validity_ends_at = lease.valid_until
                 # With ``is_in_use``, the current renewal keeps its longer validity.
                 lease.set_validity(shorter_s, is_in_use=True)
-            elif self._max_stored_s > lease.validity_s and self._store.clock() >= self._longer_validity_ends_at:
+            elif self._stored_at_most_s > lease.validity_s and self._store.clock() >= self._longer_validity_ends_at:
                 # All renewals with the longer validity have expired, so the shorter one can be stored (rule 2).
-                self._min_stored_s = lease.validity_s
+                self._stored_at_least_s = lease.validity_s
                 await self._write(lease.validity_s)
             await asyncio.sleep(CHECK_INTERVAL_S)
 
@@ -114,7 +122,7 @@ class AdaptiveLease:
         needed_s = self._validity_for(self._store.held_leases.renewal_s)
         if needed_s <= self._lease.validity_s:
             return
-        if needed_s > self._min_stored_s:
+        if needed_s > self._stored_at_least_s:
             is_stored = await self._write(needed_s)
             if not is_stored:
                 return
@@ -138,7 +146,7 @@ class AdaptiveLease:
         The write is conditional on the key's revision, so that a write that arrives late cannot replace a newer one.
         """
         self.validity_to_store_s = validity_s
-        self._max_stored_s = max(validity_s, self._max_stored_s)
+        self._stored_at_most_s = max(validity_s, self._stored_at_most_s)
         is_held = Compare(self._lock.fence.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, self._lock.fencing_token)
         is_unchanged = Compare(self._key, CompareTarget.MOD_REVISION, Relation.LESS, self._revision + 1)
         try:
@@ -150,8 +158,8 @@ class AdaptiveLease:
             return False
         self._revision = done.revision
         if done.succeeded:
-            self._min_stored_s = validity_s
-            self._max_stored_s = validity_s
+            self._stored_at_least_s = validity_s
+            self._stored_at_most_s = validity_s
         return done.succeeded
 
     def _report_slowness(self) -> None:
@@ -180,7 +188,7 @@ class LeaseValidityTable:
         # zmesh ignore them.
         self._entries_prefix = f"{self._holders_prefix}/trust/"
 
-    def change(self, term: Lock, validity_s: float, min_s: float) -> Operation:
+    def write_for(self, term: Lock, validity_s: float, min_s: float) -> Operation:
         """The write that records the validity of a holder."""
         key = self._entries_prefix + term.fence.key.removeprefix(self._holders_prefix)
         return Put(key, b"%r" % validity_s) if validity_s > min_s else Delete(key)
@@ -194,7 +202,7 @@ class LeaseValidityTable:
         """
         # ``GRACE`` is a factor slightly above 1, which allows for clocks that run at different speeds.
         until = self._store.clock() + min_s * GRACE
-        ended = await retry_until_available(self._read_expired, backoff=STEADY_BACKOFF, retry_on=NetworkError)
+        ended = await retry_until_available(self._read_former_holders, backoff=STEADY_BACKOFF, retry_on=NetworkError)
         longest_s = max((float(entry.value) for entry in ended), default=0.0)
         await asyncio.sleep(max(until - self._store.clock(), longest_s * GRACE))
         if ended:
@@ -202,7 +210,7 @@ class LeaseValidityTable:
             with suppress(NetworkError):
                 await self._store.transact(Txn((), tuple(Delete(entry.key) for entry in ended)), ANSWER_S)
 
-    async def _read_expired(self) -> list[KeyValue]:
+    async def _read_former_holders(self) -> list[KeyValue]:
         """The entries of holders whose leases have ended."""
         try:
             entries, _ = await self._store.items(self._entries_prefix, ANSWER_S)

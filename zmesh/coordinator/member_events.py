@@ -160,27 +160,21 @@ class MemberEventHandler:
         else:
             self._shut_down.discard(record.node_id)
 
-        # Connect to a node that is up, and detach an absent one from the groups.
-        if event.kind not in (MemberEventKind.SUSPECTED, MemberEventKind.DIED, MemberEventKind.LEFT):
+        if event.kind is MemberEventKind.SUSPECTED:
+            pass  # The node keeps its link and its groups until it is declared dead.
+        elif event.kind is MemberEventKind.DIED:
+            self._detach(notice, may_return=not event.has_ended)
+            self._end_requests(record.node_id)
+            self._agent_manager.queues.sender.node_died(record.node_id)
+            self._give_up_unless_resumed(record)
+        elif event.kind is MemberEventKind.LEFT:
+            self._detach(notice, may_return=False)
+            self._give_up_after_last_acks(record.node_id)
+        else:
+            # All other events say that the node is up.
             self._connect(record, notice)
             if was_dead:
                 self._links.peer_returned(record.node_id)
-        if event.kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
-            # A large (wide) mesh broadcasts along spanning trees. Without this node, it may be small enough for
-            # PUB/SUB.
-            self._agent_manager.groups.set_wide(notice.is_wide)
-            may_return = event.kind is MemberEventKind.DIED and not event.has_ended
-            self._agent_manager.groups.peer_away(record.node_id, may_return=may_return)
-            self._agent_manager.forget_senders(record.node_id)
-
-        # Start the timer that removes an absent node, or cancel it if the node is back.
-        if event.kind is MemberEventKind.DIED:
-            self._end_requests(record.node_id)
-            self._agent_manager.queues.sender.node_died(record.node_id)
-            self._schedule_giving_up(record)
-        elif event.kind is MemberEventKind.LEFT:
-            self._schedule_departure(record.node_id)
-        elif event.kind is not MemberEventKind.SUSPECTED:
             self._cancel_removal(record.node_id)
         self._agent_manager.forget_routes()
 
@@ -218,6 +212,14 @@ class MemberEventHandler:
 
     # -- absent nodes --------------------------------------------------------------------------------------------------
 
+    def _detach(self, notice: PeerNotice, *, may_return: bool) -> None:
+        """Take an absent node out of the groups. Its link stays until ``_give_up``."""
+        node_id = notice.event.record.node_id
+        # A wide mesh broadcasts along spanning trees. Without this node, it may be small enough for PUB/SUB.
+        self._agent_manager.groups.set_wide(notice.is_wide)
+        self._agent_manager.groups.peer_away(node_id, may_return=may_return)
+        self._agent_manager.forget_senders(node_id)
+
     def _end_requests(self, node_id: str) -> None:
         """End all requests, in both directions. Messages are kept, since the node may only be suspended."""
         link = self._links.get(node_id)
@@ -231,14 +233,14 @@ class MemberEventHandler:
                 link, "the caller's node stopped responding and was presumed dead"
             )
 
-    def _schedule_giving_up(self, record: NodeRecord) -> None:
+    def _give_up_unless_resumed(self, record: NodeRecord) -> None:
         """Keep the session with the node for ``resume_window_s``, since it may only be suspended."""
         self._cancel_removal(record.node_id)
         window_s = self._timings.resume_window_s
         reason = f"node {record.node_id} has not responded for {window_s:g} s"
         self._removals[record.node_id] = self._loop.call_later(window_s, self._give_up, record.node_id, reason)
 
-    def _schedule_departure(self, node_id: str, steps: int = PARTING_STEPS) -> None:
+    def _give_up_after_last_acks(self, node_id: str, steps: int = PARTING_STEPS) -> None:
         """Give up a node that has left, but only after its last acknowledgements had time to arrive.
 
         It waits in steps, so that the time does not run out while this process is suspended.
@@ -246,32 +248,9 @@ class MemberEventHandler:
         self._cancel_removal(node_id)
         if steps:
             step_s = PARTING_GRACE_S / PARTING_STEPS
-            self._removals[node_id] = self._loop.call_later(step_s, self._schedule_departure, node_id, steps - 1)
+            self._removals[node_id] = self._loop.call_later(step_s, self._give_up_after_last_acks, node_id, steps - 1)
         else:
             self._give_up(node_id, f"node {node_id} has left the mesh")
-
-    def _close_unreachable_links(self, now: float) -> float:
-        """Close links to nodes that are alive, but that this node could not reach for ``resume_window_s``.
-
-        Returns when to check again: ``now`` means after the usual interval, and ``inf`` only once the timers are woken.
-        """
-        before = self._unreachable_s
-        self._unreachable_s = {}
-        # A link is awake if it is connected or has pending work.
-        for link in self._links.awake():
-            node_id = link.node_id
-            if link.is_reachable or link.is_idle() or node_id in self._removals:
-                continue
-            # Time is measured by counting checks, which leaves out the time when this process was suspended.
-            waited_s = before.get(link, 0.0)
-            if waited_s < self._timings.resume_window_s:
-                self._unreachable_s[link] = waited_s + LINK_CHECK_INTERVAL_S
-            else:
-                reason = f"node {node_id} is alive, but this node could not connect to it for {waited_s:g} s"
-                self._links.close(node_id, reason)
-                if node_id in self._registry.names() and self._registry.is_alive(node_id):
-                    self._links.renew(node_id)
-        return now if self._unreachable_s else inf
 
     def _give_up(self, node_id: str, reason: str) -> None:
         """Stop waiting for a node to return: close its link and drop its agents. It stays listed until ``_forget``."""
@@ -303,6 +282,31 @@ class MemberEventHandler:
         removal = self._removals.pop(node_id, None)
         if removal is not None:
             removal.cancel()
+
+    # -- living nodes that cannot be reached ---------------------------------------------------------------------------
+
+    def _close_unreachable_links(self, now: float) -> float:
+        """Close links to nodes that are alive, but that this node could not reach for ``resume_window_s``.
+
+        Returns when to check again: ``now`` means after the usual interval, and ``inf`` only once the timers are woken.
+        """
+        before = self._unreachable_s
+        self._unreachable_s = {}
+        # A link is awake if it is connected or has pending work.
+        for link in self._links.awake():
+            node_id = link.node_id
+            if link.is_reachable or link.is_idle() or node_id in self._removals:
+                continue
+            # Time is measured by counting checks, which leaves out the time when this process was suspended.
+            waited_s = before.get(link, 0.0)
+            if waited_s < self._timings.resume_window_s:
+                self._unreachable_s[link] = waited_s + LINK_CHECK_INTERVAL_S
+            else:
+                reason = f"node {node_id} is alive, but this node could not connect to it for {waited_s:g} s"
+                self._links.close(node_id, reason)
+                if node_id in self._registry.names() and self._registry.is_alive(node_id):
+                    self._links.renew(node_id)
+        return now if self._unreachable_s else inf
 
 
 def _address(notice: PeerNotice, port: int, tls_port: int = 0) -> PeerAddress | None:

@@ -129,22 +129,25 @@ class Periodic:
             theirs = msgspec.msgpack.decode(data, type=Schedule)
             if not singleton.is_offered or singleton.is_running:
                 return
-            advice = (
-                "so it will not run on this node. If the two are different tasks, give each a unique name with "
-                "every(..., name=...)"
+            self._report_differences(theirs)
+
+    def _report_differences(self, theirs: Schedule) -> None:
+        advice = (
+            "so it will not run on this node. If the two are different tasks, give each a unique name with "
+            "every(..., name=...)"
+        )
+        if theirs.interval_ms not in (0, self._interval_ms):
+            reason = (
+                f"{self._name} is scheduled every {self._interval_ms / 1000:g} s on this node, but another node "
+                f"runs a task of the same name every {theirs.interval_ms / 1000:g} s, {advice}"
             )
-            if theirs.interval_ms not in (0, self._interval_ms):
-                reason = (
-                    f"{self._name} is scheduled every {self._interval_ms / 1000:g} s on this node, but another node "
-                    f"runs a task of the same name every {theirs.interval_ms / 1000:g} s, {advice}"
-                )
-                self._incidents.report(IncidentKind.INTERVAL_DIFFERS, source=self._name, reason=reason)
-            elif theirs.source and self._source and theirs.source != self._source:
-                reason = (
-                    f"{self._name} is defined in {self._source} on this node, but another node has a task of the same "
-                    f"name from {theirs.source}, {advice}"
-                )
-                self._incidents.report(IncidentKind.SHARED_WORK_NAME, source=self._name, reason=reason)
+            self._incidents.report(IncidentKind.INTERVAL_DIFFERS, source=self._name, reason=reason)
+        elif theirs.source and self._source and theirs.source != self._source:
+            reason = (
+                f"{self._name} is defined in {self._source} on this node, but another node has a task of the same "
+                f"name from {theirs.source}, {advice}"
+            )
+            self._incidents.report(IncidentKind.SHARED_WORK_NAME, source=self._name, reason=reason)
 
     # -- under the lease -----------------------------------------------------------------------------------------------
 
@@ -177,19 +180,23 @@ class Periodic:
             await self._run_once(term, ending, due_ms)
 
             # Record the end of the run. If the lease is lost first, ``settle`` does that.
-            schedule = self._new_schedule(self._next_due_ms(due_ms))
+            schedule = self._new_schedule(self._skip_to_next_due_ms(due_ms))
             self._unrecorded_run = due_ms, schedule
             await self._write(term, schedule, self._backoff.clearing_writes(has_ended=True))
             self._unrecorded_run = None
             self._backoff.cleared(has_ended=True)
 
     async def _take_over(self, term: Lock) -> Schedule:
-        """Return the schedule to continue with. The previous holder's open run is awaited, repeated or abandoned."""
+        """Return the schedule to continue with. The previous holder's open run is awaited, repeated or abandoned.
+
+        Say that node A starts the 12:00 run of an hourly task, and loses its lease. If A has crashed, this node repeats
+        the run. If A hangs, it may still finish and record that in ``settle``, so this node waits until 13:00 at most.
+        """
         deadline = self._store.clock() + self._interval_ms / 1000
         while True:
             # Read the last attempt before the schedule, because a run that finishes late changes both at once.
             last = self._backoff.last
-            schedule = await self._read(term)
+            schedule = await self._adopt_stored_schedule(term)
             if not schedule.is_running or last is None or last.due_ms != schedule.due_ms:
                 return schedule
             # The last attempt has left its run open. While it is still running, wait for it for up to one interval.
@@ -198,15 +205,21 @@ class Periodic:
                 break
             await asyncio.sleep(POLL_S)
             await self._backoff.reload()
+
         if len(self._backoff.earlier) >= MAX_ATTEMPTS:
-            reason = (
-                f"abandoned a run of {self._name}, because {len(self._backoff.earlier)} consecutive attempts crashed "
-                f"or blocked their process, the last on {last.node_id}: check its log, and look for out-of-memory "
-                "kills"
-            )
-            self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
-            schedule = self._new_schedule(self._next_due_ms(schedule.due_ms))
-            await self._write(term, schedule)
+            return await self._abandon_run(term, schedule.due_ms, last.node_id)
+        # The schedule is still marked as running, so the caller repeats the run.
+        return schedule
+
+    async def _abandon_run(self, term: Lock, due_ms: int, last_node_id: str) -> Schedule:
+        """Give up a run that keeps crashing. Store and return the schedule of the next one."""
+        reason = (
+            f"abandoned a run of {self._name}, because {len(self._backoff.earlier)} consecutive attempts crashed "
+            f"or blocked their process, the last on {last_node_id}: check its log, and look for out-of-memory kills"
+        )
+        self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
+        schedule = self._new_schedule(self._skip_to_next_due_ms(due_ms))
+        await self._write(term, schedule)
         return schedule
 
     def _backoff_s(self, attempts: int) -> float:
@@ -219,7 +232,7 @@ class Periodic:
     def _new_schedule(self, due_ms: int, *, is_running: bool = False) -> Schedule:
         return Schedule(due_ms, is_running, self._interval_ms, self._source)
 
-    def _next_due_ms(self, due_ms: int) -> int:
+    def _skip_to_next_due_ms(self, due_ms: int) -> int:
         """Return when the next run is due. Missed runs are skipped and reported."""
         interval_ms = self._interval_ms
         now_ms = self._wall_ms()
@@ -264,7 +277,7 @@ class Periodic:
         )
         self._incidents.begin(IncidentKind.RUN_OVERDUE, source=self._name, reason=reason)
 
-    async def _read(self, term: Lock) -> Schedule:
+    async def _adopt_stored_schedule(self, term: Lock) -> Schedule:
         """Return the stored schedule. Create it if it is missing, or update it to this node's interval and source."""
         item = await retry_until_available(self._store.value, self._key, ANSWER_S, backoff=STEADY_BACKOFF)
         if item is None:

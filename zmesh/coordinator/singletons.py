@@ -281,10 +281,7 @@ class Singleton:
         acquired_at = self._store.clock()
         marker = await self._store.value(self._marker_key, ANSWER_S)
         if marker is not None:
-            # The markers of earlier versions contain no validity.
-            _, _, validity_s = marker.value.decode(errors="replace").partition(" trust ")
-            # The factor ``GRACE`` allows for clocks that run at slightly different speeds.
-            await asyncio.sleep(acquired_at + float(validity_s or VALIDITY_S) * GRACE - self._store.clock())
+            await asyncio.sleep(acquired_at + _takeover_delay_s(marker) - self._store.clock())
         adaptive_lease = AdaptiveLease(
             self.name, self._store, term, self._marker_key, self._marker_writes, self._incidents
         )
@@ -636,6 +633,14 @@ def with_term(work: object) -> Work:
             "term) or none"
         )
     return work if needed else lambda _term: work()
+
+
+def _takeover_delay_s(marker: KeyValue) -> float:
+    """How long the holder that has left this marker may continue to work after the end of its lease."""
+    # The markers of earlier versions contain no validity.
+    _, _, validity_s = marker.value.decode(errors="replace").partition(" trust ")
+    # The factor ``GRACE`` allows for clocks that run at slightly different speeds.
+    return float(validity_s or VALIDITY_S) * GRACE
 
 
 def _failure_of(work: asyncio.Task[None]) -> BaseException | None:

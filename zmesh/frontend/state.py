@@ -202,12 +202,13 @@ class ClientState:
         Keys are left out while the caller may not read them, and are yielded as soon as it may. ``until_ready()`` is
         awaited before each read, so that a slow client gets the value that is current when it is ready.
         """
-        # This has an entry for each key that the caller has received. The entry turns True when the caller loses the
-        # right to read the key, because it may miss changes from then on.
-        is_stale_by_key: dict[str, bool] = {}
+        # These are the keys that the caller has received. One becomes stale when the caller loses the right to read
+        # it, because the caller may miss changes from then on.
+        sent_keys: dict[str, None] = {}
+        stale_keys: set[str] = set()
 
         def mark_unreadable() -> None:
-            is_stale_by_key.update({key: True for key in is_stale_by_key if not self.may_read(key)})
+            stale_keys.update([key for key in sent_keys if not self.may_read(key)])
 
         stop = self._rights.listen(mark_unreadable)
         try:
@@ -215,7 +216,8 @@ class ClientState:
                 async for changed in changes:
                     if changed is None:
                         # The caller's rights have changed, so it may now read keys that were left out.
-                        keys = await self._keys_to_catch_up(prefix, is_stale_by_key)
+                        never_sent = [key for key in await self._state.keys(prefix) if key not in sent_keys]
+                        keys = never_sent + [key for key in sent_keys if key in stale_keys]
                     else:
                         keys = [changed]
                     for key in keys:
@@ -224,20 +226,16 @@ class ClientState:
                         contents = await self._contents_if_allowed(key)
                         if contents is None:
                             continue
+                        stale_keys.discard(key)
                         if contents:
-                            is_stale_by_key[key] = False
+                            sent_keys[key] = None
                             yield key, contents
-                        elif key in is_stale_by_key:
+                        elif key in sent_keys:
                             # The key was removed, which matters only to a caller that has received it.
-                            del is_stale_by_key[key]
+                            del sent_keys[key]
                             yield key, contents
         finally:
             stop()
-
-    async def _keys_to_catch_up(self, prefix: str, is_stale_by_key: Mapping[str, bool]) -> list[str]:
-        """Return the keys that a watch has never sent, and those whose changes it may have left out."""
-        unknown = [key for key in await self._state.keys(prefix) if key not in is_stale_by_key]
-        return unknown + [key for key, is_stale in is_stale_by_key.items() if is_stale]
 
     async def _contents_if_allowed(self, key: str) -> dict[str, Any] | None:
         """Return a key's contents, or None if the caller lacks the right to them before or after the read."""

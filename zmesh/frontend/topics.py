@@ -287,7 +287,7 @@ class ClientFeed:
             manager.health.set_leaving(self.agent_id, is_on=is_away)
             manager.announce(self.agent_id)
 
-    def end_unconfirmed(self, entry: BufferedMessage) -> None:
+    def mark_sent(self, entry: BufferedMessage) -> None:
         """Count a message as handled because it has been sent."""
         # An entry has an ``outcome`` if the agent's handler is waiting for the client to take it.
         if entry.outcome is not None and entry.message.is_durable:

@@ -477,7 +477,7 @@ class KeyedAgents:
         """Internal. Check for hosts that have died, restarted or returned."""
         self._table.mark_gone()
         if self._host is not None:
-            self._host.nodes_changed()
+            self._host.revoke_dead_hosts()
 
     # -- draining and leaving ------------------------------------------------------------------------------------------
 

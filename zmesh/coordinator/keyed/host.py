@@ -197,7 +197,7 @@ class KeyedHost:
         The value goes into the ``LeaseValidityTable``, and also into the host's entry, where earlier versions read it.
         """
         entry_write = self._entry_write(term, validity_s)
-        table_write = self._validities.change(term, validity_s, self._entry.min_validity_s)
+        table_write = self._validities.write_for(term, validity_s, self._entry.min_validity_s)
         return entry_write, table_write
 
     async def _update_entry(self, lease: _HostLease) -> None:
@@ -234,7 +234,7 @@ class KeyedHost:
         self._follow_plan(lease.term, own_host)
         self._evict_outdated_hosts()
         # A host may have died before its entry arrived, or before this node became responsible for removing it.
-        self.nodes_changed()
+        self.revoke_dead_hosts()
 
     def _plan_moves(self) -> dict[int, int]:
         """Return the next owner of each slot that must move."""
@@ -308,15 +308,17 @@ class KeyedHost:
 
     async def _hand_over(self, number: int) -> None:
         """End the agents of a slot, and hand it over to another node, or make it free."""
-        slot = self._table.slots[number]
-        key = self._table.key_of(number)
-        revision = slot.revision
+        revision = self._table.slots[number].revision
         is_vacant = await self._runner.vacate(
             number, is_wanted=lambda: number in self._next_owners, is_urgent=lambda: self.is_draining
         )
-        if not is_vacant or number not in self._next_owners:
-            return
+        if is_vacant and number in self._next_owners:
+            await self._store_next_owner(number, revision)
 
+    async def _store_next_owner(self, number: int, revision: int) -> None:
+        """Give a vacant slot to its planned owner, or free it, unless its entry has changed since ``revision``."""
+        slot = self._table.slots[number]
+        key = self._table.key_of(number)
         next_owner = self._next_owners[number]
         host = self._table.host_of(next_owner)
         is_own = Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, revision)
@@ -340,7 +342,7 @@ class KeyedHost:
 
     # -- other hosts ---------------------------------------------------------------------------------------------------
 
-    def nodes_changed(self) -> None:
+    def revoke_dead_hosts(self) -> None:
         """Revoke the leases of hosts that have died or restarted. Only the oldest living host does this."""
         hosts = self._table.hosts.values()
         lease = self._lease

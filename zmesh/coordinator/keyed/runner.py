@@ -255,6 +255,11 @@ class KeyedRunner:
     ``answer`` is the handler for the requests of all keys. It creates the key's agent if there is none, and runs its
     ``handle`` in a ``Turn``, one at a time and only while the lease is valid. ``KeyedHost`` decides which slots are
     served, by calling ``serve``, ``vacate`` and ``drop``.
+
+    Say that two requests arrive for "alice", who has no agent yet. ``answer_with`` begins a turn for the first, creates
+    the agent, and runs its handler. The second queues in ``_wait_for_turn``. When the handler returns, ``_end_turn``
+    calls ``_advance``, which grants the second request its turn. After ``idle_s`` without a request, ``_end_agent``
+    sets ``is_ending``, so ``_advance`` gives the next turn to ``stop()``, and afterwards forgets the key.
     """
 
     def __init__(
@@ -279,7 +284,7 @@ class KeyedRunner:
         # The lease is known to be valid at least until this time.
         self._held_until = 0.0
         # During a shutdown, all turns must end by this time.
-        self._ends_at = inf
+        self._shutdown_deadline = inf
         self._is_closing = False
         self._tasks = Tasks(runtime.incidents)
         self._renewal = RenewalWatch(self._name, store, self._tasks)
@@ -453,7 +458,10 @@ class KeyedRunner:
     async def _run_handler_turn(
         self, running: RunningKey, turn: Turn, work: Coroutine[Any, Any, object], term: Lock
     ) -> bytes:
-        """Run a handler under the lease, and encode its answer."""
+        """Run a handler under the lease, and encode its answer.
+
+        If the runner itself cuts the turn short, the caller gets ``MinorityPartition``, or no reply during a shutdown.
+        """
         try:
             return _encode_answer(await turn.run(LeasedWork(work, term)))
         except (asyncio.CancelledError, TurnAbandoned) as error:
@@ -462,11 +470,9 @@ class KeyedRunner:
             if not was_ended_by_runner:
                 self._report_cancelled(running, turn, error)
                 raise
-            if self._is_closing:
-                pass  # The request gets no reply: see the end of this method.
-            elif is_cut_off:
-                raise MinorityPartition(CUT_OFF).with_case("cut_off") from None
-            else:
+            if not self._is_closing:
+                if is_cut_off:
+                    raise MinorityPartition(CUT_OFF).with_case("cut_off") from None
                 # There is no partition, but the caller gets the same error class: the outcome is equally unknown.
                 raise MinorityPartition(HUNG) from None
         except Exception as error:
@@ -558,7 +564,7 @@ class KeyedRunner:
 
     def _begin_stop_turn(self, running: RunningKey, agent: object) -> None:
         turn = self._begin_turn(running, message=None, now=self._clock())
-        turn.end_by(min(turn.began_at + self._stop_s, self._ends_at))
+        turn.end_by(min(turn.began_at + self._stop_s, self._shutdown_deadline))
         self._running_stops += 1
         self._tasks.spawn(self._run_stop_turn(running, turn, agent), f"stop of {self._name}")
 
@@ -742,7 +748,7 @@ class KeyedRunner:
 
     def end_within(self, limit_s: float) -> None:
         """Set the deadline of the node's shutdown, by which every ``stop()`` must have ended."""
-        self._ends_at = min(self._ends_at, self._clock() + limit_s)
+        self._shutdown_deadline = min(self._shutdown_deadline, self._clock() + limit_s)
 
     async def close(self) -> None:
         """End the agents that are left. Call ``end_within`` first."""
@@ -751,6 +757,6 @@ class KeyedRunner:
             self.drop(number)
         while self._busy:
             for turn in self._busy.values():
-                turn.end_by(self._ends_at)
+                turn.end_by(self._shutdown_deadline)
             await asyncio.sleep(WATCH_S / 10)
         await self._tasks.close()

@@ -3,6 +3,13 @@
 An agent does one thing at a time: it handles a message, or it stops. That is a ``Turn``. A keyed request that is made
 in a turn is a ``Wait``. If its answer is late, a probe follows the waits from agent to agent, across the whole mesh
 (edge chasing, after Chandy, Misra and Haas). A probe that comes back to its first agent has found a cycle.
+
+Say that the handler of "alice" awaits a request to "bob", whose handler awaits a request to alice:
+
+1. After ``PROBE_S``, alice's ``Wait.search`` sends bob a probe with the path [alice].
+2. Bob's ``Turn.follow`` passes it on through his own wait, with the path [alice, bob].
+3. Alice's ``Turn.follow`` finds herself at the start of that path, and returns it as the cycle.
+4. The answer travels back through both waits. Alice sorts first, so ``unless_deadlocked`` fails only her request.
 """
 
 from __future__ import annotations

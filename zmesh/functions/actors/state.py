@@ -124,14 +124,16 @@ class Draft:
     """The instance that one call may change.
 
     The stored state may have fields that only a newer version of the code knows. As in Protocol Buffers, those stay
-    with their object, at any depth, and are written back with it.
+    with their object, at any depth, and are written back with it. Say that the store has a cart with the items
+    ``[{"sku": 1, "gift": true}]``, and this node's ``Item`` has no ``gift``. The draft remembers that field for the
+    decoded ``Item`` object. Wherever the method moves the item, ``encode`` adds ``gift`` to it again.
     """
 
     def __init__(self, codec: StateCodec, stored: bytes) -> None:
         self._codec = codec
         self._stored = stored
         self.instance = codec.decode(stored)
-        self._attributes = codec.fields.union(getattr(self.instance, "__dict__", ()))
+        self._allowed_attributes = codec.fields.union(getattr(self.instance, "__dict__", ()))
         # This has the unknown fields of each object, by ``id``. It keeps the object alive, so that no id is reused.
         self._unknown: dict[int, tuple[object, Fields]] = {}
         # The names of the attributes that the method has set. They are tracked only for a new actor.
@@ -146,7 +148,7 @@ class Draft:
         """The state to store. Raises ``TypeError`` if a change would be lost, or the next call could not read it."""
         cls = type(self.instance)
         for name in getattr(self.instance, "__dict__", ()):
-            if name not in self._attributes and not isinstance(getattr(cls, name, None), cached_property):
+            if name not in self._allowed_attributes and not isinstance(getattr(cls, name, None), cached_property):
                 raise TypeError(
                     f"{cls.__name__}.{name} is not a field, so its value would be lost after this call: declare it in "
                     "the class, with a type and a default"

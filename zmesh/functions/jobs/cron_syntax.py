@@ -140,30 +140,15 @@ def _translated(field: Field, term: str) -> str:
 
 
 def pitfalls_of(fields: Sequence[str]) -> Iterator[str]:
-    """Yield a warning for each part of an expression that is valid but misleading.
-
-    For example, "*/45" in the minute field matches the minutes 0 and 45, and does not mean every 45 minutes.
-    """
+    """Yield a warning for each part of an expression that is valid but misleading."""
+    restricts_day_and_weekday = fields[Field.DAY] != "*" and fields[Field.DOW] != "*"
     for field, word in zip(Field, fields, strict=True):
-        stepped = re.fullmatch(r"(?P<range>\*|\d+|\w+-\w+)/(?P<step>\d+)", word)
         # If both the day and the weekday are restricted, cron normally runs when either matches. A step such as "*/2"
         # is the idiom for requiring both, so suggesting a list instead would change the meaning.
-        restricts_day_and_weekday = field in (Field.DAY, Field.DOW) and "*" not in (
-            fields[Field.DAY],
-            fields[Field.DOW],
-        )
-        if stepped is None or restricts_day_and_weekday:
+        if restricts_day_and_weekday and field in (Field.DAY, Field.DOW):
             continue
-        step = int(stepped["step"])
-        values, unit, period, _ = _CYCLES[field]
-        is_uneven = stepped["range"] in ("*", "0") and len(values) % step != 0
-        if is_uneven or step > len(values):
-            matched = ",".join(map(str, sorted(field.parse(word))))
-            interval = "" if field is Field.MONTH else f"schedule='@every {step}{unit[0]}' for a fixed interval, or "
-            yield (
-                f"does not run every {step} {unit}s: {word!r} starts again every {period}, and matches only {unit} "
-                f"{matched}. Write {interval}{matched!r} in that field if you mean that"
-            )
+        if warning := _step_warning(field, word):
+            yield warning
 
     # The days "1-7" with the weekday "MON" look like "the first Monday", but cron runs when either field matches.
     days = fields[Field.DAY]
@@ -173,6 +158,24 @@ def pitfalls_of(fields: Sequence[str]) -> Iterator[str]:
             f"runs on each of the days {days}, and also on every weekday {weekday}. For that weekday within those "
             f"days, write '*' as the day and '{weekday}#{_WEEKS_OF_MONTH[days]}' as the weekday"
         )
+
+
+def _step_warning(field: Field, word: str) -> str | None:
+    """Warn of a step that is no fixed interval: "*/45" matches the minutes 0 and 45, and not every 45th minute."""
+    stepped = re.fullmatch(r"(?P<range>\*|\d+|\w+-\w+)/(?P<step>\d+)", word)
+    if stepped is None:
+        return None
+    step = int(stepped["step"])
+    values, unit, period, _ = _CYCLES[field]
+    is_uneven = stepped["range"] in ("*", "0") and len(values) % step != 0
+    if not is_uneven and step <= len(values):
+        return None
+    matched = ",".join(map(str, sorted(field.parse(word))))
+    interval = "" if field is Field.MONTH else f"schedule='@every {step}{unit[0]}' for a fixed interval, or "
+    return (
+        f"does not run every {step} {unit}s: {word!r} starts again every {period}, and matches only {unit} "
+        f"{matched}. Write {interval}{matched!r} in that field if you mean that"
+    )
 
 
 def zone_of(name: object) -> tzinfo:

@@ -506,7 +506,7 @@ async def _group_events(request: Request, group: str, params: ListenParams) -> E
             else:
                 yield "message", _message_fields(entry.message)
                 # The client cannot acknowledge an event, so the message counts as handled once it is sent.
-                feed.end_unconfirmed(entry)
+                feed.mark_sent(entry)
 
 
 def _message_fields(message: AgentMessage) -> dict[str, object]:

@@ -124,7 +124,7 @@ class ZeromqSubscription:
                 await send_part(write(event, as_json))
                 if not arguments.ack:
                     # The event counts as handled now. The feed remembers a durable one until the client confirms it.
-                    self._feed.end_unconfirmed(entry)
+                    self._feed.mark_sent(entry)
 
     def set_away(self, *, is_away: bool) -> None:
         """While its client is unreachable, the member of a queue group gets events only if there is no other."""

@@ -20,10 +20,12 @@ from zmesh.messaging.rpc.slots import RESERVATION_S
 class DispatchClient:
     """Asks for as many jobs as the worker has free slots, and detects lost messages.
 
-    Jobs share the function's concurrency slots with plain calls. A demand reserves no slot, so calls may have taken the
-    slots by the time offers arrive, and the worker then returns those offers. A demand carries the worker's whole
-    state, so the next demand makes up for a lost one. The dispatcher's messages are numbered, and a gap starts a new
-    session.
+    Jobs share the function's concurrency slots with plain calls. Say that the worker has received 7 offers in this
+    session, and has 3 free slots. Its demand then allows 10 offers in total. At most one of those slots is reserved
+    (see ``run``), so calls may take the others before the offers arrive, and the worker then returns those offers.
+
+    A demand carries the worker's whole state, so the next demand makes up for a lost one. The dispatcher's messages are
+    numbered, and a gap starts a new session.
     """
 
     def __init__(
@@ -54,13 +56,13 @@ class DispatchClient:
         # These are the numbers of the current session and of the latest demand.
         self._session = 0
         self._demand_number = 0
-        # These count the offers received and allowed in the current session. Their difference is the credit.
-        self._offer_count = 0
-        self._limit = 0
+        # Both are totals for the current session. Their difference is the credit.
+        self._offers_received = 0
+        self._offers_allowed = 0
         # The next demand returns these offers. Each job id maps to the job's concurrency key, or to "".
         self._returned: dict[str, str] = {}
-        # This is 1 while ``run`` holds a slot for the next offer, and otherwise 0.
-        self._reserved_slots = 0
+        # Whether ``run`` holds a slot for the next offer.
+        self._has_reserved_slot = False
         self._is_ask_scheduled = False
         self._needs_credit = asyncio.Event()
 
@@ -76,7 +78,7 @@ class DispatchClient:
     def _start_session(self) -> None:
         self.latest = Supply()
         self._session += 1
-        self._offer_count = 0
+        self._offers_received = 0
         self.ask_soon()
 
     def ask_soon(self) -> None:
@@ -90,11 +92,15 @@ class DispatchClient:
         if not self._dispatcher:
             return
         self._demand_number += 1
-        credit = self._slots.free + self._reserved_slots if self._may_claim() else 0
-        self._limit = self._offer_count + credit
+        credit = 0
+        if self._may_claim():
+            credit = self._slots.free
+            if self._has_reserved_slot:
+                credit += 1
+        self._offers_allowed = self._offers_received + credit
         deferred = tuple(self.deferred)
         dropped = tuple(self.dropped)
-        demand = Demand(self._session, self._demand_number, self._limit, self._returned, deferred, dropped)
+        demand = Demand(self._session, self._demand_number, self._offers_allowed, self._returned, deferred, dropped)
         self._returned = {}
 
         self.replied.clear()
@@ -117,17 +123,17 @@ class DispatchClient:
             self.replied.set()
             self.replied_at = self._loop.time()
         self.latest = supply
-        self._offer_count += len(supply.offers)
+        self._offers_received += len(supply.offers)
         if supply.demand == self._demand_number:
             # The dispatcher repeats the latest demand's limit, or lowers it if an offer has expired.
-            self._limit = supply.limit
+            self._offers_allowed = supply.limit
         return True
 
     def take_slot(self) -> bool:
         """Take a concurrency slot for an offered job. Returns False if no slot is free."""
-        if not self._reserved_slots:
+        if not self._has_reserved_slot:
             return self._slots.try_take()
-        self._reserved_slots -= 1
+        self._has_reserved_slot = False
         return True
 
     def give_back(self, job_id: str, concurrency_key: str = "") -> None:
@@ -140,7 +146,7 @@ class DispatchClient:
             self._needs_credit.set()
 
     def _lacks_credit(self) -> bool:
-        credit = self._limit - self._offer_count
+        credit = self._offers_allowed - self._offers_received
         return 2 * credit <= self._slots.free and bool(self._dispatcher) and self._may_claim()
 
     async def run(self) -> NoReturn:
@@ -155,7 +161,7 @@ class DispatchClient:
             if not self._lacks_credit():
                 continue
             await self._slots.take()
-            self._reserved_slots = 1
+            self._has_reserved_slot = True
             try:
                 self.ask()
                 # If the dispatcher has gone meanwhile, ``ask`` has sent nothing.
@@ -164,6 +170,6 @@ class DispatchClient:
                         async with asyncio.timeout(RESERVATION_S):
                             await self.replied.wait()
             finally:
-                if self._reserved_slots:
-                    self._reserved_slots = 0
+                if self._has_reserved_slot:
+                    self._has_reserved_slot = False
                     self._slots.leave()

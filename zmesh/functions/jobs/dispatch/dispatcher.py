@@ -300,7 +300,7 @@ class JobDispatcher:
 
     def _apply_worker(self, worker: str, *, is_registered: bool) -> None:
         # A new worker may be able to run the jobs that the others have declined.
-        self._requeue(list(self._queue.declined))
+        self._requeue_at_front(list(self._queue.declined))
 
         session = self._sessions.get(worker)
         if session is not None and not is_registered:
@@ -342,10 +342,7 @@ class JobDispatcher:
         if demand.session == _END_OF_SESSION:
             return
         if worker not in self._sessions:
-            self._sessions[worker] = _Session(worker, demand.session)
-            # The new worker may be able to run the jobs that no other free worker could.
-            self._requeue(list(self._ready.skipped))
-
+            self._begin_session(worker, demand.session)
         session = self._sessions[worker]
         before = session.demand
         session.demand = demand
@@ -353,7 +350,7 @@ class JobDispatcher:
         # These lists decide which workers may get a job, so reconsider the affected jobs if either has changed.
         if (before.deferred, before.dropped) != (demand.deferred, demand.dropped):
             self._queue.dropped[worker] = demand.dropped
-            self._requeue([*before.deferred, *before.dropped, *demand.dropped])
+            self._requeue_at_front([*before.deferred, *before.dropped, *demand.dropped])
 
         # Each returned job goes to the front of the queue, so the oldest is withdrawn last. Its offer may have expired
         # already, and now belong to another worker.
@@ -365,12 +362,17 @@ class JobDispatcher:
         self._urgent[session] = None
         self._dispatch()
 
+    def _begin_session(self, worker: str, number: int) -> None:
+        self._sessions[worker] = _Session(worker, number)
+        # The new worker may be able to run the jobs that no other free worker could.
+        self._requeue_at_front(list(self._ready.skipped))
+
     def _end_session(self, session: _Session) -> None:
         del self._sessions[session.worker]
         self._available.pop(session, None)
         self._urgent.pop(session, None)
         self._buffered.pop(session, None)
-        self._requeue(self._queue.dropped.pop(session.worker, ()))
+        self._requeue_at_front(self._queue.dropped.pop(session.worker, ()))
         self._withdraw_offers([job_id for job_id, offer in self._offers.items() if offer.session is session])
 
     def _set_offer_limit(self, session: _Session, limit: int) -> None:
@@ -398,7 +400,7 @@ class JobDispatcher:
         for job_id in reversed(job_ids):
             self._withdraw_offer(job_id)
 
-    def _requeue(self, job_ids: Sequence[str]) -> None:
+    def _requeue_at_front(self, job_ids: Sequence[str]) -> None:
         for job_id in reversed(job_ids):
             self._queue.requeue(job_id, at_front=True)
 

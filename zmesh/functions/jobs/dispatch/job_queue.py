@@ -122,7 +122,7 @@ class JobQueue:
             self.key_limiter.update_hold(entry)
         elif self.key_limiter is not None and entry.key == keys.computing and is_initial:
             # An earlier dispatcher was computing the concurrency keys of these jobs, which may have crashed it.
-            self.key_limiter.suspects = entry.value.decode(errors="replace")
+            self.key_limiter.suspects.inherit(entry)
 
     def _update_worker(self, name: str, *, is_registered: bool) -> None:
         if is_registered:

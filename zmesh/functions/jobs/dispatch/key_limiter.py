@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left, insort
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, NoReturn
@@ -98,13 +98,12 @@ class KeyLimiter:
         A fails, but its thread runs on  its hold              B
         the thread exits                 nothing               B         B
 
-    ``claim_conditions`` explains how the limit holds when the count is stale, and ``_store_suspects`` what happens if
+    ``claim_conditions`` explains how the limit holds when the count is stale, and ``_CrashSuspects`` what happens if
     computing a key crashes the process.
     """
 
     def __init__(self, store: JobStore, server: FunctionServer, limit: KeyLimit, ready: ReadyQueue) -> None:
-        # The uids that an earlier dispatcher has listed, separated by spaces. Their keys may have crashed it.
-        self.suspects = ""
+        self.suspects = _CrashSuspects(store)
         # The counter of each gate, by its key in the store.
         self.gate_versions: dict[str, int] = {}
         # The store's revision at this dispatcher's first read. Jobs up to that revision are older than the dispatcher.
@@ -155,7 +154,7 @@ class KeyLimiter:
         """Add an unclaimed job. The job enters the ready queue as soon as its concurrency key has a free slot."""
         # An unclaimed job that still names a worker has lost that worker. Computing its key may be what has crashed the
         # worker, or an earlier dispatcher. So do not try that here.
-        if record.worker or record.uid in self.suspects:
+        if record.worker or record.uid in self.suspects.inherited_uids:
             self._computed_keys.setdefault(job_id, (record.uid, _LEFT_TO_WORKER))
         self._place(_UnclaimedJob(-record.priority, revision, job_id, record.uid, at_front))
 
@@ -332,7 +331,7 @@ class KeyLimiter:
         # A job that is older than this dispatcher may have crashed the previous one.
         has_older_jobs = any(job.revision <= self._first_revision for job in arguments)
         if has_older_jobs:
-            await self._store_suspects()
+            await self.suspects.write(self._computing.values())
         futures = await self._key_threads.compute(arguments)
         for job, future in futures.items():
             if future.done():
@@ -342,20 +341,7 @@ class KeyLimiter:
                 self._store.explain_wait(job.job_id, SLOW_KEY, future)
         if has_older_jobs:
             # This process has survived, so remove the finished jobs from the stored list.
-            await self._store_suspects()
-
-    async def _store_suspects(self) -> None:
-        """Store which jobs' keys are being computed now, for the next dispatcher's ``suspects``.
-
-        Say that a validator crashes the process on job J. The second dispatcher finds that J is older than itself, so
-        it lists J before it tries, and crashes too. The third finds J listed, and leaves its key to a worker. There, a
-        crash or a hang counts against J. Newly spawned jobs cause none of these writes.
-        """
-        store_key = self._store.keys.computing
-        uids = " ".join(job.uid for job in self._computing.values())
-        write = Put(store_key, uids.encode()) if uids else Delete(store_key)
-        txn = Txn((), (write,))
-        await retry_until_available(self._store.strong.transact, txn, STORE_TIMEOUT_S)
+            await self.suspects.write(self._computing.values())
 
     def _place_computed(self, job: _UnclaimedJob, future: _KeyFuture) -> None:
         # The job may have been withdrawn, or even added again, while its key was being computed.
@@ -366,6 +352,30 @@ class KeyLimiter:
                 key = _LEFT_TO_WORKER
             self._computed_keys[job.job_id] = job.uid, key
             self._place(job)
+
+
+class _CrashSuspects:
+    """Keeps a job whose concurrency key crashes the process from crashing one dispatcher after another.
+
+    Say that a validator crashes the process on job J. The second dispatcher finds that J is older than itself, so it
+    lists J in the store before it tries, and crashes too. The third finds J listed, and leaves its key to a worker.
+    There, a crash or a hang counts against J. Newly spawned jobs cause none of these writes.
+    """
+
+    def __init__(self, store: JobStore) -> None:
+        self._store = store
+        # The uids that an earlier dispatcher has listed, separated by spaces.
+        self.inherited_uids = ""
+
+    def inherit(self, entry: KeyValue) -> None:
+        self.inherited_uids = entry.value.decode(errors="replace")
+
+    async def write(self, computing: Iterable[_UnclaimedJob]) -> None:
+        """Replace the stored list, which the next dispatcher inherits."""
+        store_key = self._store.keys.computing
+        uids = " ".join(job.uid for job in computing)
+        write = Put(store_key, uids.encode()) if uids else Delete(store_key)
+        await retry_until_available(self._store.strong.transact, Txn((), (write,)), STORE_TIMEOUT_S)
 
 
 class _KeyThreads:

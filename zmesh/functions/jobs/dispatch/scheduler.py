@@ -7,7 +7,7 @@ import logging
 from collections.abc import Container
 from contextlib import suppress
 from math import inf
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 import msgspec
 
@@ -22,6 +22,13 @@ from zmesh.state.protocol.kv_store import Delete, KeyValue, Put, Txn
 logger = logging.getLogger("zmesh.jobs")
 # After writing to the store, the scheduler sleeps at most this long before it checks the schedule again.
 RETRY_S: Final = 1.0
+
+
+class _ScheduleCandidate(NamedTuple):
+    """The registration of a worker that has a schedule. The newest sorts last."""
+
+    revision: int
+    fingerprint: bytes
 
 
 class Scheduler:
@@ -44,8 +51,9 @@ class Scheduler:
         self._cron = cron
         # The dispatcher keeps this up to date with the ids of the function's unfinished jobs.
         self._open_jobs = open_jobs
-        # This maps each worker that has a schedule to (store revision of its registration, its fingerprint).
-        self._candidates: dict[str, tuple[int, bytes]] = {}
+        self._candidates: dict[str, _ScheduleCandidate] = {}
+        # Whether the newest candidate has this worker's settings, so that this worker's schedule applies.
+        self._is_newest = False
         self._state: ScheduleState | None = None
         # The revision is 0 while the store has no state for the schedule.
         self._state_revision = 0
@@ -57,11 +65,17 @@ class Scheduler:
         if entry.key == self._store.keys.schedule:
             self._state_revision = entry.mod_revision if entry.version else 0
             self._state = decode_or_none(entry.value, ScheduleState) if entry.version else None
-        elif entry.version:
-            self._candidates[entry.key] = entry.create_revision, entry.value
+        else:
+            self._update_candidate(entry)
+        self._wakeup.set()
+
+    def _update_candidate(self, entry: KeyValue) -> None:
+        if entry.version:
+            self._candidates[entry.key] = _ScheduleCandidate(entry.create_revision, entry.value)
         else:
             self._candidates.pop(entry.key, None)
-        self._wakeup.set()
+        newest = max(self._candidates.values(), default=None)
+        self._is_newest = newest is not None and newest.fingerprint == self._fingerprint
 
     def note_end(self, job_id: str) -> None:
         """Note that a job has ended. Runs never overlap, so the next one may have been waiting for that."""
@@ -106,11 +120,7 @@ class Scheduler:
             await self._write(Delete(self._store.keys.schedule))
             return RETRY_S
 
-        # Only the newest candidate's schedule applies.
-        newest_fingerprint: bytes | None = None
-        if self._candidates:
-            _, newest_fingerprint = max(self._candidates.values())
-        if cron is None or newest_fingerprint != self._fingerprint:
+        if cron is None or not self._is_newest:
             self._set_overdue_reason("")
             return None
 
