@@ -63,7 +63,7 @@ TRACE_OVERHEAD_BYTES: Final = 64  # The names of the trace headers, and their ow
 GROUP_OVERHEAD_BYTES: Final = 37  # No header of a record group is longer.
 # With more consecutive messages on one route, a separate record group is cheaper than interleaving.
 MAX_INTERLEAVED_RUN: Final = 4
-# Nobody waits for records of these kinds, so ``SendPacer`` may hold them back for a moment.
+# Nobody waits for records of these kinds, so ``StreamCoalescer`` may hold them back for a moment.
 COALESCED_KINDS: Final = frozenset((Kind.MESSAGE, Kind.QUEUED))
 # Records of these kinds go to an agent's mailbox.
 MAILBOX_KINDS: Final = frozenset((Kind.MESSAGE, Kind.REQUEST, Kind.STREAM, Kind.QUEUED))
@@ -498,7 +498,8 @@ class Outbox(SendQueue):
         if previous is not None:
             previous.payloads = None
             if route in self._interleaved_routes and self.next_record == self._first_unaddressed:
-                # Inline the end of ``_interleave``: it has accepted this route before, and no address is left out.
+                # This shortcut has the effect of ``_interleave(route)``. That method has already accepted the route
+                # for this group, and every record so far has its address, so only its last step is left.
                 self._addresses += self._interleaved_routes[route]
                 self._first_unaddressed = self.next_record + 1
                 self._open_route = route

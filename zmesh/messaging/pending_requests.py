@@ -115,9 +115,8 @@ class OpenRequests:
         self._outboxes_with_deadlines: dict[Outbox, None] = {}
         # A request is *followed* if it receives progress reports, keepalives or stream items before its reply.
         self._followed: dict[OpenRequest, FollowedRequest] = {}
-        # Each pending ``unless_dead`` call has an entry in the first dictionary, and once aborted, also in the second.
-        self._abortable_waits: dict[asyncio.Timeout, Outbox] = {}
-        self._abort_errors: dict[asyncio.Timeout, NetworkError] = {}
+        self._waits = AbortableWaits(loop)
+        self.unless_dead = self._waits.unless_dead  # A wrapper would cost a call for each wait.
 
     def expect(
         self, route: Route, timeout_s: float, followed: FollowedRequest | None = None, spent_s: float = 0.0
@@ -180,7 +179,7 @@ class OpenRequests:
 
     def fail(self, outbox: Outbox, error: NetworkError) -> None:
         """Fail all requests that were sent over this outbox. Answers that still arrive are counted as late."""
-        self._abort_waits(outbox, error)
+        self._waits.abort(outbox, error)
         # The newest requests get their numbers, and enter ``outbox.requests``, only when their record group ends.
         outbox.end_record_group()
         requests = outbox.requests
@@ -202,7 +201,7 @@ class OpenRequests:
             if not future.done():
                 future.set_exception(_copy_of(error))
 
-    async def begin(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
+    async def wait_to_send(self, route: Route, waiting: Awaitable[T], timeout_s: float) -> T:
         """Wait until there is room to send a request on ``route``. ``waiting`` must complete when there is room.
 
         Raises ``RequestTimeout`` after ``timeout_s``, or ``PeerLost`` if the peer is lost first.
@@ -212,30 +211,6 @@ class OpenRequests:
         except TimeoutError:
             self._statistics.requests_timed_out += 1
             raise no_answer(route.to_agent, timeout_s) from None
-
-    async def unless_dead(self, outbox: Outbox, waiting: Awaitable[T], timeout_s: float | None = None) -> T:
-        """Await ``waiting``. Raises ``PeerLost`` if the outbox's peer is lost first, or ``TimeoutError`` on timeout."""
-        scope = asyncio.timeout(timeout_s)
-        self._abortable_waits[scope] = outbox
-        try:
-            async with scope:
-                return await waiting
-        except TimeoutError:
-            if scope in self._abort_errors:
-                raise self._abort_errors[scope] from None
-            raise
-        finally:
-            del self._abortable_waits[scope]
-            if scope in self._abort_errors:
-                del self._abort_errors[scope]
-
-    def _abort_waits(self, outbox: Outbox, error: NetworkError) -> None:
-        """Make the ``unless_dead`` calls for this outbox raise ``error``, by letting their timeouts expire now."""
-        for scope, waits_for in list(self._abortable_waits.items()):
-            if waits_for is outbox and scope not in self._abort_errors:
-                self._abort_errors[scope] = _copy_of(error)
-                if not scope.expired():
-                    scope.reschedule(self._loop.time())
 
     # -- deadlines -----------------------------------------------------------------------------------------------------
 
@@ -250,7 +225,7 @@ class OpenRequests:
             raise RequestTimeout(TOO_LATE)
         return min(timeout_s, left_s)
 
-    def until(self, timeout_s: float | None) -> float:
+    def deadline_for(self, timeout_s: float | None) -> float:
         """Return the deadline for a new request, capped by the deadline of the current handler."""
         inherited = DEADLINE.get()
         asked = inf if timeout_s is None else self.clock() + timeout_s
@@ -261,11 +236,11 @@ class OpenRequests:
         due = inf
         for outbox in list(self._outboxes_with_deadlines):
             if outbox.earliest_deadline <= now:
-                self._expire(outbox, now)
+                self._expire_in(outbox, now)
             due = min(due, outbox.earliest_deadline)
         return min(due, now + STALL_CHECK_S) if self._followed else due
 
-    def _expire(self, outbox: Outbox, now: float) -> None:
+    def _expire_in(self, outbox: Outbox, now: float) -> None:
         outbox.end_record_group()
         requests = outbox.requests
         for request in [request for request in requests.values() if request.deadline <= now]:
@@ -344,6 +319,43 @@ class OpenRequests:
                 followed.items.append(payload)
                 followed.wake()
         return 0
+
+
+class AbortableWaits:
+    """Ends waits that depend on a peer, such as those for credit, when that peer is lost.
+
+    Each wait runs in an ``asyncio.timeout`` scope, even if it has no time limit. ``abort`` stores an error for the
+    scope, and lets it expire. The waiting task then raises that error instead of ``TimeoutError``.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._outbox_by_scope: dict[asyncio.Timeout, Outbox] = {}
+        self._abort_errors: dict[asyncio.Timeout, NetworkError] = {}
+
+    async def unless_dead(self, outbox: Outbox, waiting: Awaitable[T], timeout_s: float | None = None) -> T:
+        """Await ``waiting``. Raises ``PeerLost`` if the outbox's peer is lost first, or ``TimeoutError`` on timeout."""
+        scope = asyncio.timeout(timeout_s)
+        self._outbox_by_scope[scope] = outbox
+        try:
+            async with scope:
+                return await waiting
+        except TimeoutError:
+            if scope in self._abort_errors:
+                raise self._abort_errors[scope] from None
+            raise
+        finally:
+            del self._outbox_by_scope[scope]
+            if scope in self._abort_errors:
+                del self._abort_errors[scope]
+
+    def abort(self, outbox: Outbox, error: NetworkError) -> None:
+        """Make the ``unless_dead`` calls for this outbox raise ``error``, by letting their timeouts expire now."""
+        for scope, waits_for in list(self._outbox_by_scope.items()):
+            if waits_for is outbox and scope not in self._abort_errors:
+                self._abort_errors[scope] = _copy_of(error)
+                if not scope.expired():
+                    scope.reschedule(self._loop.time())
 
 
 class FollowedRequest:

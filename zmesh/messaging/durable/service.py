@@ -189,7 +189,7 @@ class DurableMessages:
         self._full_at = 0.0  # A batch last found the inbox full at this time.
         self._is_take_scheduled = False
         plane.dispatcher.register(self.receive, Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
-        plane.message_reports.sources.append(self.report_of)
+        plane.message_reports.journal_lookups.append(self.report_of)
 
     # -- the journal ---------------------------------------------------------------------------------------------------
 

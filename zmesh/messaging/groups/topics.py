@@ -970,7 +970,7 @@ class TopicFlusher:
     """Flushes all topics that have new messages, at most once per event loop iteration."""
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable, positions: PositionRequests) -> None:
-        # The node's ``SendPacer`` keeps its state here. ``pace.is_scheduled`` means that the pacer will cause a flush.
+        # ``StreamCoalescer`` keeps its state here. ``pace.is_scheduled`` means that it will cause a flush.
         # With ``pace.is_coalescing``, it first waits a moment for more messages to share the frames.
         self.pace = QueuePace()
         self._positions = positions
@@ -988,7 +988,7 @@ class TopicFlusher:
         if self._is_flush_queued:
             return
         if not self.pace.is_scheduled:
-            self._links.pacer.flush_later(self)
+            self._links.pacer.coalescer.flush_later(self)
         elif self.pace.is_coalescing and not topic.may_coalesce():
             self.schedule_flush()
 

@@ -291,7 +291,7 @@ class Link(FrameOutbox):
     def flush_later(self) -> None:
         """Let the pacer choose when to flush. It uses the next two methods for that (see ``PacedQueue``)."""
         if not self.pace.is_scheduled:
-            self._table.pacer.flush_later(self)
+            self._table.pacer.coalescer.flush_later(self)
 
     def may_coalesce(self) -> bool:
         return bool(self.record_groups)

@@ -276,11 +276,7 @@ class LinkTable:
         sender_session = frame.sender_session
         inbound = link.inbound
         if frame.flags & FLAG_RESET:
-            # The peer rejects a session of this node. That matters only if the session is the current one.
-            if frame.receiver_session == link.session:
-                if inbound.number < sender_session:
-                    inbound.is_over = True
-                self.replace(link)
+            self._handle_reset(link, frame)
             return None
         session_match = match_session(
             link.session, inbound.number, sender_session, frame.receiver_session, is_over=inbound.is_over
@@ -302,6 +298,15 @@ class LinkTable:
         link.adopt(sender_session)
         self._clocks.compare(node_id, frame)
         return link
+
+    def _handle_reset(self, link: Link, frame: Frame) -> None:
+        """Replace the link if the peer rejects its session. The rejection of an earlier session is ignored."""
+        if frame.receiver_session != link.session:
+            return
+        peer_has_newer_session = frame.sender_session > link.inbound.number
+        if peer_has_newer_session:
+            link.inbound.is_over = True
+        self.replace(link)
 
     # -- delayed acknowledgements --------------------------------------------------------------------------------------
 

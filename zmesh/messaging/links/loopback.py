@@ -56,7 +56,15 @@ class LocalOutbox(Outbox):
     the receiving handler would run inside the sender's task.
     """
 
-    __slots__ = ("_accounts", "_dispatched", "_dispatcher", "_held_bytes", "_receipts", "_runtime", "_waiting_for")
+    __slots__ = (
+        "_accounts",
+        "_dispatcher",
+        "_first_undelivered",
+        "_held_bytes",
+        "_receipts",
+        "_runtime",
+        "_waiting_for",
+    )
 
     def __init__(self, runtime: NodeRuntime, dispatcher: RecordDispatcher) -> None:
         prefix = f"{runtime.node_id}:{runtime.incarnation:x}:{runtime.node_id}:"
@@ -64,7 +72,7 @@ class LocalOutbox(Outbox):
         self.origin.outbox = self
         self._runtime = runtime
         self._dispatcher = dispatcher
-        self._dispatched = 1  # Every record below this number has been handed to its agent.
+        self._first_undelivered = 1
         self._held_bytes = 0
         self._accounts: dict[int, _Account] = {}  # Only the agents that hold credit have an account.
         self._waiting_for: Counter[int | None] = Counter()  # Counts the waiting senders for each receiving agent.
@@ -97,11 +105,11 @@ class LocalOutbox(Outbox):
         if not self._runtime.timers.woken & TimerGroup.MESSAGES:
             self._runtime.timers.wake(TimerGroup.MESSAGES)
         record_groups = self.take_record_groups()
-        number = self._dispatched
+        number = self._first_undelivered
         timestamp = self._runtime.wall_ms()
         # Update this before any handler runs. A handler may send further records, which belong to the next delivery.
-        self._dispatched = self.next_record
-        self._runtime.statistics.messages_sent += self._dispatched - number
+        self._first_undelivered = self.next_record
+        self._runtime.statistics.messages_sent += self._first_undelivered - number
         for record_group, first in _urgent_first(record_groups, number):
             # Each message is charged the average size of its group's messages.
             credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + RECORD_OVERHEAD_BYTES
@@ -115,14 +123,14 @@ class LocalOutbox(Outbox):
         # ``refill`` marks the outbox as empty. ``update_credit`` then sets the actual room, and wakes waiting senders.
         self.refill(LOCAL_WINDOW_BYTES)
         self.update_credit(LOCAL_WINDOW_BYTES - self._held_bytes)
-        self._receipts.acknowledge(self._dispatched)
+        self._receipts.acknowledge(self._first_undelivered)
         if self._waiting_for:
             self._wake_senders_to_light_agents()
 
     @property
     def unacknowledged(self) -> int:
         """Records that the next tick of the loop delivers."""
-        return self.next_record - self._dispatched
+        return self.next_record - self._first_undelivered
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
@@ -186,18 +194,18 @@ class LocalOutbox(Outbox):
 
     def is_acknowledged(self, number: int) -> bool:
         """Whether the record has been delivered to its agent."""
-        return number < self._dispatched
+        return number < self._first_undelivered
 
     async def acknowledged(self, number: int) -> None:
         """Wait until the record has been delivered."""
-        if number >= self._dispatched:
+        if number >= self._first_undelivered:
             self.check_open()
             await self._receipts.wait(number)
         check_refused(self, number)
 
     def is_sent(self, number: int) -> bool:
         """Whether the record has been delivered. Within a node, sending and delivering are the same step."""
-        return number < self._dispatched
+        return number < self._first_undelivered
 
     async def sent(self, number: int) -> None:
         """Wait until the record has been delivered."""
@@ -217,7 +225,7 @@ class LocalOutbox(Outbox):
         def ask() -> None:
             self._dispatcher.outcome_reporter.watch(self.origin, number, on_outcome)
 
-        if number < self._dispatched:
+        if number < self._first_undelivered:
             ask()
         else:
             # ``_dispatch`` is already scheduled, so it runs first.
@@ -230,7 +238,7 @@ class LocalOutbox(Outbox):
     @property
     def received_below(self) -> int:
         """All records numbered below this have been delivered."""
-        return self._dispatched
+        return self._first_undelivered
 
     # -- flow control --------------------------------------------------------------------------------------------------
 
@@ -264,10 +272,10 @@ class LocalOutbox(Outbox):
             return
         lightly_loaded = {agent_id for agent_id in self._waiting_for if self._is_lightly_loaded(agent_id)}
         lightly_loaded.difference_update(self.full_mailboxes)
-        room = FRAME_BYTES - self.pending_bytes
-        passing = []
         if not lightly_loaded:
             return
+        room = FRAME_BYTES - self.pending_bytes
+        passing = []
         for waiter in self.waiters:
             if room <= 0:
                 break
@@ -299,7 +307,7 @@ class LocalOutbox(Outbox):
         super().close(error)
         if lost := self.unacknowledged:
             self._runtime.losses.record(
-                LossCause.AGENT_CLOSED, self.receipt_prefix, self._dispatched, lost, detail=str(error)
+                LossCause.AGENT_CLOSED, self.receipt_prefix, self._first_undelivered, lost, detail=str(error)
             )
         self.take_record_groups()
         self._receipts.fail(error)

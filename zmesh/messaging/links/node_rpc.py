@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import count
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -12,6 +12,7 @@ from zmesh.base.process.tasks import MAX_QUERIED
 from zmesh.errors import NetworkError, PeerLost
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.control_codec import (
     ActivityReport,
@@ -57,6 +58,8 @@ class _TicketedReply(Protocol):
 
 
 R = TypeVar("R", bound=_TicketedReply)
+# A call is identified by (id of the called node, reply type, ticket).
+_CallKey = tuple[str, type, int]
 
 
 class _PendingCall(NamedTuple):
@@ -77,12 +80,7 @@ class NodeRpc:
     A call has no timeout of its own: wrap it in ``asyncio.timeout``. To serve a type of request, register a handler
     with ``RecordDispatcher.register_control``.
 
-    Connections that were opened only for calls form a pool of ``MAX_QUERIED``. When the pool is full, a call to another
-    node closes the least recently used connection, in both directions. Use ``query_each`` to call many nodes.
-
-    ``Link`` refers to these calls as *queries*. Their records are counted in ``link.query_records``, so that a link
-    knows whether it has carried anything else. A *released* link closes its connection once it is idle, unless it is
-    used again first.
+    Use ``query_each`` to call many nodes. ``_QueryConnections`` limits the connections that stay open for calls.
     """
 
     def __init__(self, plane: DataPlane, registry: Registry) -> None:
@@ -90,13 +88,11 @@ class NodeRpc:
         self._links = plane.links
         self._registry = registry
         self._tickets = count(1)
-        # These calls are waiting for a reply. Each key is (id of the called node, reply type, ticket).
-        self.pending: dict[tuple[str, type, int], _PendingCall] = {}
-        # The least recently called node comes first.
-        self._pool: dict[str, None] = {}
+        self.pending: dict[_CallKey, _PendingCall] = {}
+        self._connections = _QueryConnections(plane.links, registry)
         for reply_type in REPLY_TYPES:
             plane.dispatcher.register_control(reply_type, self._receive_reply)
-        plane.dispatcher.register_control(ReleaseConnection, self._handle_release)
+        plane.dispatcher.register_control(ReleaseConnection, self._connections.handle_release)
         plane.dispatcher.on_session_lost.append(self._fail_calls)
 
     def link_to(self, node_id: str) -> Link:
@@ -137,30 +133,67 @@ class NodeRpc:
     ) -> R:
         link = self.link_to(node_id)
         link.check_open()
-        self._add_to_pool(link)
+        self._connections.mark_used(link)
         ticket = next(self._tickets)
         key = node_id, reply_type, ticket
         future: asyncio.Future[R] = self._loop.create_future()
         self.pending[key] = _PendingCall(future, link.next_record, on_part)
         try:
-            self._trim_pool()
+            self._connections.trim(self.pending)
             link.append_control(make_request(ticket))
             link.query_records += 1
             return await future
         finally:
             del self.pending[key]
-            self._trim_pool()
+            self._connections.trim(self.pending)
 
-    def _add_to_pool(self, link: Link) -> None:
+    def _receive_reply(self, outbox: Outbox, reply: _TicketedReply) -> None:
+        call = self.pending.get((outbox.origin.node_id, type(reply), reply.ticket))
+        if (link := self._links.get(outbox.origin.node_id)) is not None:
+            link.query_records += 1
+            # A reply that comes after its timeout does not count as a new use of the connection.
+            link.renew_release()
+        if call is None or call.future.done():
+            return
+        if call.on_part is None or call.on_part(reply):
+            call.future.set_result(reply)
+
+    def _fail_calls(self, node_id: str, error: NetworkError, below: int | None) -> None:
+        """Fail the pending calls to a node whose session was lost.
+
+        If ``below`` is set, the peer has lost only the records with lower numbers, so later calls keep waiting.
+        """
+        for (called, _, _), call in self.pending.items():
+            if called != node_id or call.future.done() or call.on_part is not None:
+                continue
+            if below is None or call.request_number < below:
+                call.future.set_exception(PeerLost(str(error)))
+
+
+class _QueryConnections:
+    """A pool of the connections that were opened only for *queries*, which are the calls of ``NodeRpc``.
+
+    Beyond ``MAX_QUERIED`` connections, the least recently used one without a pending call is *released*: its link
+    closes the connection once it is idle, unless it is used again first. ``NodeRpc`` counts its records in
+    ``link.query_records``, so that a link knows whether it has carried anything else.
+    """
+
+    def __init__(self, links: LinkTable, registry: Registry) -> None:
+        self._links = links
+        self._registry = registry
+        # The least recently called node comes first.
+        self._pool: dict[str, None] = {}
+
+    def mark_used(self, link: Link) -> None:
         """Mark a link as the most recently used one of the pool, unless it was already open for other traffic."""
         node_id = link.node_id
         if node_id in self._pool or link.is_released or not link.transport.is_open:
             self._pool.pop(node_id, None)
             self._pool[node_id] = None
 
-    def _trim_pool(self) -> None:
+    def trim(self, pending: Iterable[_CallKey]) -> None:
         if len(self._pool) > MAX_QUERIED:
-            in_use = {called for called, _, _ in self.pending}
+            in_use = {called for called, _, _ in pending}
             unused = [node_id for node_id in self._pool if node_id not in in_use]
             excess = len(self._pool) - MAX_QUERIED
             for node_id in unused[:excess]:
@@ -187,28 +220,6 @@ class NodeRpc:
                     link.query_records += 1
             link.release()
 
-    def _handle_release(self, outbox: Outbox, _request: ReleaseConnection) -> None:
+    def handle_release(self, outbox: Outbox, _request: ReleaseConnection) -> None:
         if (link := self._links.get(outbox.origin.node_id)) is not None:
             link.release()
-
-    def _receive_reply(self, outbox: Outbox, reply: _TicketedReply) -> None:
-        call = self.pending.get((outbox.origin.node_id, type(reply), reply.ticket))
-        if (link := self._links.get(outbox.origin.node_id)) is not None:
-            link.query_records += 1
-            # A reply that comes after its timeout does not count as a new use of the connection.
-            link.renew_release()
-        if call is None or call.future.done():
-            return
-        if call.on_part is None or call.on_part(reply):
-            call.future.set_result(reply)
-
-    def _fail_calls(self, node_id: str, error: NetworkError, below: int | None) -> None:
-        """Fail the pending calls to a node whose session was lost.
-
-        If ``below`` is set, the peer has lost only the records with lower numbers, so later calls keep waiting.
-        """
-        for (called, _, _), call in self.pending.items():
-            if called != node_id or call.future.done() or call.on_part is not None:
-                continue
-            if below is None or call.request_number < below:
-                call.future.set_exception(PeerLost(str(error)))

@@ -41,11 +41,9 @@ class MessageReports:
         self._links = links
         self._local = local
         dispatcher.register_control(AskMessageReport, self.asked)
-        # These functions are asked first about an id that ``parse_message_id`` rejects, such as that of a durable
-        # message. The journal of durable messages registers one.
-        self.sources: list[Callable[[str], Awaitable[MessageReport | None]]] = []
-        # These functions report on published messages.
-        self.topics: list[Callable[[MessageIdParts, str], MessageReport | None]] = []
+        # Other components register these, for durable and published messages. Each returns None for an unknown id.
+        self.journal_lookups: list[Callable[[str], Awaitable[MessageReport | None]]] = []
+        self.topic_lookups: list[Callable[[MessageIdParts, str], MessageReport | None]] = []
 
     # -- over the mesh -------------------------------------------------------------------------------------------------
 
@@ -64,17 +62,21 @@ class MessageReports:
         """This node's report on a message, also from its journal."""
         # The messages that were sent in this tick of the event loop are known only after their flush.
         await asyncio.sleep(0)
-        return replace(await self._find(message_id), trace_id=self._runtime.tracing.trace_of(message_id))
+        report = await self._report_from_journal(message_id)
+        if report is None:
+            report = self.report_of(message_id)
+        return replace(report, trace_id=self._runtime.tracing.trace_of(message_id))
 
-    async def _find(self, message_id: str) -> MessageReport:
-        if parse_message_id(message_id) is None:
-            try:
-                for source in self.sources:
-                    if (found := await source(message_id)) is not None:
-                        return found
-            except JournalError as error:
-                return report_with(UNKNOWN, f"cannot read the journal: {error}")
-        return self.report_of(message_id)
+    async def _report_from_journal(self, message_id: str) -> MessageReport | None:
+        if parse_message_id(message_id) is not None:
+            return None  # The id is that of an ordinary message.
+        try:
+            for look_up in self.journal_lookups:
+                if (found := await look_up(message_id)) is not None:
+                    return found
+        except JournalError as error:
+            return report_with(UNKNOWN, f"cannot read the journal: {error}")
+        return None
 
     def report_of(self, message_id: str) -> MessageReport:
         """This node's report on a message, without its journal."""
@@ -90,13 +92,13 @@ class MessageReports:
         if loss is not None:
             return _lost(loss)
         here = self._runtime.node_id
-        for report_on_topic in self.topics:
+        for report_on_topic in self.topic_lookups:
             if (found := report_on_topic(identity, prefix)) is not None:
                 return found
-        if identity.sender == here and identity.receiver != here:
-            return self._as_sender(identity, prefix)
         if identity.receiver == here:
             return self._as_receiver(identity, prefix)
+        if identity.sender == here:
+            return self._as_sender(identity, prefix)
         return report_with(UNKNOWN, "this node is neither the sender nor the receiver of the message")
 
     def _as_sender(self, identity: MessageIdParts, prefix: str) -> MessageReport:

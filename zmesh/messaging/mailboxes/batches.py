@@ -49,13 +49,14 @@ class Batch(msgspec.Struct, eq=False, gc=False):
     is_buffered: bool = False
     cancelled: dict[int, None] | None = None  # These requests were cancelled before their handler began.
     is_stream: bool = False  # The requests ask for streams.
-    stream_state: dict[int, StreamState] | None = None  # The key is a request's number.
+    stream_states: dict[int, StreamState] | None = None  # The key is a request's number.
     uses_link_credit: bool = False  # A link's ``credit_window`` is shared by all agents of this node.
 
     # These are the trace headers that all messages share. ``NO_TRACE`` means that they have none, ``OWN_TRACES`` that
     # each message has its own, and None that the headers are unknown.
     trace: TraceHeaders | None = None
-    lost: str | None = None  # If set, the requester is gone, and gets this reason if it comes back.
+    is_requester_lost: bool = False
+    cancel_reason: str = ""  # A lost requester gets this error text, unless it is empty, if it comes back.
     agent_id: int = 0  # The batch waits in this agent's backlog.
     is_job_work: bool = False  # A job is waiting for these requests.
     position: int = 0  # The mailbox had received this many messages before the batch.
@@ -72,16 +73,16 @@ class Batch(msgspec.Struct, eq=False, gc=False):
         return len([number for number in matching if number >= first_waiting])
 
     def stream_state_of(self, number: int) -> StreamState:
-        if self.stream_state is None:
-            self.stream_state = {}
-        return self.stream_state.setdefault(number, StreamState())
+        if self.stream_states is None:
+            self.stream_states = {}
+        return self.stream_states.setdefault(number, StreamState())
 
     def is_wanted(self, message: ReceivedMessage) -> bool:
-        return self.lost is None and (self.cancelled is None or message._number not in self.cancelled)
+        return not self.is_requester_lost and (self.cancelled is None or message._number not in self.cancelled)
 
     def is_unwanted(self, now: float) -> bool:
         """Whether all messages that are left have expired, or are requests that nobody waits for."""
-        if self.lost is not None or (self.deadline is not None and now > self.deadline):
+        if self.is_requester_lost or (self.deadline is not None and now > self.deadline):
             return True
         cancelled = self.cancelled
         return cancelled is not None and all(number in cancelled for number in range(self.end - self.left, self.end))

@@ -415,9 +415,9 @@ class RunningHandler(msgspec.Struct, eq=False):
     reply_to: Outbox | None
     message: ReceivedMessage = None  # type: ignore[assignment]  # set before a handler can suspend
     batch: Batch = None  # type: ignore[assignment]  # set if the handler takes messages from several batches
-    # ``task`` is set when the handler suspends, and ``key`` when ``RunningHandlers`` lists it under its message.
+    # ``task`` is set when the handler suspends, and ``index_key`` when ``RunningHandlers`` indexes it.
     task: asyncio.Task[Any] | DeferredReply | None = None
-    key: tuple[Origin | None, int] | None = None
+    index_key: tuple[Origin | None, int] | None = None
     is_buffered: bool = False  # The message's credit was returned early.
     is_cancelled_by_zmesh: bool = False
     reason: str = ""  # The requester gets this reason for the cancellation.
@@ -726,18 +726,18 @@ class FailureReporter:
             )
             return False
         # The requester may have sent stream credit, or asked for keepalives, while the request was waiting.
-        if batch.stream_state is not None:
-            message._stream_state = batch.stream_state.pop(message._number, None)
+        if batch.stream_states is not None:
+            message._stream_state = batch.stream_states.pop(message._number, None)
         if message._offset and not self._is_resumable:
             self._refuse_request(
                 message, batch.reply_to, NOT_RESUMABLE, "the handler cannot resume a stream from an offset"
             )
             return False
-        # Usually no request of the batch is cancelled. ``lost`` is set, to a reason, only if the requester is gone.
-        if (batch.cancelled is None and batch.lost is None) or batch.is_wanted(message):
+        # Usually no request of the batch is cancelled.
+        if (batch.cancelled is None and not batch.is_requester_lost) or batch.is_wanted(message):
             return True
-        self._record_loss(LossCause.CANCELLED, [message], batch.lost or "the caller is no longer waiting")
-        self._refuse_request(message, batch.reply_to, CANCELLED, batch.lost)
+        self._record_loss(LossCause.CANCELLED, [message], batch.cancel_reason or "the caller is no longer waiting")
+        self._refuse_request(message, batch.reply_to, CANCELLED, batch.cancel_reason)
         return False
 
     def drop_expired(self, batch: Batch) -> int:
@@ -807,9 +807,7 @@ class FailureReporter:
         text = f"agent {self._agent_id} was closed before it handled the request"
         self._refuse_request(message, reply_to, UNKNOWN_AGENT, text)
 
-    def _refuse_request(
-        self, message: ReceivedMessage, reply_to: Outbox | None, error_type: str, text: str | None
-    ) -> None:
+    def _refuse_request(self, message: ReceivedMessage, reply_to: Outbox | None, error_type: str, text: str) -> None:
         """Answer a request with an error. Does nothing for other messages, or without a text."""
         if reply_to is not None and text:
             self._answers.failure(reply_to, message, error_type, text)

@@ -104,7 +104,7 @@ class Mailbox:
         self._context = self._starter.new_context(HandlerOwner(self._starter.node, agent_id))
         self._timers = handlers.timers
         self._statistics = statistics
-        self._watched = losses.watched  # It has ``callbacks`` while any sender awaits the outcome of a message.
+        self._awaited_outcomes = losses.watched  # Its ``callbacks`` are empty unless a sender awaits an outcome.
         self.clock = clock
         self._tracing = tracing
         self._max_bytes = max_bytes
@@ -122,7 +122,7 @@ class Mailbox:
 
         self._start_quota = StartQuota()
         self._postponed_at: float | None = None
-        self._is_start_scheduled = False
+        self._is_backlog_scheduled = False
         self._starting_batch: Batch | None = None  # The handlers of this batch are being called right now.
 
         # A concurrency of 0 means that the mailbox is paused.
@@ -136,7 +136,7 @@ class Mailbox:
         self.drops = limits.overflow is not Overflow.BLOCK
         # While a handler is suspended, the size of its message is counted in one of four places. Normally, that is the
         # node-wide ``_running_buffer``, and the sender gets its credit back early. The other three are:
-        self._held_credit_bytes = 0  # A peer's message keeps its credit, because that buffer is full.
+        self._link_credit_bytes = 0  # A peer's message keeps its credit, because that buffer is full.
         self._unmetered_bytes = 0  # The message is exempt from flow control.
         self.running_bytes = 0  # A local or published message keeps its credit.
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
@@ -248,7 +248,7 @@ class Mailbox:
                 self.backlog.passed(batch, count)
         return 0 if batch.credit_window is UNMETERED else holding_credit
 
-    def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:  # noqa: C901  # This is the hot path.
+    def _start(self, batch: Batch, max_starts: int = STARTS_PER_TICK) -> int:
         """Call the handler for each message of a batch. Returns how many messages have not released their credit yet.
 
         Once ``max_starts`` handlers have suspended, the rest of the batch normally waits in the backlog.
@@ -256,6 +256,7 @@ class Mailbox:
         All coroutines share the iterator ``batch.messages``. Suppose that it yields A, B and C, and only B's handler
         suspends. The first coroutine handles A, and suspends in B. This method sets its ``call.task``, and starts a
         second coroutine, which handles C. When B's handler returns, the first sees ``call.task``, and leaves its loop.
+        A new coroutine also takes over after a handler has *changed its task*: cancelled it, or set a context variable.
         """
         starts = 0
         holding_credit = 0
@@ -276,33 +277,28 @@ class Mailbox:
         if batch.deadline is not None and batch.reply_to is None:
             batch.messages = self._reporter.skip_expired(batch.messages, batch.deadline, self.clock)
 
-        # Each pass runs one coroutine, until the batch ends, a handler suspends, or the task cannot be shared.
-        while True:
+        rest_must_wait = False
+        while not rest_must_wait:
             call = RunningHandler(batch.reply_to)
-            # ``step`` runs the coroutine at once, and returns a task only if a handler has suspended.
             task = self._starter.step(handle_batch(batch, call), self._context)
-            if task is None:
-                if call.has_changed_task:  # A handler has set a context variable, or cancelled the task.
-                    continue
+            if task is not None:  # A handler has suspended.
+                call.task = task
+                holding_credit += self._track_suspended(batch, call)
+                starts += 1
+                must_stop = self._is_saturated or (starts == max_starts and self._try_postpone())
+                rest_must_wait = must_stop and not self.closed
+            elif not call.has_changed_task:  # The coroutine has reached the end of the batch.
                 break
-            call.task = task
-            holding_credit += self._track_suspended(batch, call)
-            starts += 1
-            must_stop = self._is_saturated
-            if not must_stop and starts == max_starts:
-                must_stop = self._try_postpone()
-            if must_stop and not self.closed:
-                self._starting_batch = None
-                batch.messages = unfiltered_messages  # The backlog does its own check for expired messages.
-                self.backlog.put_back(batch)
-                if self._watched.callbacks:
-                    self._report_handled(batch, count)
-                return holding_credit + batch.left
+
         self._starting_batch = None
-        batch.left = 0
-        if self._watched.callbacks:
+        if rest_must_wait:
+            batch.messages = unfiltered_messages  # The backlog does its own check for expired messages.
+            self.backlog.put_back(batch)
+        else:
+            batch.left = 0
+        if self._awaited_outcomes.callbacks:
             self._report_handled(batch, count)
-        return holding_credit
+        return holding_credit + batch.left
 
     def _try_postpone(self) -> bool:
         """Try to postpone the rest of a batch until the event loop's next tick. Returns whether it was postponed.
@@ -312,25 +308,25 @@ class Mailbox:
         if self.drops:
             return False
         self._postponed_at = self.clock()
-        self._start_soon()
+        self._schedule_backlog()
         return True
 
-    def _start_soon(self) -> None:
-        if not self._is_start_scheduled:
-            self._is_start_scheduled = True
+    def _schedule_backlog(self) -> None:
+        if not self._is_backlog_scheduled:
+            self._is_backlog_scheduled = True
             self._starter.call_soon(self._start_backlog)
 
     def _start_backlog(self) -> None:
         """Start the handlers of waiting messages, as many as fit into one tick of the event loop."""
         tick_s = 0.0 if self._postponed_at is None else self.clock() - self._postponed_at
         max_starts = self._start_quota.begin_tick(tick_s)
-        self._is_start_scheduled = False
+        self._is_backlog_scheduled = False
         self._postponed_at = None
         if max_starts <= 0 and self.backlog and not self._is_saturated:
             self._try_postpone()
 
         while self._batches.length and self._handler is not None:
-            if self._is_saturated or self._is_start_scheduled or self.closed:
+            if self._is_saturated or self._is_backlog_scheduled or self.closed:
                 break
             batch = self.backlog.take()
             count = batch.left
@@ -356,39 +352,42 @@ class Mailbox:
         """
         handlers = self._handlers
         if call.message._stream_state is None:
-            handlers.unindexed[call] = None  # Indexing it by message, which sets ``call.key``, waits for a lookup.
+            handlers.unindexed[call] = None  # The first lookup will index it.
         else:
-            handlers.began(call)
+            handlers.add_to_index(call)  # This also starts its keepalives.
         deadline = call.message._deadline
         if deadline is not None and deadline < handlers.earliest_deadline:
             handlers.wake_at(deadline)
         self._suspended += 1
-        buffer_room = 0  # This becomes the buffer's free bytes before the reservation, or stays 0 without one.
+
         if batch.uses_link_credit or self._is_multiplexed:
-            buffer_room = self._running_buffer.reserve(batch.credit_window, batch.credit_bytes)
-        if buffer_room:
-            call.is_buffered = True
-            if buffer_room > batch.credit_bytes and self._suspended < self._concurrency and not self._unmetered_bytes:
-                # The mailbox is below its limits, so skip the slower ``_reaches_limit`` check.
+            room_before = self._running_buffer.reserve(batch.credit_window, batch.credit_bytes)
+            if room_before:
+                call.is_buffered = True
+                is_buffer_full = room_before <= batch.credit_bytes
+                may_reach_limit = is_buffer_full or self._suspended >= self._concurrency or self._unmetered_bytes
+                if may_reach_limit:
+                    self._is_saturated = self._reaches_limit(batch)
                 return 0
-        elif batch.uses_link_credit:
-            self._held_credit_bytes += batch.credit_bytes
+
+        if batch.uses_link_credit:
+            self._link_credit_bytes += batch.credit_bytes
             self._running_buffer.adjust_kept_credit(batch.credit_window, batch.credit_bytes)
         elif batch.credit_window is UNMETERED:
             self._unmetered_bytes += batch.credit_bytes
         else:
             self.running_bytes += batch.credit_bytes
         self._is_saturated = self._reaches_limit(batch)
-        return 0 if call.is_buffered else 1
+        return 1
 
     def _finish_suspended(self, batch: Batch, call: RunningHandler) -> None:
         """Release the credit and the concurrency slot of a suspended handler that has ended, and resume the backlog."""
-        if call.key is None:
+        if call.index_key is None:
             del self._handlers.unindexed[call]
         else:
-            self._handlers.ended(call, call.key)
-        if self._watched.callbacks:
-            self._watched.ended(call.message)
+            self._handlers.remove_from_index(call, call.index_key)
+        if self._awaited_outcomes.callbacks:
+            self._awaited_outcomes.ended(call.message)
         if call.job_work is not None:
             call.job_work.is_active = False
         self._suspended -= 1
@@ -397,7 +396,7 @@ class Mailbox:
             self._running_buffer.free(batch.credit_window, batch.credit_bytes)
         else:
             if batch.uses_link_credit:
-                self._held_credit_bytes -= batch.credit_bytes
+                self._link_credit_bytes -= batch.credit_bytes
                 self._running_buffer.adjust_kept_credit(batch.credit_window, -batch.credit_bytes)
             elif batch.credit_window is UNMETERED:
                 self._unmetered_bytes -= batch.credit_bytes
@@ -406,8 +405,8 @@ class Mailbox:
             self.backlog.return_credit(batch, 1)
         if self._is_saturated:
             self._is_saturated = self._reaches_limit(batch)
-        if self._batches.length and not self._is_start_scheduled:
-            self._start_soon()
+        if self._batches.length and not self._is_backlog_scheduled:
+            self._schedule_backlog()
         if self.backlog.on_ready is not None:  # This callback waits until the agent can take another message.
             self.backlog.notify_ready()
 
@@ -418,18 +417,15 @@ class Mailbox:
         if not self._suspended or not batch.uses_link_credit:
             return False
         return self._running_buffer.exceeds_credit_share(
-            batch.credit_window, self._held_credit_bytes + batch.credit_bytes
+            batch.credit_window, self._link_credit_bytes + batch.credit_bytes
         )
 
-    def _report_handled(self, batch: Batch, before: int) -> None:
-        """Report which messages of a batch have just been handled. Their senders may be waiting in ``handled()``.
-
-        ``before`` is the value that ``batch.left`` had before the handlers were started.
-        """
+    def _report_handled(self, batch: Batch, left_before_start: int) -> None:
+        """Report which messages of a batch have just been handled. Their senders may be waiting in ``handled()``."""
         origin = batch.origin
         find = self._handlers.find
-        numbers = range(batch.end - before, batch.end - batch.left)
-        self._watched.report_handled(origin, numbers, lambda number: find(origin, number) is not None)
+        numbers = range(batch.end - left_before_start, batch.end - batch.left)
+        self._awaited_outcomes.report_handled(origin, numbers, lambda number: find(origin, number) is not None)
 
     # -- the two main loops: one-way messages and requests -------------------------------------------------------------
 
@@ -491,7 +487,7 @@ class Mailbox:
                 request._deadline = deadline
                 now = clock()
                 # Usually, no request of the batch was cancelled, lost or sent stream credit while it waited.
-                is_usual = batch.cancelled is None and batch.lost is None and batch.stream_state is None
+                is_usual = batch.cancelled is None and not batch.is_requester_lost and batch.stream_states is None
                 # A stream is always checked, because it may ask for an offset at which the handler cannot resume.
                 needs_check = not is_usual or batch.is_stream or (deadline is not None and now > deadline)
                 if needs_check and not self._reporter.accept_or_reject(batch, request, now):
@@ -594,13 +590,13 @@ class Mailbox:
             is_over_limit = self._suspended > self._concurrency
             # Many suspended tasks slow down garbage collection, so a surplus one ends once this tick's starts are used.
             is_surplus_task = self._suspended > STARTS_PER_TICK and quota.task_reuses >= quota.per_tick
-            needs_memory_check = self._held_credit_bytes or self._unmetered_bytes
+            needs_memory_check = self._link_credit_bytes or self._unmetered_bytes
             if is_over_limit or is_surplus_task or needs_memory_check:
                 break
             if call.is_cancelled_by_zmesh or not self._starter.is_reusable(call, self._context):
                 break
 
-            needs_bookkeeping = call.key or self._watched.callbacks or backlog.on_ready
+            needs_bookkeeping = call.index_key or self._awaited_outcomes.callbacks or backlog.on_ready
             if is_same_batch and not needs_bookkeeping:
                 # This hot path inlines ``_take_next_message`` for two messages of the same batch.
                 call.message = next(waiting.messages)
@@ -634,7 +630,7 @@ class Mailbox:
         keeps_credit = False
         has_same_credit = batch.credit_window is waiting.credit_window and batch.credit_bytes == waiting.credit_bytes
         # ``_finish_suspended`` must run if the handler is indexed under the old message, or its end is awaited.
-        needs_bookkeeping = call.key or self._watched.callbacks or self.backlog.on_ready
+        needs_bookkeeping = call.index_key or self._awaited_outcomes.callbacks or self.backlog.on_ready
         if has_same_credit and batch.priority == waiting.priority and not needs_bookkeeping:
             # The new message inherits the slot and the credit of the old one, so its own credit is returned.
             call.message = next(waiting.messages)
@@ -643,7 +639,7 @@ class Mailbox:
             self._finish_suspended(batch, call)
             call.message = next(waiting.messages)
             call.batch = waiting.copy()
-            call.key = None
+            call.index_key = None
             call.is_buffered = False
             keeps_credit = self._track_suspended(call.batch, call) > 0
         self.position = waiting.position
@@ -825,7 +821,7 @@ class Mailbox:
                 break
         self._starting_batch = None
         self.backlog.put_back(batch)
-        if self._watched.callbacks:
+        if self._awaited_outcomes.callbacks:
             self._report_handled(batch, count)
         return holding_credit + batch.left
 
@@ -879,7 +875,7 @@ class Mailbox:
             batch.messages = iter(remaining)
             if remaining and remaining[0]._group is not None:
                 messages = self.backlog.take_last(batch, min(batch.left, batch.end - first))
-                self._watched.lost(messages, LossCause.OVERFLOW, "its member was stalled")
+                self._awaited_outcomes.lost(messages, LossCause.OVERFLOW, "its member was stalled")
 
     def make_multiplexed(self) -> None:
         """Remove the concurrency limit, so that many logical agents (such as keyed agents) can share this mailbox.
@@ -904,7 +900,7 @@ class Mailbox:
         self._is_saturated = self._suspended >= self._concurrency
         batch = Batch(iter(first), len(first), UNMETERED, reply_to=None, credit_bytes=0, deadline=None, end=len(first))
         self.backlog.put_back(batch)
-        self._start_soon()
+        self._schedule_backlog()
         self.backlog.notify_ready()
 
     def take_waiting(self) -> list[ReceivedMessage]:
@@ -913,7 +909,7 @@ class Mailbox:
         batches = [batch for batch in self.backlog if batch.reply_to is None and not batch.is_durable]
         taken = [message for batch in batches for message in self.backlog.take_last(batch, batch.left)]
         for message in taken:
-            self._watched.ended(message)
+            self._awaited_outcomes.ended(message)
         return taken
 
     def close(self) -> None:

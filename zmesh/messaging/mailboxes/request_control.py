@@ -63,19 +63,22 @@ class RequestControl:
         takes back its waiting messages from this number on, so that it can give them to another member.
         """
         mailbox = self._mailboxes.get(to_agent)
+        requests = numbers
         if mailbox is not None:
             one_way = [number for number in numbers if self._is_one_way(outbox, number)]
             if one_way:
                 mailbox.return_queued(outbox.origin, min(one_way))
-                numbers = [number for number in numbers if number not in one_way]
+                requests = [number for number in numbers if number not in one_way]
 
-        waiting = []
-        for number in numbers:
-            was_running = self._handlers.give_up(self._handlers.find(outbox.origin, number))
-            if not was_running:
-                waiting.append(number)
-        if waiting and mailbox is not None:
-            self._cancel_waiting(mailbox, outbox, dict.fromkeys(waiting))
+        without_handler: dict[int, None] = {}
+        for number in requests:
+            call = self._handlers.find(outbox.origin, number)
+            if call is None:
+                without_handler[number] = None
+            else:
+                self._handlers.cancel(call)
+        if without_handler and mailbox is not None:
+            self._cancel_waiting(mailbox, outbox, without_handler)
 
     def _cancel_waiting(self, mailbox: Mailbox, outbox: Outbox, numbers: dict[int, None]) -> None:
         """Mark the requests with these record numbers as cancelled, if they are queued, or read but not answered."""
@@ -93,8 +96,8 @@ class RequestControl:
 
     def _is_one_way(self, outbox: Outbox, number: int) -> bool:
         """Whether a record that is waiting or being handled is no request, and so may belong to a queue group."""
-        if (work := self._handlers.find(outbox.origin, number)) is not None:
-            return work.reply_to is None
+        if (call := self._handlers.find(outbox.origin, number)) is not None:
+            return call.reply_to is None
         return any(
             batch.reply_to is None
             for batch, _ in self._handlers.waiting.among(outbox.origin, range(number, number + 1))
@@ -102,9 +105,9 @@ class RequestControl:
 
     def _stream_state_of(self, outbox: Outbox, to_agent: int, number: int) -> StreamState | None:
         """Return the stream state of an unanswered request, or None if there is no such request."""
-        work = self._handlers.find(outbox.origin, number)
-        if work is not None:
-            return work.message.open_stream_state()
+        call = self._handlers.find(outbox.origin, number)
+        if call is not None:
+            return call.message.open_stream_state()
         mailbox = self._mailboxes.get(to_agent)
         if mailbox is None:
             return None
@@ -119,13 +122,14 @@ class RequestControl:
         If the peer reconnects, it receives ``reason`` as the error of each request. Pass an empty reason if the session
         has ended permanently. No errors are sent in that case.
         """
-        for work in self._handlers.answering(outbox):
-            self._handlers.give_up(work, reason)
+        for call in self._handlers.answering(outbox):
+            self._handlers.cancel(call, reason)
             if not reason:
                 # No answer may be sent, because a new session would match it with another request.
-                work.is_orphan = True
+                call.is_orphan = True
         for mailbox in self._mailboxes.values():
             for batch in mailbox.backlog:
                 if batch.reply_to is outbox:
-                    batch.lost = reason  # The mailbox drops these requests later, even if the reason is "".
+                    batch.is_requester_lost = True  # The mailbox drops these requests later.
+                    batch.cancel_reason = reason
             mailbox.reader.unanswered.abandon(outbox)

@@ -1,7 +1,7 @@
 """The suspended handlers of a node: their index by message, their deadlines and their keepalives.
 
 A handler is called as soon as its message is read. It is *suspended* once it has to wait in an ``await``, and only then
-gets a task. ``work`` is the state of one such call. If the reply is computed outside the event loop, a
+gets a task. ``call`` is the state of one such call. If the reply is computed outside the event loop, a
 ``DeferredReply`` takes the place of the task.
 
 A message is identified by its ``Origin``, which is the sender's session, and by its number in that session.
@@ -42,9 +42,9 @@ class RunningHandlers:
         # The handler of this agent was called last. It may be running now, without having suspended.
         self.last_started_agent: int | None = None
         # Lookups are rare, so handlers are indexed lazily. A suspended handler stays in ``unindexed`` until a lookup
-        # moves it to ``_running``. Both dictionaries serve as ordered sets, which keeps simulations reproducible.
+        # moves it to ``_indexed``. Both dictionaries serve as ordered sets, which keeps simulations reproducible.
         self.unindexed: dict[RunningHandler, None] = {}
-        self._running: dict[RunningHandler, None] = {}
+        self._indexed: dict[RunningHandler, None] = {}
         # This maps a message's (origin, number) to its handler. If several agents are handling the same published
         # message, only the last handler is listed.
         self._by_message: dict[tuple[Origin | None, int], RunningHandler] = {}
@@ -53,14 +53,14 @@ class RunningHandlers:
         self.earliest_deadline = inf
         self._next_keepalive_at = inf
 
-    def began(self, work: RunningHandler) -> None:
+    def add_to_index(self, call: RunningHandler) -> None:
         """Index a handler that has suspended, so that ``find`` returns it, and start its keepalives."""
-        message = work.message
-        self._running[work] = None
-        work.key = key = message._origin, message._number
-        self._by_message[key] = work
+        message = call.message
+        self._indexed[call] = None
+        call.index_key = key = message._origin, message._number
+        self._by_message[key] = call
         if message._stream_state is not None:
-            self.watch(work)
+            self.watch(call)
 
     def wake_at(self, deadline: float) -> None:
         """Schedule ``handle_timeout`` for a handler's deadline, which must be before ``earliest_deadline``."""
@@ -68,13 +68,13 @@ class RunningHandlers:
         self.timers.wake(TimerGroup.MESSAGES)
 
     def _index_all(self) -> None:
-        for work in self.unindexed:
-            self.began(work)
+        for call in self.unindexed:
+            self.add_to_index(call)
         self.unindexed.clear()
 
-    def ended(self, work: RunningHandler, key: tuple[Origin | None, int]) -> None:
-        """Remove a handler that has returned."""
-        self._running.pop(work, None)
+    def remove_from_index(self, call: RunningHandler, key: tuple[Origin | None, int]) -> None:
+        """Remove an indexed handler that has ended."""
+        self._indexed.pop(call, None)
         self._by_message.pop(key, None)
         if self.watched:
             self.watched.pop(key, None)
@@ -88,11 +88,11 @@ class RunningHandlers:
     def answering(self, outbox: Outbox) -> list[RunningHandler]:
         """Return the suspended handlers whose answers will go to ``outbox``."""
         self._index_all()
-        return [work for work in self._by_message.values() if work.reply_to is outbox]
+        return [call for call in self._by_message.values() if call.reply_to is outbox]
 
     def tasks(self) -> list[asyncio.Task[Any] | DeferredReply]:
         """Return the tasks of the suspended handlers."""
-        return [work.task for work in (*self.unindexed, *self._running) if work.task is not None]
+        return [call.task for call in (*self.unindexed, *self._indexed) if call.task is not None]
 
     def open_among(self, origin: Origin, numbers: range) -> set[int]:
         """Return the record numbers in ``numbers`` whose messages are still queued or being handled.
@@ -112,8 +112,8 @@ class RunningHandlers:
         A second call does not wait again for the handlers that the first call has cancelled.
         """
         self._index_all()
-        tasks = [work.task for work in self._running if work.task is not None and work.task is not sparing]
-        self._running = {work: None for work in self._running if work.task is sparing}
+        tasks = [call.task for call in self._indexed if call.task is not None and call.task is not sparing]
+        self._indexed = {call: None for call in self._indexed if call.task is sparing}
         deferred = [task for task in tasks if not isinstance(task, asyncio.Task)]
         for reply in deferred:
             reply.cancel()
@@ -124,14 +124,13 @@ class RunningHandlers:
 
     # -- cancellation --------------------------------------------------------------------------------------------------
 
-    def give_up(self, work: RunningHandler | None, reason: str = "") -> bool:
-        """Cancel a handler, unless it is already cancelled. Returns False if ``work`` is None."""
-        if work is not None and work.task is not None and not work.is_cancelled_by_zmesh:
-            work.is_cancelled_by_zmesh = True
-            work.reason = reason
-            work.message._is_cancelled = True
-            work.task.cancel()
-        return work is not None
+    def cancel(self, call: RunningHandler, reason: str = "") -> None:
+        """Cancel a handler, unless it is already cancelled."""
+        if call.task is not None and not call.is_cancelled_by_zmesh:
+            call.is_cancelled_by_zmesh = True
+            call.reason = reason
+            call.message._is_cancelled = True
+            call.task.cancel()
 
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool], explain: Callable[[str, int], str]) -> None:
         """Cancel the streaming handlers whose request fails ``is_allowed``.
@@ -139,28 +138,30 @@ class RunningHandlers:
         ``explain(sender_node, to_agent)`` supplies the error message.
         """
         self._index_all()
-        for work in list(self._by_message.values()):
-            message = work.message
-            if work.reply_to is None or message._stream_state is None or is_allowed(message):
+        for call in list(self._by_message.values()):
+            message = call.message
+            if call.reply_to is None or message._stream_state is None or is_allowed(message):
                 continue
-            work.is_refused = True
-            self.give_up(work, explain(message.sender_node or "", message.to_agent or 0))
+            call.is_refused = True
+            self.cancel(call, explain(message.sender_node or "", message.to_agent or 0))
 
     def stop(self, origin: Origin | None, number: int, reason: str) -> None:
         """Cancel a message's suspended handler, if any. The requester gets ``reason`` as the error message."""
-        self.give_up(self.find(origin, number), reason)
+        call = self.find(origin, number)
+        if call is not None:
+            self.cancel(call, reason)
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
-    def watch(self, work: RunningHandler | None) -> None:
+    def watch(self, call: RunningHandler | None) -> None:
         """Start sending keepalives for a running handler, if its requester has asked for them."""
-        if work is None:
+        if call is None:
             return
-        stream_state = work.message._stream_state
+        stream_state = call.message._stream_state
         if stream_state is None or stream_state.interval_s == inf:
             return
         stream_state.progress_at = self.clock() + stream_state.interval_s
-        self.watched[work.message._origin, work.message._number] = work
+        self.watched[call.message._origin, call.message._number] = call
         self._next_keepalive_at = min(self._next_keepalive_at, stream_state.progress_at)
         self.timers.wake(TimerGroup.MESSAGES)
 
@@ -170,28 +171,28 @@ class RunningHandlers:
             self._cancel_overdue(now)
         if now >= self._next_keepalive_at:
             self._next_keepalive_at = inf
-            for work in self.watched.values():
-                self._send_keepalive_if_due(work, now)
+            for call in self.watched.values():
+                self._send_keepalive_if_due(call, now)
         return min(self.earliest_deadline, self._next_keepalive_at)
 
-    def _send_keepalive_if_due(self, work: RunningHandler, now: float) -> None:
-        stream_state = work.message._stream_state
-        outbox = work.reply_to
-        if stream_state is None or outbox is None or work.is_cancelled_by_zmesh:
+    def _send_keepalive_if_due(self, call: RunningHandler, now: float) -> None:
+        stream_state = call.message._stream_state
+        outbox = call.reply_to
+        if stream_state is None or outbox is None or call.is_cancelled_by_zmesh:
             return
         if now >= stream_state.progress_at:
             stream_state.progress_at = now + stream_state.interval_s
-            outbox.append_progress(work.message)
+            outbox.append_progress(call.message)
         self._next_keepalive_at = min(self._next_keepalive_at, stream_state.progress_at)
 
     def _cancel_overdue(self, now: float) -> None:
         self.earliest_deadline = inf
         self._index_all()
-        for work in list(self._by_message.values()):
-            deadline = work.message._deadline
-            if deadline is None or work.is_cancelled_by_zmesh:
+        for call in list(self._by_message.values()):
+            deadline = call.message._deadline
+            if deadline is None or call.is_cancelled_by_zmesh:
                 continue
             if deadline < now:
-                self.give_up(work)
+                self.cancel(call)
             elif deadline < self.earliest_deadline:
                 self.earliest_deadline = deadline

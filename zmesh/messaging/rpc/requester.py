@@ -237,8 +237,7 @@ class Requester:
         if outbox.budget <= 0 or to in outbox.full_mailboxes or len(data) > INLINE_BYTES:
             stream_offset = None if followed is None else followed.offset
             waiting = self._wait_for_room_and_send_if_large(route, data, stream_offset)
-            # ``requests.begin`` awaits the coroutine for at most ``wait_s``, and returns its result.
-            large_request_number = await requests.begin(route, waiting, wait_s)
+            large_request_number = await requests.wait_to_send(route, waiting, wait_s)
         request = requests.expect(route, timeout_s, followed, requests.clock() - began)
         if large_request_number is None:
             outbox.add_request(request, data)
