@@ -303,7 +303,7 @@ class Signature:
             # The server checks the constraints, because a caller without the signature cannot.
             if self._checks_result:
                 with suppress(RecursionError):
-                    check_constraints(self.result.type, value, all_of_them=True)
+                    check_constraints(self.result.type, value, is_unvalidated=True)
         except Mismatch as error:
             raise TypeError(f"the result of {self.name}: {error}") from None
         return data

@@ -152,14 +152,6 @@ def _raise_corrupt_file(violation: ProtocolViolation) -> None:
     )
 
 
-class MembersFile(StoredRecord):
-    """``HOME/MESH/members.msgpack``: the certificates of known machines, the latest last."""
-
-    file_kind = "members"
-
-    certificates: dict[str, bytes] = msgspec.field(default_factory=dict)
-
-
 @exported_from("zmesh.security")
 class Rulings:
     """The signed decisions of the mesh's CAs that this machine knows: all rulings, and the newest policy. Thread-safe.
@@ -180,8 +172,7 @@ class Rulings:
         """Internal. The newest access policy, if there is one."""
         self.history = PolicyHistory(path.with_name("policies") if path is not None else None)
         """Internal. The policies that this machine has accepted."""
-        # This maps each machine to the certificate that was last recorded for it.
-        self._members: dict[str, bytes] = {}
+        self._machines = _KnownMachines(path.with_name("members.msgpack")) if path is not None else None
         self._last_stamp: tuple[int, int, int] | None = None  # inode, size and time of the file that was read last
         self.refresh()
 
@@ -443,48 +434,65 @@ class Rulings:
 
     def note_members(self, certificates: Mapping[str, bytes]) -> None:
         """Internal. Record that this machine is in contact with these members, and so knows the mesh's rulings."""
-        if self._path is None:
-            return
-        permanent = {name: chain for name, chain in certificates.items() if not is_ephemeral(chain)}
-        machines = dict(map(machine_certificate, permanent.items()))
-        with self._lock:
-            are_all_known = self._members.items() >= machines.items()
-            self._members |= machines
-        if not are_all_known or not is_there(self._members_path):
-            self._members = {**self._read_members(), **self._members}
-            for name in list(self._members)[:-MAX_MEMBERS]:
-                del self._members[name]
-            save(self._members_path, MembersFile(self._members))
-        else:
-            with explained("write", self._members_path):
-                # ``away_s`` reads the time of the last contact from the file's modification time.
-                self._members_path.touch()
+        if self._machines is not None:
+            self._machines.record_contact(certificates)
 
     def members(self) -> dict[str, bytes]:
         """The certificates of the last 4,096 known machines, by name. Raises ``KeystoreError``."""
-        return self._read_members() if self._path is not None else {}
+        return self._machines.read() if self._machines is not None else {}
 
     def away_s(self) -> float:
         """Seconds since a node of this home directory last was in contact with others; infinite if it never was."""
-        if self._path is None:
-            return 0.0
-        try:
-            return max(0.0, time.time() - self._members_path.stat().st_mtime)
-        except OSError:
-            return float("inf")
-
-    def _read_members(self) -> dict[str, bytes]:
-        stored = load(self._members_path, MembersFile)
-        return stored.certificates if stored is not None else {}
-
-    @property
-    def _members_path(self) -> Path:
-        return (self._path or Path()).with_name("members.msgpack")
+        return self._machines.away_s() if self._machines is not None else 0.0
 
 
 def _stamp(status: os.stat_result) -> tuple[int, int, int]:
     """A value that differs for each content of a file, if the file is always replaced as a whole."""
     return status.st_ino, status.st_size, status.st_mtime_ns
+
+
+class MembersFile(StoredRecord):
+    """``HOME/MESH/members.msgpack``: the certificates of known machines, the latest last."""
+
+    file_kind = "members"
+
+    certificates: dict[str, bytes] = msgspec.field(default_factory=dict)
+
+
+class _KnownMachines:
+    """Maintains the ``MembersFile``. The file's modification time is the time of the last contact with any member."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._lock = threading.Lock()
+        # This maps each machine to the certificate that was last recorded for it.
+        self._recorded: dict[str, bytes] = {}
+
+    def record_contact(self, certificates: Mapping[str, bytes]) -> None:
+        """Rewrite the file if a permanent machine's certificate is new, and otherwise only touch it."""
+        permanent = {name: chain for name, chain in certificates.items() if not is_ephemeral(chain)}
+        machines = dict(map(machine_certificate, permanent.items()))
+        with self._lock:
+            are_all_known = self._recorded.items() >= machines.items()
+            self._recorded |= machines
+        if not are_all_known or not is_there(self._path):
+            self._recorded = {**self.read(), **self._recorded}
+            for name in list(self._recorded)[:-MAX_MEMBERS]:
+                del self._recorded[name]
+            save(self._path, MembersFile(self._recorded))
+        else:
+            with explained("write", self._path):
+                self._path.touch()
+
+    def read(self) -> dict[str, bytes]:
+        stored = load(self._path, MembersFile)
+        return stored.certificates if stored is not None else {}
+
+    def away_s(self) -> float:
+        try:
+            return max(0.0, time.time() - self._path.stat().st_mtime)
+        except OSError:
+            return float("inf")
 
 
 def machine_certificate(member: tuple[str, bytes]) -> tuple[str, bytes]:

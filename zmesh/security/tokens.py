@@ -134,6 +134,15 @@ def _new_secret(*, is_key: bool) -> tuple[str, bytes]:
             return secret.decode(), public
 
 
+def _renewed_secret(previous: Token, public_key: str | None) -> tuple[str, bytes]:
+    """Return a token's next secret and digest. The secret is "" for a registered key, whose owner alone knows it."""
+    if public_key is not None:
+        return "", _digest_of_key(public_key)
+    if previous.is_registered:
+        return "", previous.digest
+    return _new_secret(is_key=previous.is_key)
+
+
 def _digest_of_key(public_key: str) -> bytes:
     digest = public_key.encode(errors="replace")
     try:
@@ -154,37 +163,71 @@ def _retained_until_ms(token: Token) -> int:
     return token.expires_ms + max(MIN_RETENTION_MS, token.expires_ms - token.made_ms)
 
 
-def _named(tokens: Sequence[Token], name: str) -> list[Token]:
-    """Return the records of a token, the latest renewal last. Raises ``UsageError`` if there are none."""
-    found = [token for token in tokens if token.name == name]
-    if not found:
-        names = ", ".join(dict.fromkeys(token.name for token in tokens[:MAX_NAMED]))
-        raise UsageError(f"there is no token {name!r}" + (f"; existing tokens: {names}" if names else ""))
-    return found
+class _TokenDraft:
+    """The records of the token file while it is being changed at the time ``now_ms``, the oldest first.
 
-
-def _limit_overlap(tokens: list[Token], previous: Token, now_ms: int, end_ms: int) -> None:
-    """Let a token's previous secret expire exactly at ``end_ms``, and its older secrets no later than that.
-
-    A secret that has already expired is not revived.
+    Each secret has one record, so a token that was renewed has several records with the same name.
     """
-    for index, token in enumerate(tokens):
-        if token.name != previous.name or token.expires_ms <= now_ms:
-            continue
-        if token is previous or end_ms < token.expires_ms:
-            tokens[index] = replace(token, expires_ms=end_ms)
 
+    def __init__(self, stored: Sequence[Token], now_ms: int) -> None:
+        """Begin with the stored records, except those that expired long ago."""
+        retained = [token for token in stored if now_ms < _retained_until_ms(token)]
+        # Keep at most ``MAX_TOKENS`` expired tokens: those that can be renewed for the longest time.
+        expired = sorted((token for token in retained if token.expires_ms <= now_ms), key=_retained_until_ms)
+        surplus = set(expired[:-MAX_TOKENS])
+        self.records = [token for token in retained if token not in surplus]
+        self._now_ms = now_ms
 
-def _append(tokens: list[Token], token: Token) -> None:
-    """Add a new record. It replaces an earlier record of the same key."""
-    # The new token was made just now, so these are the other tokens that are still valid.
-    others = [other for other in tokens if token.made_ms < other.expires_ms and other.name != token.name]
-    for other in others:
-        if other.digest == token.digest:
-            raise UsageError(f"that key is already registered as {other.name!r}: renew or revoke that token")
-    if len(others) >= MAX_TOKENS:
-        raise UsageError(f"there are already {MAX_TOKENS} tokens, which is the limit: revoke some first")
-    tokens[:] = [*(other for other in tokens if other.digest != token.digest), token]
+    def require(self, name: str) -> Token:
+        """Return the latest record of a token. Raises ``UsageError`` if there is none."""
+        for token in reversed(self.records):
+            if token.name == name:
+                return token
+        names = ", ".join(dict.fromkeys(token.name for token in self.records[:MAX_NAMED]))
+        raise UsageError(f"there is no token {name!r}" + (f"; existing tokens: {names}" if names else ""))
+
+    def choose_name(self, name: str | None) -> str:
+        """Check the name for a new token, or generate one. The name of an expired token may be reused."""
+        taken = {token.name for token in self._unexpired()}
+        if name is None:
+            candidates = (f"token-{number}" for number in range(1, MAX_TOKENS + 2))
+            return next(candidate for candidate in candidates if candidate not in taken)
+        if not NAME_FORM.fullmatch(name):
+            raise UsageError(f"a token name can have up to 63 letters, digits, '.', '_' and '-', not {name!r:.80}")
+        if name in taken:
+            raise UsageError(
+                f"the token {name!r} already exists: renew it with 'zmesh renew-token {name}', revoke it first, or "
+                "choose another name"
+            )
+        return name
+
+    def add(self, token: Token) -> None:
+        """Add a new record. It replaces an earlier record of the same key."""
+        others = [other for other in self._unexpired() if other.name != token.name]
+        for other in others:
+            if other.digest == token.digest:
+                raise UsageError(f"that key is already registered as {other.name!r}: renew or revoke that token")
+        if len(others) >= MAX_TOKENS:
+            raise UsageError(f"there are already {MAX_TOKENS} tokens, which is the limit: revoke some first")
+        self.records = [other for other in self.records if other.digest != token.digest]
+        self.records.append(token)
+
+    def discard(self, name: str) -> None:
+        self.records = [token for token in self.records if token.name != name]
+
+    def limit_overlap(self, previous: Token, end_ms: int) -> None:
+        """Let a token's previous secret expire exactly at ``end_ms``, and its older secrets no later than that.
+
+        A secret that has already expired is not revived.
+        """
+        for index, token in enumerate(self.records):
+            if token.name != previous.name or token.expires_ms <= self._now_ms:
+                continue
+            if token is previous or end_ms < token.expires_ms:
+                self.records[index] = replace(token, expires_ms=end_ms)
+
+    def _unexpired(self) -> list[Token]:
+        return [token for token in self.records if self._now_ms < token.expires_ms]
 
 
 @exported_from("zmesh.security")
@@ -307,23 +350,17 @@ class Tokens:
         Raises:
             UsageError: There is no such token, or an argument is invalid.
         """
-        with self._changing(now_ms) as tokens:
-            previous = _named(tokens, name)[-1]
+        with self._changing(now_ms) as draft:
+            previous = draft.require(name)
             if public_key is not None and not previous.is_key:
                 raise UsageError(f"{name!r} is a bearer token, which has no public key: renew it without one")
-            secret = ""
-            if public_key is not None:
-                digest = _digest_of_key(public_key)
-            elif previous.is_registered:
-                digest = previous.digest
-            else:
-                secret, digest = _new_secret(is_key=previous.is_key)
+            secret, digest = _renewed_secret(previous, public_key)
             if overlap_s is not None:
                 if digest == previous.digest:
                     raise UsageError(
                         f"the key of {name!r} stays the same, so there is no overlap: pass a new public key"
                     )
-                _limit_overlap(tokens, previous, now_ms, end_ms=now_ms + _span_ms(overlap_s))
+                draft.limit_overlap(previous, end_ms=now_ms + _span_ms(overlap_s))
             valid_ms = previous.expires_ms - previous.made_ms if valid_s is None else _span_ms(valid_s)
             token = replace(
                 previous,
@@ -333,7 +370,7 @@ class Tokens:
                 first_digest=previous.first_digest or previous.digest,
                 is_registered=not secret,
             )
-            _append(tokens, token)
+            draft.add(token)
         return secret, token
 
     def server_keys(self) -> tuple[bytes, bytes]:
@@ -367,45 +404,33 @@ class Tokens:
         limits_of(may)  # This raises if a permission is invalid.
         check_roles(roles)
         expires_ms = now_ms + _span_ms(valid_s)
-        with self._changing(now_ms) as tokens:
-            names = {token.name for token in tokens if now_ms < token.expires_ms}
-            if name is None:
-                candidates = (f"token-{number}" for number in range(1, MAX_TOKENS + 2))
-                name = next(candidate for candidate in candidates if candidate not in names)
-            elif not NAME_FORM.fullmatch(name):
-                raise UsageError(f"a token name can have up to 63 letters, digits, '.', '_' and '-', not {name!r:.80}")
-            elif name in names:
-                raise UsageError(
-                    f"the token {name!r} already exists: renew it with 'zmesh renew-token {name}', revoke it first, or "
-                    "choose another name"
-                )
-            tokens[:] = [other for other in tokens if other.name != name]
-            token = Token(name, digest, now_ms, expires_ms, tuple(roles), tuple(may), is_registered=is_registered)
-            _append(tokens, token)
+        with self._changing(now_ms) as draft:
+            chosen_name = draft.choose_name(name)
+            draft.discard(chosen_name)  # An expired token may have had this name.
+            token = Token(
+                chosen_name, digest, now_ms, expires_ms, tuple(roles), tuple(may), is_registered=is_registered
+            )
+            draft.add(token)
         return token
 
     def revoke(self, name: str, now_ms: int) -> None:
         """Revoke a token with all of its secrets. Raises ``UsageError`` if there is none with this name."""
-        with self._changing(now_ms) as tokens:
-            for token in _named(tokens, name):
-                tokens.remove(token)
+        with self._changing(now_ms) as draft:
+            draft.require(name)
+            draft.discard(name)
 
     def _load(self) -> tuple[Token, ...]:
         file = load(self._path, TokenFile)
         return file.tokens if file is not None else ()
 
     @contextmanager
-    def _changing(self, now_ms: int) -> Iterator[list[Token]]:
+    def _changing(self, now_ms: int) -> Iterator[_TokenDraft]:
         """Lock the file, yield its tokens for the caller to change, and save them. Long-expired tokens are dropped."""
         self._lock.acquire(LOCK_TIMEOUT_S)
         try:
-            tokens = [token for token in self._load() if now_ms < _retained_until_ms(token)]
-            # Keep at most ``MAX_TOKENS`` expired tokens: those that can be renewed for the longest time.
-            expired = sorted((token for token in tokens if token.expires_ms <= now_ms), key=_retained_until_ms)
-            surplus = set(expired[:-MAX_TOKENS])
-            tokens = [token for token in tokens if token not in surplus]
-            yield tokens
-            save(self._path, TokenFile(tuple(tokens)))
+            draft = _TokenDraft(self._load(), now_ms)
+            yield draft
+            save(self._path, TokenFile(tuple(draft.records)))
         finally:
             self._lock.release()
         # Wait until the caches of all readers have expired.

@@ -67,33 +67,33 @@ def set_class_defaults(kind: Type, value: object) -> None:
                     object.__setattr__(instance, name, getattr(instance, name))
 
 
-def check_constraints(kind: Type, value: Any, *, all_of_them: bool = False) -> None:
+def check_constraints(kind: Type, value: Any, *, is_unvalidated: bool = False) -> None:
     """Check an instance against the constraints that pydantic ignores, or against all. Raises ``Mismatch``.
 
-    Set ``all_of_them`` for a value that has not passed through pydantic's validation, such as a function's result.
+    Set ``is_unvalidated`` for a value that has not passed through pydantic's validation, such as a function's result.
     """
-    includes_pydantic_constraints = all_of_them and graph.PYDANTIC_CONSTRAINTS in kind.traits
-    if graph.CONSTRAINTS not in kind.traits and not includes_pydantic_constraints:
+    has_unchecked_pydantic_constraints = is_unvalidated and graph.PYDANTIC_CONSTRAINTS in kind.traits
+    if graph.CONSTRAINTS not in kind.traits and not has_unchecked_pydantic_constraints:
         return
     if isinstance(kind, Wrapper):
-        if isinstance(kind, Constrained) or (isinstance(kind, Delegated) and all_of_them):
+        if isinstance(kind, Constrained) or (isinstance(kind, Delegated) and is_unvalidated):
             for constraint in kind.constraints or ():
                 constraint.check(value)
         # A model has already checked the constraints that pydantic knows.
         is_model = isinstance(kind, Delegated) and kind.is_model
-        check_constraints(kind.inner, value, all_of_them=all_of_them and not is_model)
+        check_constraints(kind.inner, value, is_unvalidated=is_unvalidated and not is_model)
     elif isinstance(kind, Alternatives):
-        _check_any(members_for(kind.members, value), value, all_of_them)
+        _check_any(members_for(kind.members, value), value, is_unvalidated)
     else:
-        _check_parts(kind, value, partial(check_constraints, all_of_them=all_of_them))
+        _check_parts(kind, value, partial(check_constraints, is_unvalidated=is_unvalidated))
 
 
-def _check_any(members: list[Type], value: Any, all_of_them: bool) -> None:
+def _check_any(members: list[Type], value: Any, is_unvalidated: bool) -> None:
     """Accept a value that satisfies the constraints of any of these union members. Otherwise, raise the first error."""
     errors = []
     for member in members:
         try:
-            check_constraints(member, value, all_of_them=all_of_them)
+            check_constraints(member, value, is_unvalidated=is_unvalidated)
         except Mismatch as error:
             errors.append(error)
         else:

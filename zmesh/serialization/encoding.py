@@ -497,7 +497,7 @@ class Reader:
         try:
             if not graph.is_instance(self.type, value):
                 return self.writer.write(value)
-            checks.check_constraints(self.type, value, all_of_them=True)
+            checks.check_constraints(self.type, value, is_unvalidated=True)
         except RecursionError:
             # The value is too deep to check. ``wire.write`` either copes with it, or raises a helpful error.
             return wire.write(value)

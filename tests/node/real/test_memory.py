@@ -12,7 +12,7 @@ from zmesh.base.config import PRESETS
 TIMINGS = replace(PRESETS["patient"].timings, forget_after_s=1.0)
 VISITORS = {"first", "second", "third"}
 BOUNDED = {
-    *("RulingExchange.digests", "Rulings._members", "SelfState.seeds"),  # by a fixed limit
+    *("RulingExchange.digests", "_KnownMachines._recorded", "SelfState.seeds"),  # by a fixed limit
     "GroupRequests._disconnected_at",  # pruned when the next node is lost
     "MeshInventory._issuers_to_fetch",  # a late notice stays until the next exchange
     "_HomeScan.storage_by_node",  # mirrors the home directory

@@ -1,12 +1,12 @@
 """This node's own membership: how it joins, stays, and returns.
 
-``SelfState`` joins the mesh, refutes this node's removal, and returns after it. ``HeartbeatSender`` sends
-heartbeats to the neighbours. ``IncarnationBumper`` gets a higher incarnation if the mesh remembers a later start than
-this one.
+``SelfState`` joins the mesh, and returns after a removal. ``HeartbeatSender`` sends heartbeats, and refutes
+accusations. ``IncarnationBumper`` gets a higher incarnation if the mesh remembers a later start than this one.
 
 A *view* is the list of members, which holds a signed ``Alive`` statement of each. A node's *incarnation* identifies one
-run of its process, and is normally its start time in milliseconds. Of two statements of one node, the one with the
-higher ``order`` is newer. In a *small* view all members observe each other; a larger view is *wide* (see ``view.py``).
+run of its process, and is normally its start time in milliseconds. Its *life* is a counter within that run. A removal
+applies only up to the life that it names, so a node returns by stating a higher one. Of two statements of one node, the
+one with the higher ``order`` is newer. In a *small* view all members observe each other; a larger view is *wide*.
 
 A node's *neighbours* are the members with which it exchanges heartbeats. If they miss the heartbeats, they *accuse* the
 node. A *leader*, one of the members that decide the next view, then removes the node unless it *refutes* the
@@ -60,7 +60,7 @@ class IncarnationBumper:
         self.state = state
         # This node has already requested an incarnation above this number.
         self._requested_above = 0
-        self._unproved = 0
+        self._believed_refusals = 0
 
     def process_departure(self, gone: Departure) -> bool:
         """Process a departure of this node's name. Returns whether only a higher incarnation could overcome it."""
@@ -80,12 +80,12 @@ class IncarnationBumper:
 
         It is believed only while this node is alone, and has next to nothing to lose.
         """
-        is_believed = len(self.state.view) == 1 and self._unproved < MAX_UNPROVED
+        is_believed = len(self.state.view) == 1 and self._believed_refusals < MAX_UNPROVED
         if not is_believed:
             return
         was_requested = self.request_incarnation(above)
         if was_requested:
-            self._unproved += 1
+            self._believed_refusals += 1
 
     def has_asked_above(self, incarnation: int) -> bool:
         """Whether this node has requested an incarnation above the given one."""
@@ -109,9 +109,12 @@ PARTITION_SHARE: Final = 0.2
 MIN_STEADY_S: Final = 5.0
 # A removed node has lost contact if nobody has repeated the report of its removal for this long.
 CONTACT_GAP_S: Final = 3.0
-# A node that was cut off must be in contact for this long before its first and its second return, because its network
-# may fail again at once.
-FIRST_WAITS_S: Final = (3.0, 5.0)
+# A node that was cut off must be in contact for this long before it returns, because its network may fail again.
+FIRST_RETURN_WAIT_S: Final = 3.0
+# A node that has returned recently, and is removed again, normally waits this long.
+REPEATED_RETURN_WAIT_S: Final = 5.0
+# If a node is cut off again after this many recent returns, its network counts as unreliable.
+MAX_QUICK_RETURNS: Final = 2
 # A removal counts as evidence of a partition for this long.
 PARTITION_MEMORY_S: Final = 60.0
 # A node that is removed repeatedly waits at most this multiple of ``steady_s`` before it returns.
@@ -131,7 +134,7 @@ class _Absence(Struct):
 
 
 class SelfState:
-    """This node's own standing in the mesh: it joins, refutes its removal, and returns after it.
+    """This node's own standing in the mesh: it joins, and returns after a removal.
 
     A node that is alone sends ``Hello`` to its *seeds*, the nodes that it has met, until a view contains it. From time
     to time a node also greets a member that was removed, so that the sides of a partition merge again.
@@ -154,8 +157,7 @@ class SelfState:
         self.seeds: dict[str, Contact] = {}
         self._absence: _Absence | None = None
         self._removal_reported_at = -FOREVER
-        # This counts the recent returns after a removal.
-        self._returns = 0
+        self._recent_returns = 0
         self._returned_at = -FOREVER
         self.bumper = self.bumper_type(state)
 
@@ -190,7 +192,7 @@ class SelfState:
         if len(self.seeds) < MAX_SEEDS or contact.node_id in self.seeds:
             self.seeds[contact.node_id] = contact
         self._hello_at = self.state.now
-        self._update_due()
+        self._reschedule()
 
     # -- statements of others about this node --------------------------------------------------------------------------
 
@@ -211,7 +213,7 @@ class SelfState:
             self._absence = _Absence(gone, informer, wait_s, return_at=state.now + wait_s)
         else:
             self._absence.informer = informer
-        self._update_due()
+        self._reschedule()
 
     def seen_in_view(self, alive: Alive) -> None:
         """Process the statement that a new view has about this node.
@@ -225,14 +227,14 @@ class SelfState:
                 self._proposals.put(state.own)
         elif self._absence is None or outlives(alive, self._absence.removal):
             self._absence = None
-            self._update_due()
+            self._reschedule()
 
     def renew_life_if_many_removed(self, removed: int, size: int) -> None:
         """After many removals at once, plan to state a new life: the others may have removed this node too."""
         if removed >= max(2, PARTITION_SHARE * size) and self._precautionary_life_at == FOREVER:
             wait_s = self._detector.timings.accuse_after_s
             self._precautionary_life_at = self.state.now + wait_s * self.state.random.uniform(1.5, 2.5)
-            self._update_due()
+            self._reschedule()
 
     def restate(self, **changes: object) -> None:
         """Change this node's own statement, and propose it for the next view."""
@@ -244,46 +246,45 @@ class SelfState:
             # A removal of the last incarnation is void, and the new one must ask for admission.
             self._absence = None
             self._hello_at = state.now
-            self._update_due()
+            self._reschedule()
         if len(state.view) > 1 and not self.is_out:
             self._proposals.put(state.own)
         elif len(state.view) == 1 and self._hello_at < FOREVER:
             # Send the hello now. If the join is still waiting in a batch, this change then needs no second view.
             self._hello_at = state.now
-            self._update_due()
+            self._reschedule()
 
     # -- returning after a removal -------------------------------------------------------------------------------------
 
     def return_delay_s(self, gone: Removal) -> float:
-        """How long to wait before returning: long if this node loses messages, or is removed repeatedly.
-
-        A partition that removes many nodes is not this node's fault, so it causes no long wait however often it
-        happens. Such removals can recur if a *bridge*, a node that reaches both sides, keeps merging their views.
-        """
+        """How long to wait before returning. The less reliable this node's network is, the longer it stays out."""
         state = self.state
         if state.view.is_small_mesh:
             return 0.0
         if state.now - self._returned_at > state.settings.forget_after_s:
-            self._returns = 0
+            self._recent_returns = 0
 
+        was_cut_off = state.now - self._detector.steady_since < MIN_STEADY_S
+        if self._has_unreliable_network(gone, was_cut_off=was_cut_off):
+            backoff = Backoff(state.settings.steady_s, MAX_WAIT_FACTOR * state.settings.steady_s)
+            return backoff.pause_s(self._recent_returns - MAX_QUICK_RETURNS + 1)
+        if self._recent_returns:
+            return REPEATED_RETURN_WAIT_S
+        return FIRST_RETURN_WAIT_S if was_cut_off else 0.0
+
+    def _has_unreliable_network(self, gone: Removal, *, was_cut_off: bool) -> bool:
+        """Whether this node loses messages, or keeps being cut off.
+
+        A partition that removes many nodes is not this node's fault, however often it happens. It can recur if a node
+        that reaches both sides keeps merging their views.
+        """
         if any(accusation.reason is AccusationReason.LOSSY for accusation in gone.accusations):
-            return self._long_delay_s()
-        had_good_contact = state.now - self._detector.steady_since >= MIN_STEADY_S
-        if had_good_contact:
-            return 0.0 if self._returns == 0 else FIRST_WAITS_S[-1]
-        if self._returns < len(FIRST_WAITS_S):
-            return FIRST_WAITS_S[self._returns]
-        # This node keeps losing contact.
-        return FIRST_WAITS_S[-1] if self.has_seen_partition else self._long_delay_s()
-
-    def _long_delay_s(self) -> float:
-        """Return the delay for a node with an unreliable network. It grows with each return after the first few."""
-        steady_s = self.state.settings.steady_s
-        return Backoff(steady_s, MAX_WAIT_FACTOR * steady_s).pause_s(self._returns - len(FIRST_WAITS_S) + 1)
+            return True
+        return was_cut_off and self._recent_returns >= MAX_QUICK_RETURNS and not self.has_seen_partition
 
     @property
     def has_seen_partition(self) -> bool:
-        """Whether many members were removed lately, in one view or, as with a bridge between the sides, in several."""
+        """Whether many members were removed lately, in one view or in several."""
         state = self.state
         removed_at = [state.gone_at[node_id] for node_id, gone in state.gone.items() if isinstance(gone, Removal)]
         recent = sum(1 for at in removed_at if state.now - at < PARTITION_MEMORY_S)
@@ -306,7 +307,7 @@ class SelfState:
             absence.return_at = state.now + absence.wait_s
             return
         absence.return_at = FOREVER
-        self._returns += 1
+        self._recent_returns += 1
         self._returned_at = state.now
         life = max(absence.removal.life, state.own.life) + 1
         state.own = signed(replace(state.own, life=life), state.signer)
@@ -318,7 +319,7 @@ class SelfState:
         """Start looking for other nodes."""
         self._hello_at = self.state.now
         self._reunion_at = self.state.now + self.state.settings.reunion_interval_s * self.state.random.random()
-        self._update_due()
+        self._reschedule()
 
     def handle_timeout(self) -> None:
         now = self.state.now
@@ -336,7 +337,7 @@ class SelfState:
             factor = 1.0 if self.state.view.is_small_mesh else 0.5
             self._reunion_at = now + settings.reunion_interval_s * factor * self.state.random.uniform(0.75, 1.25)
             self._greet_removed_member()
-        self._update_due()
+        self._reschedule()
 
     def _request_admission(self) -> bool:
         """Send a hello to nodes that may admit this one. Returns whether to repeat it."""
@@ -370,7 +371,7 @@ class SelfState:
             return
         state.send(lost.node_id, Hello(state.own, state.view.digest, len(state.view)))
 
-    def _update_due(self) -> None:
+    def _reschedule(self) -> None:
         """Set ``due``. While this node is out, also keep its hellos going, since their answers show contact."""
         return_at = FOREVER
         if self._absence is not None:
@@ -389,18 +390,10 @@ NO_PAUSE: Final = 0
 
 
 class HeartbeatSender:
-    """Sends heartbeats to the neighbours that expect them, and more often while this node is accused.
+    """Decides when heartbeats are sent, and sends them. ``_HeartbeatAudience`` decides who gets each one.
 
-    There are two rates. Neighbours on other machines get *fast* beats, and those on this machine less frequent *slow*
-    ones. The detector lists the receivers in ``fast_contacts`` and ``fast_and_slow_contacts``.
-    Neighbours that take turns (see below) are in its ``fast_rotation`` or ``slow_rotation`` instead.
-
-    Heartbeats carry the loads of agents, so a busy node sends them to all that may choose among its agents.
-
-    In a wide view, the neighbours take turns, two at a time, and each heartbeat tells its receiver how long the pause
-    until its next turn is. The node then sends only a quarter as many heartbeats, and yet some neighbour expects each
-    beat, and notices a failure at once. A neighbour that polls has missed a heartbeat, and gets all of them for a
-    while, so that it can count losses.
+    Neighbours on other machines need *fast* beats, and those on this machine less frequent *slow* ones. There is only
+    one timer, ``due``: every few beats, one also serves as the slow beat. An accused node beats more often.
     """
 
     def __init__(
@@ -416,15 +409,14 @@ class HeartbeatSender:
         self._self_state = self_state
         self._rulings = rulings
         self._beats = 0
-        self._slow_beats = 0
+        self._audience = _HeartbeatAudience(detector)
+        # One second of ``state.now`` lasts this many real seconds.
         self._slowdown = 1.0
         self._accused_until = -FOREVER
         # While this node is accused, each of these leaders gets its refutation again with every heartbeat.
         self._refutations: dict[str, Refutation] = {}
         # The next heartbeat for the neighbours on this machine is due at this time.
         self._slow_due = -FOREVER
-        # The last heartbeat that these neighbours got from this node contained loads.
-        self._load_readers: dict[str, None] = {}
         # Each pair has the id and the load of one of this node's busiest agents.
         self.loads: tuple[tuple[int, int], ...] = ()
         self.due = FOREVER
@@ -435,7 +427,15 @@ class HeartbeatSender:
         detector = self._detector
         self._beats += 1
         is_accused = self._accused_until > state.now
-        for pause, contacts in self._advance_audience(is_accused=is_accused).items():
+        # Send the slow beat early, together with this one, if the next one would be too late for it.
+        is_slow_due = state.now + self._interval_s > self._slow_due
+        if is_slow_due:
+            self._slow_due = state.now + detector.local_timings.interval_s / self._slowdown
+
+        contacts_by_pause = self._audience.advance(
+            self._beats, includes_slow=is_slow_due, has_loads=bool(self.loads), is_accused=is_accused
+        )
+        for pause, contacts in contacts_by_pause.items():
             if contacts and not self._self_state.is_out:
                 heartbeat = Heartbeat(
                     state.own.incarnation,
@@ -460,41 +460,6 @@ class HeartbeatSender:
         if not needs_fast_beats:
             self.due = self._slow_due
 
-    def _advance_audience(self, *, is_accused: bool) -> dict[int, tuple[Contact, ...]]:
-        """Choose the receivers of this heartbeat, grouped by the number of heartbeats that they will then skip."""
-        detector = self._detector
-        now = self.state.now
-        # Send the slow heartbeat early, together with this one, if the next one would be too late for it.
-        is_slow_due = now + self._interval_s > self._slow_due
-        if is_slow_due:
-            self._slow_due = now + detector.local_timings.interval_s / self._slowdown
-        if self.loads or self._load_readers or is_accused:
-            return {NO_PAUSE: self._unpause_all()}
-
-        audience = {NO_PAUSE: detector.fast_and_slow_contacts if is_slow_due else detector.fast_contacts}
-        _add_turn(audience, detector.fast_rotation, self._beats)
-        if is_slow_due:
-            self._slow_beats += 1
-            _add_turn(audience, detector.slow_rotation, self._slow_beats)
-        return audience
-
-    def _unpause_all(self) -> tuple[Contact, ...]:
-        """End all pauses, and return all connected neighbours, because this node has loads to report or is accused.
-
-        When the loads end, everyone who has received them gets one more heartbeat, which clears them.
-        """
-        receivers = []
-        for neighbour in self._detector:
-            neighbour.beats_to_skip = 0
-            has_stale_loads = not self.loads and neighbour.alive.node_id in self._load_readers
-            if neighbour.keeps_connection or neighbour.is_monitored or has_stale_loads:
-                receivers.append(neighbour.alive)
-        if self.loads:
-            self._load_readers |= dict.fromkeys(alive.node_id for alive in receivers)
-        else:
-            self._load_readers = {}
-        return tuple(alive.contact for alive in receivers)
-
     def answer_accusation(self, leader: str, refutation: Refutation) -> None:
         """Answer a leader that asks whether this node lives: refute the accusation, and send extra heartbeats."""
         self._refutations[leader] = refutation
@@ -502,7 +467,7 @@ class HeartbeatSender:
         self.due = self.state.now
 
     def polled_by(self, node_id: str) -> None:
-        """End a neighbour's pause, because it has asked for a heartbeat."""
+        """End a neighbour's pause, because it has missed a heartbeat. It needs the next few to count losses."""
         neighbour = self._detector.get(node_id)
         if neighbour is not None:
             neighbour.beats_to_skip = 0
@@ -527,6 +492,54 @@ class HeartbeatSender:
             self.due = min(self.due, self.state.now + self._interval_s)
 
 
+class _HeartbeatAudience:
+    """Chooses the receivers of each heartbeat, from the failure detector's lists.
+
+    In a wide view, neighbours take turns in a *rotation*, two at a time. Each heartbeat tells its receiver its *pause*:
+    how many beats it will skip. The node then sends only a quarter as many heartbeats, and yet some neighbour expects
+    each beat, and notices a failure at once. Neighbours outside the rotations get every beat of their rate.
+
+    Rates and turns are suspended while the node is accused, or reports the loads of its agents, which senders need in
+    order to choose an agent.
+    """
+
+    def __init__(self, detector: FailureDetector) -> None:
+        self._detector = detector
+        self._slow_beats = 0
+        # These nodes were sent loads. When the loads end, they need one more heartbeat, which clears them.
+        self._load_readers: dict[str, None] = {}
+
+    def advance(
+        self, beat: int, *, includes_slow: bool, has_loads: bool, is_accused: bool
+    ) -> dict[int, tuple[Contact, ...]]:
+        """Move on to the beat with this number, and return its receivers, grouped by the pause that follows."""
+        detector = self._detector
+        if has_loads or self._load_readers or is_accused:
+            return {NO_PAUSE: self._advance_without_pauses(has_loads=has_loads)}
+
+        audience = {NO_PAUSE: detector.fast_and_slow_contacts if includes_slow else detector.fast_contacts}
+        _add_turn(audience, detector.fast_rotation, beat)
+        if includes_slow:
+            self._slow_beats += 1
+            _add_turn(audience, detector.slow_rotation, self._slow_beats)
+        return audience
+
+    def _advance_without_pauses(self, *, has_loads: bool) -> tuple[Contact, ...]:
+        """Move on to a beat that goes to all connected neighbours, and to those whose loads must be cleared."""
+        receivers = []
+        for neighbour in self._detector:
+            neighbour.beats_to_skip = NO_PAUSE
+            has_stale_loads = not has_loads and neighbour.alive.node_id in self._load_readers
+            if neighbour.keeps_connection or neighbour.is_monitored or has_stale_loads:
+                receivers.append(neighbour.alive)
+
+        if has_loads:
+            self._load_readers |= dict.fromkeys(alive.node_id for alive in receivers)
+        else:
+            self._load_readers = {}
+        return tuple(alive.contact for alive in receivers)
+
+
 def _add_turn(audience: dict[int, tuple[Contact, ...]], rotation: list[Neighbour], beat: int) -> None:
     """Add the neighbours whose pause is over to ``audience``, under the length of their next pause.
 
@@ -542,7 +555,7 @@ def _add_turn(audience: dict[int, tuple[Contact, ...]], rotation: list[Neighbour
             neighbour.beats_to_skip -= 1
             continue
         if neighbour.unpaused_beats:
-            # The neighbour has polled recently, so it gets no pause yet.
+            # The neighbour is new or has polled recently, so it gets no pause yet.
             neighbour.unpaused_beats -= 1
         else:
             neighbour.beats_to_skip = (place - beat - 1) % turns

@@ -223,20 +223,20 @@ def _build_view(view: View | None, put: list[Alive], drop: list[str], digest: in
     members = dict(view.members) if view is not None else {}
     for node_id in drop:
         del members[node_id]
-    fresh = [alive.node_id for alive in put if alive.node_id not in members]
+    joined = [alive.node_id for alive in put if alive.node_id not in members]
     for alive in put:
         members[alive.node_id] = alive
     rings = view._rings if view is not None else tuple([] for _ in range(RINGS))
-    if fresh or drop:
-        rings = tuple(_changed_ring(ring, number, fresh, drop) for number, ring in enumerate(rings))
+    if joined or drop:
+        rings = tuple(_changed_ring(ring, number, joined, drop) for number, ring in enumerate(rings))
     return View(members, rings, digest, near_size)
 
 
-def _changed_ring(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -> _Ring:
-    """Return a copy of the ring ``number``, with the names in ``fresh`` added and those in ``drop`` removed."""
+def _changed_ring(ring: _Ring, number: int, joined: list[str], drop: list[str]) -> _Ring:
+    """Return a copy of the ring ``number``, with the names in ``joined`` added and those in ``drop`` removed."""
     dropped = frozenset(drop)
     kept = [entry for entry in ring if entry[1] not in dropped] if dropped else list(ring)
-    for node_id in fresh:
+    for node_id in joined:
         insort(kept, (ring_positions(node_id)[number], node_id))
     return kept
 
@@ -338,7 +338,7 @@ class MembershipState:
         self.unconnected: frozenset[str] = frozenset()
         # These neighbours are or may be clients, so they are not asked to take part in decisions.
         self.clients: frozenset[str] = frozenset()
-        # Such a member is not accused, because that explains its silence.
+        # A member that cannot dial this node is not accused, because that explains its silence.
         self.cannot_dial_this_node: Callable[[str], bool] = lambda node_id: False
 
     # -- queries -------------------------------------------------------------------------------------------------------
@@ -396,13 +396,16 @@ class MembershipState:
         return [name for name in self.view.neighbours(node_id) if name not in self.clients]
 
     def batch_wait_s(self, *, are_many: bool = False) -> float:
-        """How long to collect changes for one view: longer with each recent view, and if many are waiting."""
+        """How long to collect changes for one view: longer with each recent view, and if many are waiting.
+
+        Every view must reach all members, so a large or quickly changing mesh makes fewer views with more changes each.
+        """
         recent = sum(1 for at in self.installed_at if at > self.now - RECENT_S * self.settings.timeout_scale)
         # The wait grows exponentially with the number of recent views, up to a limit that grows with the view.
         growth = 2.0 if self.view.is_small_mesh else 4.0
         wait_s: float = self.settings.batch_s * growth**recent
-        full_size = BATCH_MEMBERS_IN_BURST if are_many and not self.view.is_small_mesh else BATCH_MEMBERS
-        share = min(max(len(self.view) / full_size, BATCH_MIN_SHARE), 1.0)
+        members_for_longest_wait = BATCH_MEMBERS_IN_BURST if are_many and not self.view.is_small_mesh else BATCH_MEMBERS
+        share = min(max(len(self.view) / members_for_longest_wait, BATCH_MIN_SHARE), 1.0)
         return min(wait_s, self.settings.batch_max_s * share)
 
     # -- evidence ------------------------------------------------------------------------------------------------------
@@ -666,14 +669,15 @@ class ViewExchange:
         """
         state = self.state
         own_id = self.state.own.node_id
-        if source:
-            audience = state.view.ring_neighbours(own_id) + before.ring_neighbours(own_id)
-        else:
+        is_made_here = not source
+        if is_made_here:
             audience = state.view.neighbours(own_id) + before.neighbours(own_id)
-        is_small = len(update.alive) + len(update.gone) <= MAX_PUSHED
+        else:
+            audience = state.view.ring_neighbours(own_id) + before.ring_neighbours(own_id)
+        is_short = len(update.alive) + len(update.gone) <= MAX_PUSHED
         digest = state.view.digest
         size = len(state.view)
-        for_members: ViewUpdate | ViewNotice = update if is_small else ViewNotice(digest, size)
+        for_members: ViewUpdate | ViewNotice = update if is_short else ViewNotice(digest, size)
         for_newcomers = Hello(state.own, digest, size)
         self._pulled = None
         for node_id in dict.fromkeys((*audience, *state.heartbeat_partners)):
@@ -712,8 +716,8 @@ class ViewExchange:
         if sender not in state.view.members or state.age_of(digest) <= VIEW_SPREAD_S:
             return
         update = state.update_from(digest)
-        is_small = len(update.alive) + len(update.gone) <= MAX_CATCH_UP
-        state.send(sender, update if is_small else ViewNotice(state.view.digest, len(state.view)))
+        is_short = len(update.alive) + len(update.gone) <= MAX_CATCH_UP
+        state.send(sender, update if is_short else ViewNotice(state.view.digest, len(state.view)))
 
     def _pull(self, sender: str, digest: int) -> None:
         """Request a view from the node that has it, unless another request was sent a moment ago."""

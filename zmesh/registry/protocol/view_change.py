@@ -41,6 +41,26 @@ from zmesh.registry.protocol.messages import (
 )
 from zmesh.registry.protocol.view import MembershipState
 
+FOREVER: Final = float("inf")
+# A leader's *rank* is its place in the order in which the leaders act, from 0. Nodes that are informed only as a
+# precaution have this rank. They act if no leader does.
+LAST_RANK: Final = 4
+# A leader normally waits ``settings.ask_wait_s`` for answers about a suspect. If all observers have answered, and a
+# quorum says that the node has ended, the leader waits only for this fraction of that time.
+ENDED_SHARE: Final = 0.15
+# If all have answered without such a quorum, the leader waits for this fraction, because the accused may still answer.
+SILENT_SHARE: Final = 0.6
+# More joins than this are a burst. They wait until no further join arrives, and then go into one view.
+BURST_SIZE: Final = 4
+# A small view collects joins and leaves only briefly, because a short-lived program has to wait for them.
+NEWCOMER_WAIT_S: Final = 0.01
+# At most this many ``Alive`` statements wait at a leader.
+MAX_WAITING_STATEMENTS: Final = 16_384
+# After a refuted accusation, the accuser's further accusations of the same node are ignored with this backoff.
+ACCUSER_BACKOFF: Final = Backoff(5.0, 80.0)
+# At most this many (accuser, accused) pairs are remembered for that backoff.
+MAX_IGNORED_ACCUSERS: Final = 4096
+
 
 class Suspect(Struct):
     """An accused member, with the evidence for and against it. No observer counts on both sides."""
@@ -79,33 +99,68 @@ class Suspect(Struct):
         """Whether at least half of the accusers say that the member loses messages."""
         return 2 * self.count(AccusationReason.LOSSY) >= len(self.accusations)
 
+    def settled_at(self, state: MembershipState) -> float:
+        """Return the time at which a leader has waited long enough for evidence."""
+        settings = state.settings
+        if self.is_refuted:
+            return self.opened_at
+        observers = state.asked_observers(self.alive.node_id)
+        if not all(name in self.accusations or name in self.heard_by for name in observers):
+            return self.opened_at + settings.ask_wait_s
+        has_ended = self.count(AccusationReason.ENDED) >= state.quorum(self.alive.node_id)
+        return self.opened_at + settings.ask_wait_s * (ENDED_SHARE if has_ended else SILENT_SHARE)
+
+    def has_enough_accusers(self, state: MembershipState) -> bool:
+        if self.is_lossy:
+            lossy = self.count(AccusationReason.LOSSY)
+            # A small view never removes a lossy member. Such accusations can only date from when the view was wide, and
+            # with a small view's quorum of 1, a single one of them would remove the member.
+            return not state.view.is_small_mesh and lossy >= self._needed_accusers(state, lossy)
+        # Accusations of message loss count too, because those observers do not hear the member either.
+        accusers = len(self.accusations)
+        return not self.is_refuted and accusers >= self._needed_accusers(state, accusers)
+
+    def _needed_accusers(self, state: MembershipState, accusers: int) -> int:
+        """The required number of accusers: a majority of the observers that answered, and at least the quorum."""
+        answered = accusers + len(self.heard_by)
+        majority = math.ceil(answered * state.settings.agreement)
+        return max(state.quorum(self.alive.node_id), majority)
+
+    def removal(self) -> Removal:
+        alive = self.alive
+        return Removal(alive.node_id, alive.incarnation, alive.life, tuple(self.accusations.values()))
+
 
 class NameConflict(Struct):
     """A newer incarnation claims a member's name. The member has until ``until`` to show that it is still running."""
 
-    alive: Alive
+    claimant: Alive
     until: float
 
 
-FOREVER: Final = float("inf")
-# A leader's *rank* is its place in the order in which the leaders act, from 0. Nodes that are informed only as a
-# precaution have this rank. They act if no leader does.
-LAST_RANK: Final = 4
-# A leader normally waits ``settings.ask_wait_s`` for answers about a suspect. If all observers have answered, and a
-# quorum says that the node has ended, the leader waits only for this fraction of that time.
-ENDED_SHARE: Final = 0.15
-# If all have answered without such a quorum, the leader waits for this fraction, because the accused may still answer.
-SILENT_SHARE: Final = 0.6
-# More joins than this are a burst. They wait until no further join arrives, and then go into one view.
-BURST_SIZE: Final = 4
-# A small view collects joins and leaves only briefly, because a short-lived program has to wait for them.
-NEWCOMER_WAIT_S: Final = 0.01
-# At most this many ``Alive`` statements wait at a leader.
-MAX_WAITING_STATEMENTS: Final = 16_384
-# After a refuted accusation, the accuser's further accusations of the same node are ignored with this backoff.
-ACCUSER_BACKOFF: Final = Backoff(5.0, 80.0)
-# At most this many (accuser, accused) pairs are remembered for that backoff.
-MAX_IGNORED_ACCUSERS: Final = 4096
+class _LeaderRank:
+    """This node's rank for the changes that wait at it.
+
+    The node takes the lowest rank that a proposer has given it. It falls back to ``LAST_RANK`` while it may be the
+    wrong node to decide: if no member has asked it, or if a new view has other leaders.
+    """
+
+    def __init__(self) -> None:
+        self.effective = 0
+        self._lowest_proposed = 0
+
+    def add_proposal(self, rank: int, *, is_first: bool, is_from_member: bool) -> None:
+        # A sender that is not a member has another view. Act last, because a view made here would diverge from it.
+        effective = rank if is_from_member else max(rank, LAST_RANK)
+        if is_first:
+            self._lowest_proposed = rank
+            self.effective = effective
+        else:
+            self._lowest_proposed = min(rank, self._lowest_proposed)
+            self.effective = min(effective, self.effective)
+
+    def view_changed(self, *, is_responsible: bool) -> None:
+        self.effective = self._lowest_proposed if is_responsible else LAST_RANK
 
 
 class ViewLeader:
@@ -133,19 +188,16 @@ class ViewLeader:
         """
         self.state = state
         self._can_refute = can_refute
-        # These four hold the changes that wait for a decision, by node name.
+        # These four hold the changes that wait for a decision, by node name. The claimant of each conflict is also in
+        # ``alive``, where it stays until the conflict ends.
         self.alive: dict[str, Alive] = {}
         self.left: dict[str, Left] = {}
         self.suspects: dict[str, Suspect] = {}
         self.conflicts: dict[str, NameConflict] = {}
         self._ignored_accusers = _IgnoredAccusers()
-        # The proposed rank is the lowest that a sender of the waiting changes has given this node. The effective rank
-        # sets the delay. It counts a non-member's proposal as ``LAST_RANK``. Each new view resets it: to the proposed
-        # rank if this node is still responsible, and otherwise to ``LAST_RANK``.
-        self._proposed_rank = 0
-        self._effective_rank = 0
+        self._rank = _LeaderRank()
         # The oldest waiting ``Alive`` or ``Left`` has been waiting since this time.
-        self._first_at = FOREVER
+        self._batch_started_at = FOREVER
         # The latest join arrived at this time, and ``decide`` must be called at the time ``due``.
         self._last_join_at = -FOREVER
         self.due = FOREVER
@@ -162,14 +214,7 @@ class ViewLeader:
                 self._take_left(statement)
             else:
                 self._take_accusation(statement)
-        # A sender that is not a member has another view. Act last, because a view made here would diverge from it.
-        effective_rank = rank if sender in self.state.view.members else max(rank, LAST_RANK)
-        if was_empty:
-            self._proposed_rank = rank
-            self._effective_rank = effective_rank
-        else:
-            self._proposed_rank = min(rank, self._proposed_rank)
-            self._effective_rank = min(effective_rank, self._effective_rank)
+        self._rank.add_proposal(rank, is_first=was_empty, is_from_member=sender in self.state.view.members)
         self._schedule_decision()
 
     def _take_alive(self, sender: str, alive: Alive) -> None:
@@ -195,7 +240,7 @@ class ViewLeader:
         if member is not None and member.incarnation != alive.incarnation:
             self._open_conflict(member, claimant=alive)
         self.alive[alive.node_id] = alive
-        self._first_at = min(self._first_at, state.now)
+        self._batch_started_at = min(self._batch_started_at, state.now)
         if member is None and known is None:
             self._last_join_at = state.now
 
@@ -209,11 +254,11 @@ class ViewLeader:
 
     def _resolve_conflict(self, conflict: NameConflict, incarnation: int) -> None:
         """Process an answer under a contested name. If it is from the old process, refuse the new one."""
-        node_id = conflict.alive.node_id
+        node_id = conflict.claimant.node_id
         del self.conflicts[node_id]
-        if incarnation < conflict.alive.incarnation:
+        if incarnation < conflict.claimant.incarnation:
             self.alive.pop(node_id, None)
-            self._refuse(conflict.alive, incarnation)
+            self._refuse(conflict.claimant, incarnation)
 
     def _refuse(self, claimant: Alive, incarnation: int) -> None:
         self.state.send_to(claimant.contact, JoinRefusal("duplicate_name", incarnation))
@@ -226,7 +271,7 @@ class ViewLeader:
         self._cancel_join(left)
         if self._is_from_member(left) and left.node_id not in self.left and self.state.verifies(left):
             self.left[left.node_id] = left
-            self._first_at = min(self._first_at, self.state.now)
+            self._batch_started_at = min(self._batch_started_at, self.state.now)
 
     def _cancel_join(self, left: Left) -> None:
         newcomer = self.alive.get(left.node_id)
@@ -295,7 +340,7 @@ class ViewLeader:
     def _schedule_decision(self) -> None:
         self.due = min(self._changes_due(), self.silent_due(), self._lossy_due())
         if self.due < FOREVER:
-            self.due += self._effective_rank * self.state.settings.takeover_s
+            self.due += self._rank.effective * self.state.settings.takeover_s
 
     def _changes_due(self) -> float:
         """Return when to decide about the waiting joins, changed statements and leaves.
@@ -311,10 +356,10 @@ class ViewLeader:
         # Leaves and joins are urgent in a small view. Changes of existing members are not.
         has_newcomers = not self.alive.keys() <= view.members.keys()
         is_urgent = view.is_small_mesh and (self.left or has_newcomers)
-        due = self._first_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s(are_many=are_many))
+        due = self._batch_started_at + (NEWCOMER_WAIT_S if is_urgent else self.state.batch_wait_s(are_many=are_many))
         if are_many:
             due = max(due, self._last_join_at + settings.join_quiet_s)
-        due = min(due, self._first_at + settings.batch_max_s)
+        due = min(due, self._batch_started_at + settings.batch_max_s)
         # If only name conflicts are waiting, nothing can be decided before the first of them expires.
         are_all_conflicts = len(self.alive) == len(self.conflicts) and not self.left
         if self.conflicts and are_all_conflicts:
@@ -327,22 +372,11 @@ class ViewLeader:
         if not suspects:
             return FOREVER
         settings = self.state.settings
-        due = max(self._settled_at(suspect) for suspect in suspects)
+        due = max(suspect.settled_at(self.state) for suspect in suspects)
         if len(suspects) > 1:
             # If two members fall silent, more may follow, and one view should remove them all.
             due = max(due, suspects[-1].opened_at + settings.ask_wait_s)
         return min(due, suspects[0].opened_at + settings.hold_s)
-
-    def _settled_at(self, suspect: Suspect) -> float:
-        """Return the time at which this leader has waited long enough for evidence about a suspect."""
-        settings = self.state.settings
-        if suspect.is_refuted:
-            return suspect.opened_at
-        observers = self.state.asked_observers(suspect.alive.node_id)
-        if not all(name in suspect.accusations or name in suspect.heard_by for name in observers):
-            return suspect.opened_at + settings.ask_wait_s
-        has_ended = suspect.count(AccusationReason.ENDED) >= self.state.quorum(suspect.alive.node_id)
-        return suspect.opened_at + settings.ask_wait_s * (ENDED_SHARE if has_ended else SILENT_SHARE)
 
     def _lossy_due(self) -> float:
         """Return when to decide about the suspects that lose messages. Each new one extends the wait, up to a limit."""
@@ -357,19 +391,17 @@ class ViewLeader:
         state = self.state
         decided = self._due_suspects()
         dropped: dict[str, Departure] = {
-            node_id: self._removal(suspect)
-            for node_id, suspect in decided.items()
-            if self._has_enough_accusers(suspect)
+            node_id: suspect.removal() for node_id, suspect in decided.items() if suspect.has_enough_accusers(state)
         }
         dropped.update({left.node_id: left for left in self.left.values() if self._is_from_member(left)})
 
         # A claim to a member's name waits until that member has had time to answer.
         now = state.now
-        waiting = {node_id for node_id, conflict in self.conflicts.items() if conflict.until > now}
+        contested = {node_id for node_id, conflict in self.conflicts.items() if conflict.until > now}
         put = [
             alive
             for alive in self.alive.values()
-            if state.is_new(alive) and alive.node_id not in dropped and alive.node_id not in waiting
+            if state.is_new(alive) and alive.node_id not in dropped and alive.node_id not in contested
         ]
         if put and self._has_changed_alone():
             # The view still has this node's old statement, which refers to a description of the node (its record) that
@@ -377,16 +409,16 @@ class ViewLeader:
             put.append(state.own)
 
         self._back_off_refuted_accusers(decided, dropped)
-        self._keep_undecided(decided, waiting)
+        self._keep_undecided(decided, contested)
         return put, list(dropped.values())
 
-    def _keep_undecided(self, decided: dict[str, Suspect], waiting: set[str]) -> None:
-        """Drop all changes except the suspects that are not ``decided``, and the claims to the ``waiting`` names."""
-        self.alive = {node_id: alive for node_id, alive in self.alive.items() if node_id in waiting}
-        self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in waiting}
+    def _keep_undecided(self, decided: dict[str, Suspect], contested: set[str]) -> None:
+        """Drop all changes except the suspects that are not ``decided``, and the claims to ``contested`` names."""
+        self.alive = {node_id: alive for node_id, alive in self.alive.items() if node_id in contested}
+        self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in contested}
         self.left.clear()
         self.suspects = {node_id: suspect for node_id, suspect in self.suspects.items() if node_id not in decided}
-        self._first_at = self.state.now if self.alive else FOREVER
+        self._batch_started_at = self.state.now if self.alive else FOREVER
         self._schedule_decision()
 
     def _due_suspects(self) -> dict[str, Suspect]:
@@ -410,26 +442,6 @@ class ViewLeader:
         own = self.state.own
         is_alone = len(state.view) == 1 and state.is_current_life(own.node_id, own.incarnation, own.life)
         return is_alone and own.node_id not in self.alive and state.is_new(own)
-
-    def needed(self, suspect: Suspect, accusers: int) -> int:
-        """The required number of accusers: a majority of the observers that answered, and at least the quorum."""
-        answered = accusers + len(suspect.heard_by)
-        majority = math.ceil(answered * self.state.settings.agreement)
-        return max(self.state.quorum(suspect.alive.node_id), majority)
-
-    def _has_enough_accusers(self, suspect: Suspect) -> bool:
-        if suspect.is_lossy:
-            lossy = suspect.count(AccusationReason.LOSSY)
-            # A small view never removes a lossy member. Such accusations can only date from when the view was wide, and
-            # with a small view's quorum of 1, a single one of them would remove the member.
-            return not self.state.view.is_small_mesh and lossy >= self.needed(suspect, lossy)
-        # Accusations of message loss count too, because those observers do not hear the member either.
-        accusers = len(suspect.accusations)
-        return not suspect.is_refuted and accusers >= self.needed(suspect, accusers)
-
-    def _removal(self, suspect: Suspect) -> Removal:
-        alive = suspect.alive
-        return Removal(alive.node_id, alive.incarnation, alive.life, tuple(suspect.accusations.values()))
 
     def _is_from_member(self, left: Left) -> bool:
         member = self.state.member(left.node_id)
@@ -463,8 +475,8 @@ class ViewLeader:
             for node_id, suspect in self.suspects.items()
             if is_leader and self._is_still_in_view(suspect)
         }
-        self._effective_rank = self._proposed_rank if self._is_responsible(is_leader=is_leader) else LAST_RANK
-        self._first_at = state.now if self.alive or self.left else FOREVER
+        self._rank.view_changed(is_responsible=self._is_responsible(is_leader=is_leader))
+        self._batch_started_at = state.now if self.alive or self.left else FOREVER
         self._schedule_decision()
 
     def _is_responsible(self, *, is_leader: bool) -> bool:
@@ -487,7 +499,7 @@ class ViewLeader:
             self.alive.pop(node_id, None)
         self.conflicts.clear()
         if not self.alive and not self.left:
-            self._first_at = FOREVER
+            self._batch_started_at = FOREVER
         self._schedule_decision()
 
     def _is_still_in_view(self, suspect: Suspect) -> bool:

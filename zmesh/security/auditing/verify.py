@@ -149,7 +149,8 @@ def check_log(
     Blocks. Raises ``KeystoreError`` if files cannot be read.
     """
     check = _Check(mesh_id, authority_public)
-    remembered = sorted(remembered, key=lambda checkpoint: checkpoint.number)
+    checkpoints = sorted(remembered, key=lambda checkpoint: checkpoint.number)
+    problem = None
     try:
         if files.segments():
             # Without the lock, the last entry could be half written.
@@ -157,13 +158,13 @@ def check_log(
                 contents = {path: path.read_bytes() for path in files.segments()}
             for path, data in contents.items():
                 check.read(path, data, files.box())
-        check.compare(remembered)
+        check.finish(checkpoints)
     except _ProblemFound as found:
-        check.problem = found.problem
+        problem = found.problem
     last = check.end.number if check.end else 0
     signed_reset = log_reset_of(files, mesh_id, authority_public)
     beginning = str(signed_reset.reset) if signed_reset is not None else ""
-    return AuditVerdict(check.first, last, check.signed, tuple(check.signers), check.problem, beginning=beginning)
+    return AuditVerdict(check.first, last, check.signed_up_to, tuple(check.signers), problem, beginning=beginning)
 
 
 def end_log(files: AuditFiles, signed: SignedLogReset, problem: AuditProblem | None, now_ms: int) -> None:
@@ -198,9 +199,8 @@ class _Check:
         # The last entry that was read. The fields after it become those of the ``AuditVerdict``.
         self.end: LogEnd | None = None
         self.first = 0
-        self.signed = 0  # Countersignatures cover the entries up to this number.
+        self.signed_up_to = 0
         self.signers: dict[str, None] = {}
-        self.problem: AuditProblem | None = None
 
     def read(self, path: Path, data: bytes, box: LineBox) -> None:
         """Check one file of the log. Files must be passed in order, the oldest first. ``box`` decrypts the lines."""
@@ -275,12 +275,10 @@ class _Check:
         except ProtocolViolation as violation:
             text = f"the countersignature in entry {entry.number} is invalid: {violation}"
             raise _ProblemFound(entry.number, path, text) from None
-        self._check_against(checkpoint, path)
-        self.signed = max(self.signed, checkpoint.number)
-        self.signers[checkpoint.witness] = None
+        self._accept_checkpoint(checkpoint, path)
 
-    def _check_against(self, checkpoint: Checkpoint, path: Path | None) -> None:
-        """Compare the log with a countersignature. Raises ``_ProblemFound`` if they do not match."""
+    def _accept_checkpoint(self, checkpoint: Checkpoint, path: Path | None) -> None:
+        """Count the entries up to a checkpoint as signed. Raises ``_ProblemFound`` if the log contradicts it."""
         end = self.end
         number = checkpoint.number
         who = f"{checkpoint.witness} has countersigned"
@@ -290,18 +288,20 @@ class _Check:
             raise _ProblemFound(
                 end.number + 1, path, f"the log is truncated after entry {end.number}: {who} entry {number}"
             )
+        # A trimmed entry has no hash to compare.
         known = self._hashes.get(number)
         if known is not None and known != checkpoint.hash:
-            first = min(self.signed + 1, number)
+            # The entries up to the last matching checkpoint are intact, so the change lies after it.
+            first = min(self.signed_up_to + 1, number)
             which = f"entry {number}" if first == number else f"one of the entries {first} to {number}"
             raise _ProblemFound(first, path, f"{which} was modified: {who} its earlier content")
+        self.signed_up_to = max(self.signed_up_to, checkpoint.number)
+        self.signers[checkpoint.witness] = None
 
-    def compare(self, remembered: Iterable[Checkpoint]) -> None:
+    def finish(self, remembered: Iterable[Checkpoint]) -> None:
         """Compare the whole log with the signatures that other nodes remember, and check its beginning."""
         if self.first > self._trimmed_up_to + 1:
             text = f"entries 1 to {self.first - 1} are missing, and the log has no record of removing them"
             raise _ProblemFound(1, None, text)
         for checkpoint in remembered:
-            self._check_against(checkpoint, None)
-            self.signed = max(self.signed, checkpoint.number)
-            self.signers[checkpoint.witness] = None
+            self._accept_checkpoint(checkpoint, None)

@@ -227,6 +227,20 @@ class Inventory:
         ``gone_before_ms``, or ``MAX_DEPARTED`` others have gone after it.
         """
         entries = self._file.read().machines
+        ephemeral = self._ephemeral_to_forget(entries, present, gone_before_ms)
+        released = [entry for entry in entries if self._is_forgotten(entry)]
+        forgotten = released + ephemeral
+        if not forgotten:
+            return
+        # Prune the ledger first, because only the inventory knows which machines are ephemeral.
+        if self._has_ledger:
+            self._ledger.forget(forgotten, now_ms)
+        self._file.remove({(entry.name, entry.holder) for entry in forgotten})
+
+    def _ephemeral_to_forget(
+        self, entries: Iterable[MachineEntry], present: Container[str], gone_before_ms: int
+    ) -> list[MachineEntry]:
+        """Return the absent ephemeral machines that exceed ``MAX_DEPARTED``, or have been gone for too long."""
         absent = [
             entry
             for entry in entries
@@ -235,16 +249,9 @@ class Inventory:
         ]
         # A machine that was never in contact may still be starting, so it does not count as departed.
         departed = sorted((entry for entry in absent if entry.contact_ms), key=lambda entry: entry.contact_ms)
-        released = [entry for entry in entries if self._is_forgotten(entry)]
         surplus = departed[:-MAX_DEPARTED]
         long_gone = [entry for entry in absent if max(entry.contact_ms, entry.issued_ms) < gone_before_ms]
-        forgotten = released + surplus + long_gone
-        if not forgotten:
-            return
-        # Prune the ledger first, because only the inventory knows which machines are ephemeral.
-        if self._has_ledger:
-            self._ledger.forget(forgotten, now_ms)
-        self._file.remove({(entry.name, entry.holder) for entry in forgotten})
+        return surplus + long_gone
 
     def _entries_of(self, certificates: Mapping[str, bytes]) -> Iterator[MachineEntry]:
         """Yield an entry for the machine of each node. Invalid certificates are skipped."""
@@ -368,15 +375,11 @@ class Inventory:
 
     def _status_of(self, entry: InvitationEntry, admitted: list[MachineEntry], now_ms: int) -> InvitationStatus:
         """Build the public description of an invitation. ``admitted`` are the machines that have joined with it."""
-        is_withdrawn = self.rulings.is_withdrawn(entry.label) or any(
-            is_revoked(machine, self.rulings) for machine in admitted
+        is_withdrawn = (
+            self.rulings.is_withdrawn(entry.label)
+            or any(is_revoked(machine, self.rulings) for machine in admitted)
+            or entry.by in self._former_cas
         )
-        is_withdrawn = is_withdrawn or entry.by in self._former_cas
-        # ``entry.machines`` is how many machines the invitation was created for. An earlier version left it at 0, and
-        # then any use may have gone unrecorded.
-        has_unknown_users = entry.is_used
-        if entry.machines:
-            has_unknown_users = len(admitted) < entry.machines - entry.left
         return InvitationStatus(
             id=entry.label,
             by=entry.by,
@@ -385,7 +388,7 @@ class Inventory:
             roles=without_ephemeral_mark(entry.roles),
             left=entry.left,
             used_by=tuple(machine.name for machine in admitted),
-            has_unknown_users=has_unknown_users,
+            has_unknown_users=_has_unknown_users(entry, known_users=len(admitted)),
             is_withdrawn=is_withdrawn,
             is_open=not is_withdrawn and entry.left > 0 and now_ms <= entry.expires_ms,
             is_ephemeral=EPHEMERAL_MARK in entry.roles,
@@ -431,6 +434,14 @@ class Inventory:
             return msgspec.msgpack.decode(page.body, type=InventoryRecords)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise ProtocolViolation("malformed_note", str(error)) from None
+
+
+def _has_unknown_users(invitation: InvitationEntry, known_users: int) -> bool:
+    allowed_uses = invitation.machines
+    if not allowed_uses:
+        # An earlier version did not store that number, so any use may have gone unrecorded.
+        return invitation.is_used
+    return known_users < allowed_uses - invitation.left
 
 
 def machines_by_invitation(records: InventoryRecords) -> dict[str, list[MachineEntry]]:

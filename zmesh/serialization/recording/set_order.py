@@ -24,15 +24,15 @@ MAX_MEMBERS: Final = 10_000
 # The orders must be small, because they are stored beside a value that may be as large as the store allows.
 MAX_ORDERS_BYTES: Final = 64 * 1024
 
-# An order is a set's digest, and the ranks of its members in iteration order. A member's rank is its index after
-# sorting by canonical form. For example, a set that iterates as "b", "c", "a" has the ranks [1, 2, 0].
+# An order is a set's digest, and for each member in iteration order, its index after sorting by canonical form.
+# For example, a set that iterates as "b", "c", "a" has the indexes [1, 2, 0].
 Order = tuple[bytes, list[int]]
 
 
 class _InRecordedOrder:
     """A mixin for sets that iterate in the order of ``ranks``. Members that were added later come last."""
 
-    ranks: dict[Any, int]  # Unlike in an ``Order``, these are the members' positions in the recorded iteration.
+    ranks: dict[Any, int]  # This maps each member to its position in the recorded iteration.
 
     def __iter__(self) -> Iterator[Any]:
         members = super().__iter__()  # type: ignore[misc]  # The other base class is a set.
@@ -69,9 +69,9 @@ def record_set_orders(value: object) -> bytes:
         nonlocal room
         if len(members) <= room:
             room -= len(members)
-            digest, ranked = _ranked(members)
-            ranks = {member: rank for rank, member in enumerate(ranked)}
-            orders.append((digest, [ranks[member] for member in members]))
+            digest, sorted_members = _digest_and_sort(members)
+            index_of = {member: index for index, member in enumerate(sorted_members)}
+            orders.append((digest, [index_of[member] for member in members]))
         return members
 
     with suppress(Mismatch, RecursionError):
@@ -86,14 +86,14 @@ def restore_set_orders(value: Any, data: bytes) -> Any:
         return value
     # Each digest has a queue of orders, because equal sets may have had different ones.
     orders = defaultdict[bytes, deque[list[int]]](deque)
-    for digest, ranks in msgspec.msgpack.decode(data, type=list[Order]):
-        orders[digest].append(ranks)
+    for digest, indexes in msgspec.msgpack.decode(data, type=list[Order]):
+        orders[digest].append(indexes)
 
     def reorder(members: Any) -> Any:
-        digest, ranked = _ranked(members)
+        digest, sorted_members = _digest_and_sort(members)
         if not orders[digest]:
             return members
-        recorded = [ranked[rank] for rank in orders[digest].popleft()]
+        recorded = [sorted_members[index] for index in orders[digest].popleft()]
         if recorded == list(members):
             return members
         replayed = ReplayedSet(members) if type(members) is set else ReplayedFrozenSet(members)
@@ -105,7 +105,7 @@ def restore_set_orders(value: Any, data: bytes) -> Any:
     return value
 
 
-def _ranked(members: Any) -> tuple[bytes, list[Any]]:
+def _digest_and_sort(members: Any) -> tuple[bytes, list[Any]]:
     """A digest of a set, and its members in an order that is the same in any process."""
     forms = {member: canonical(member) for member in members}
     digest = hashlib.blake2b(b"".join(sorted(forms.values())), digest_size=8).digest()

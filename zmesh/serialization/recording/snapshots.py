@@ -47,7 +47,7 @@ from zmesh.serialization.wire import fields_of
 _COLLECTIONS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
 _MAPPINGS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (dict, collections.OrderedDict, collections.Counter)}
 # Classes that are rebuilt from their ``str``.
-_TEXTS: Final[dict[str, Any]] = {
+_STRING_CLASSES: Final[dict[str, Any]] = {
     cls.__name__: cls
     for cls in (
         *(decimal.Decimal, uuid.UUID, fractions.Fraction, complex),
@@ -64,7 +64,12 @@ _FACTORIES: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, set, di
 
 
 class Snapshots:
-    """Writes and reads the snapshots of one type. Its methods raise ``Mismatch``."""
+    """Writes and reads the snapshots of one type. Its methods raise ``Mismatch``.
+
+    ``_form`` converts a value recursively, and ``_value`` converts it back. An object's declared classes and mode never
+    change. Where the fields of an instance need others, the recursion continues in another ``Snapshots``. Both
+    directions choose that object in the same way, by ``_extended_for_class`` and ``_for_field``.
+    """
 
     def __init__(self, *kinds: Type, is_exact: bool = False, keeps_classes: bool = False) -> None:
         """``kinds`` are the declared types. With ``keeps_classes``, classes that they do not name are kept too.
@@ -115,7 +120,7 @@ class Snapshots:
             return [name, *ordered]
         if _MAPPINGS.get(name) is cls:
             return [name, *self._pairs(value)]
-        if _TEXTS.get(name) is cls:
+        if _STRING_CLASSES.get(name) is cls:
             return [name, str(value)]
         if cls in (datetime.datetime, datetime.time):
             zone = getattr(value.tzinfo, "key", None) if type(value.tzinfo).__name__ == "ZoneInfo" else None
@@ -175,7 +180,7 @@ class Snapshots:
             notes += [_BASE_PREFIX + name for name in classes.lineage(cls)]
 
         records = self._declared.records
-        nearest = next((record for base in cls.__mro__ for record in records if record.cls is base), None)
+        declared_base = next((record for base in cls.__mro__ for record in records if record.cls is base), None)
         extended = self._extended_for_class(cls)
         forms = {}
         for name, part in fields.items():
@@ -183,7 +188,9 @@ class Snapshots:
                 forms[name] = extended._for_field(cls, name)._form(part)
             except TypeError as error:
                 # A field may be left out only if the nearest declared class does not promise it.
-                is_added_by_subclass = nearest is not None and all(field.name != name for field in nearest.fields)
+                is_added_by_subclass = declared_base is not None and all(
+                    field.name != name for field in declared_base.fields
+                )
                 if self._is_exact or not is_added_by_subclass:
                     raise
                 warn_once(f"an instance of {classes.full_name(cls)!r} is recorded without its field {name!r}: {error}")
@@ -221,8 +228,8 @@ class Snapshots:
             return _COLLECTIONS[name](map(self._value, contents))
         if name in _MAPPINGS:
             return _MAPPINGS[name](self._dict(contents))
-        if name in _TEXTS:
-            return _TEXTS[name](*contents)
+        if name in _STRING_CLASSES:
+            return _STRING_CLASSES[name](*contents)
         if name in _RESTORERS:
             return _RESTORERS[name](*contents)
         return self._uncommon_value(form)
@@ -317,8 +324,11 @@ class Snapshots:
             return self
         if cls not in self._extended_by_class:
             kind = classes.type_of(cls)
-            options = {"is_exact": self._is_exact, "keeps_classes": self._keeps_classes}
-            self._extended_by_class[cls] = self if kind is None else Snapshots(*self._kinds, kind, **options)
+            if kind is None:
+                extended = self
+            else:
+                extended = Snapshots(*self._kinds, kind, is_exact=self._is_exact, keeps_classes=self._keeps_classes)
+            self._extended_by_class[cls] = extended
         return self._extended_by_class[cls]
 
     def _for_field(self, cls: Any, name: str) -> Snapshots:
@@ -445,6 +455,7 @@ def _array(packed: dict[str, Any], is_scalar: bool) -> Any:
     return array[()] if is_scalar else array
 
 
+# These forms contain no other forms. Each function takes the items that follow the name of its form.
 _RESTORERS: Final[dict[str, Callable[..., Any]]] = {
     "int": lambda digits: int(digits, 16),
     "bytearray": lambda data: bytearray(memoryview(data)),

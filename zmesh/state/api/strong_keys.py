@@ -166,9 +166,10 @@ class StrongValue(Generic[B]):
                         f"compare_and_set of {self.key!r} did not finish within {self._timeout_s:g} s, because others "
                         "keep rewriting the key; nothing was changed: try again"
                     )
-            done = await self._change((_is_unchanged(item),), operation, fence)
+            done = await self._change((_unchanged_since(item),), operation, fence)
             if done.succeeded:
                 return True
+            # The timeout is raised only after one more read, which may still give a definite answer.
             is_late = self._backend.clock() >= deadline
 
     async def _change(
@@ -181,7 +182,7 @@ class StrongValue(Generic[B]):
             with marking_user_timeout(self._timeout_s):
                 raise
         if done.succeeded:
-            _record_writes([self.key])
+            _notify_running_transaction([self.key])
         return done
 
     def watch(self, since: int | None = None, *, timeout_s: float | None = None) -> AsyncGenerator[B | None]:
@@ -228,7 +229,7 @@ class Transaction:
         # name of that key, or "".
         self._self_conflict_key = ""
 
-    def _record_writes(self, keys: Iterable[str]) -> None:
+    def _record_outside_writes(self, keys: Iterable[str]) -> None:
         """Record that the function wrote these keys without this transaction."""
         self._self_conflict_key = next((key for key in keys if key in self._seen), self._self_conflict_key)
 
@@ -257,14 +258,14 @@ class Transaction:
     async def commit(self, fence: Fence | None = None) -> bool:
         """Internal. Write everything if nothing that was read has changed. Returns whether it was written."""
         changes = tuple(Delete(key) if value is None else Put(key, value) for key, value in self._written.items())
-        done = await self._backend.commit(Txn(self._unchanged(), changes), self._timeout_s, _checked_fence(fence))
+        done = await self._backend.commit(Txn(self._read_conditions(), changes), self._timeout_s, _checked_fence(fence))
         if done.succeeded:
-            _record_writes(self._written)
+            _notify_running_transaction(self._written)
         return done.succeeded
 
     async def is_current(self) -> bool:
         """Internal. Whether nothing that was read has changed."""
-        return (await self._backend.commit(Txn(self._unchanged(), ()), self._timeout_s, None)).succeeded
+        return (await self._backend.commit(Txn(self._read_conditions(), ()), self._timeout_s, None)).succeeded
 
     async def _attempt(self, function: Callable[[Transaction], Awaitable[T]], fence: Fence | None) -> T | Conflict:
         """Run the function once, and try to commit."""
@@ -282,7 +283,7 @@ class Transaction:
                 return result
         return Conflict(tuple(self._seen), tuple(self._written), self._backend.clock() - began_at)
 
-    def _unchanged(self) -> tuple[Compare, ...]:
+    def _read_conditions(self) -> tuple[Compare, ...]:
         return tuple(
             Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, 0 if item is None else item.mod_revision)
             for key, item in self._seen.items()
@@ -295,9 +296,14 @@ RUNNING: Final[ContextVar[Transaction | None]] = ContextVar("zmesh_transaction",
 MAX_SELF_CONFLICTS: Final = 5
 
 
-def _record_writes(keys: Iterable[str]) -> None:
+def _notify_running_transaction(keys: Iterable[str]) -> None:
+    """If these keys were written from within a transaction's function, tell that transaction.
+
+    A function that calls ``transaction.get("a")`` and then ``state.strong("a").put(...)`` invalidates its own read.
+    ``transact`` must detect such a *self-conflict*, or it would retry for ever.
+    """
     if (transaction := RUNNING.get()) is not None:
-        transaction._record_writes(keys)
+        transaction._record_outside_writes(keys)
 
 
 async def _run(function: Callable[[Transaction], Awaitable[T]], transaction: Transaction) -> T:
@@ -346,7 +352,7 @@ async def transact(
             )
 
 
-def _is_unchanged(item: KeyValue) -> Compare:
+def _unchanged_since(item: KeyValue) -> Compare:
     """Return the condition that a key has not changed since ``item`` was read.
 
     A small value is compared by its bytes, so that rewriting the same bytes is not a conflict.
