@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from enum import IntEnum, auto
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -56,8 +57,6 @@ _ADVICE: Final[dict[str, str]] = {
     LossCause.TOO_LARGE: "upgrade the node, or give all nodes the same max_message_bytes",
     LossCause.REFUSED: "run 'zmesh policy explain' to see which rule would allow the message",
 }
-# If nodes report different states, the first of these counts.
-_RANKS: Final = (MessageState.HANDLED, MessageState.FAILED, MessageState.DELIVERED)
 
 
 @exported_from("zmesh")
@@ -126,21 +125,12 @@ async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id
 def _nodes_to_ask(own_node_id: str, registry: Registry, message_id: str) -> list[str]:
     """The nodes to ask: those that the id names, or all active ones if it names no known receiver."""
     present = [node for node in registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
-    present_ids = [node.node_id for node in present]
+    peers = [node for node in present if node.node_id != own_node_id]
     id_parts = parse_message_id(message_id)
     if id_parts is None or id_parts.receiver not in registry.names():
-        # The message was probably published to a group.
-        named_in_id = []
-    elif id_parts.sender != own_node_id and id_parts.sender not in present_ids and own_node_id != id_parts.receiver:
-        # The sender's node is gone, so only the receiver's can answer.
-        named_in_id = [id_parts.receiver]
-    else:
-        named_in_id = [id_parts.sender, id_parts.receiver]
-    # Clients store nothing for other nodes, and most are about to leave.
-    full_nodes = [node.node_id for node in present if not node.is_client]
-    # In every case, only nodes that are present are asked.
-    chosen = [node_id for node_id in present_ids if node_id in named_in_id] if named_in_id else full_nodes
-    return [node_id for node_id in chosen if node_id != own_node_id]
+        # The message was probably published to a group. Clients store nothing for other nodes, and most leave soon.
+        return [node.node_id for node in peers if not node.is_client]
+    return [node.node_id for node in peers if node.node_id in (id_parts.sender, id_parts.receiver)]
 
 
 async def _own_account(plane: DataPlane, message_id: str) -> NodeAccount:
@@ -182,26 +172,37 @@ def _account_of(node_id: str, report: MessageReport) -> NodeAccount:
     )
 
 
+class _Conclusiveness(IntEnum):
+    """How much an account tells about a message, from least to most."""
+
+    UNKNOWN = auto()
+    OTHER_STATE = auto()
+    PEER_LOST = auto()  # The sender does not know what happened to the message, but the receiver may.
+    DELIVERED = auto()
+    FAILED = auto()
+    HANDLED = auto()
+    DEAD_LETTER = auto()  # A dead letter waits for the operator, whatever other nodes report.
+
+
+_CONCLUSIVENESS_OF_STATE: Final[dict[str, _Conclusiveness]] = {
+    UNKNOWN: _Conclusiveness.UNKNOWN,
+    MessageState.DELIVERED: _Conclusiveness.DELIVERED,
+    MessageState.FAILED: _Conclusiveness.FAILED,
+    MessageState.HANDLED: _Conclusiveness.HANDLED,
+}
+
+
+def _conclusiveness_of(account: NodeAccount) -> _Conclusiveness:
+    if account.cause == LossCause.DEAD_LETTER:
+        return _Conclusiveness.DEAD_LETTER
+    if account.cause == LossCause.PEER_LOST:
+        return _Conclusiveness.PEER_LOST
+    return _CONCLUSIVENESS_OF_STATE.get(account.state, _Conclusiveness.OTHER_STATE)
+
+
 def _conclude(message_id: str, accounts: Sequence[NodeAccount]) -> Explanation:
-    """Combine the nodes' accounts. The one with the lowest rank is the most conclusive, and decides the state.
-
-    The order is: a dead letter, the states in ``_RANKS``, a lost peer, any other state, and "unknown".
-    """
-
-    def rank(account: NodeAccount) -> int:
-        if account.cause == LossCause.PEER_LOST:
-            # The sender does not know what happened to the message, but the receiver may.
-            return len(_RANKS)
-        if account.cause == LossCause.DEAD_LETTER:
-            # A dead letter waits for the operator, whatever other nodes report.
-            return -1
-        if account.state in _RANKS:
-            return _RANKS.index(MessageState(account.state))
-        if account.state != UNKNOWN:
-            return len(_RANKS) + 1
-        return len(_RANKS) + 2
-
-    best = min(accounts, key=rank)
+    """Combine the nodes' accounts. The most conclusive one decides the state."""
+    best = max(accounts, key=_conclusiveness_of)
     known = [account for account in accounts if account.state != UNKNOWN] or accounts
     trace_id = next((account.trace_id for account in accounts if account.trace_id), "")
     return Explanation(

@@ -302,6 +302,10 @@ class InboxTable(SpanTable):
         journal.run(self._letters.begin)
         self.last_numbers = LastNumbers[tuple[bytes, int, int]](self._sequences, _INBOX_KEY)
 
+    def load_now(self) -> list[StoredSpan]:
+        """Load all messages without payloads, each sequence in the order of its numbers. Blocks."""
+        return self.journal.run(self._load)
+
     def last_at_start(self, sequence: tuple[bytes, int, int]) -> int:
         """Return the last number that a sequence (journal id, agent, priority) had when the file was opened."""
         return self._sequences.get(_INBOX_KEY.pack(*sequence)).last_in_file
@@ -362,6 +366,8 @@ class InboxTable(SpanTable):
 
         self.journal.remove(write, deleted_rows, done, may_wait=True)
 
+    # -- dead letters --------------------------------------------------------------------------------------------------
+
     def dead_letter_unsent(self, span: StoredSpan, failure: FailedAttempts, done: Done[int] | None = None) -> None:
         """Store one message of this node as a dead letter, in place of sending it. ``span.node`` must be set."""
         # The message belongs to no sequence of the inbox, and no sequence has the id 0.
@@ -370,7 +376,7 @@ class InboxTable(SpanTable):
 
     def dead_letters(self, done: Done[list[DeadLetter]]) -> None:
         """Read all dead letters, oldest first, without payloads."""
-        self.journal.submit(self._list, done)
+        self.journal.submit(self._read_dead_letters, done)
 
     def letter_heads(self, done: Done[list[tuple[int, StoredSpan, FailedAttempts]]]) -> None:
         """Like ``dead_letters``, but with each letter's number, span and failure."""
@@ -405,12 +411,10 @@ class InboxTable(SpanTable):
         else:
             self.journal.remove(self._letters.purge, list(letters), done)
 
-    def load_now(self) -> list[StoredSpan]:
-        """Load all messages without payloads, each sequence in the order of its numbers. Blocks."""
-        return self.journal.run(self._load)
+    # -- the work within a transaction ---------------------------------------------------------------------------------
 
     def _load(self, connection: sqlite3.Connection) -> list[StoredSpan]:
-        attempts = self._attempts(connection)
+        attempts = self._read_and_repair_attempts(connection)
         spans = self._table.load(connection)
         for span in spans:
             span.journal_id = self._journal_id_of(span.row)
@@ -431,7 +435,7 @@ class InboxTable(SpanTable):
         journal_id, _, _ = _INBOX_KEY.unpack(key)
         return bytes(journal_id)
 
-    def _attempts(self, connection: sqlite3.Connection) -> dict[int, int]:
+    def _read_and_repair_attempts(self, connection: sqlite3.Connection) -> dict[int, int]:
         found = {}
         for row, count, checksum in connection.execute("SELECT row, attempts, checksum FROM attempts").fetchall():
             if isinstance(count, int) and _attempts_checksum(row, count) == checksum:
@@ -450,9 +454,9 @@ class InboxTable(SpanTable):
             self._table.replace(connection, span)
 
     def _move_to_dead_letters(self, connection: sqlite3.Connection, letter: NewDeadLetter) -> None:
-        """Make messages dead letters. All earlier messages of their span have ended."""
-        # The message with the number ``first`` has failed, and so have this many following ones.
+        """Make consecutive messages dead letters. All earlier messages of their span have ended."""
         row, first, failure, following = letter
+        last = first + following
         span = self._table.undamaged_span(connection, row)
         if span is None or first < span.first:
             # The row was damaged, or the message is a dead letter already.
@@ -460,11 +464,11 @@ class InboxTable(SpanTable):
         span.earlier_attempts = 0
         span.is_poison_candidate = False
         ids = span.ids()
-        if first + following == span.last:
+        if last == span.last:
             self._table.delete(connection, [row])
         else:
-            self._shorten(connection, row, first + following + 1)
-        for number in range(first, first + following + 1):
+            self._shorten(connection, row, last + 1)
+        for number in range(first, last + 1):
             # The sender deletes its copy now, so a later replay need not ask the sender.
             message = replace(part_of(span, number, ids[number - span.first]), is_reassignable=False)
             letter_row = pack_row(row >> NUMBER_BITS, message)
@@ -477,7 +481,7 @@ class InboxTable(SpanTable):
             span.journal_id = self._journal_id_of(span.row)
         return heads
 
-    def _list(self, connection: sqlite3.Connection) -> list[DeadLetter]:
+    def _read_dead_letters(self, connection: sqlite3.Connection) -> list[DeadLetter]:
         return [
             DeadLetter(letter, self._entry(span, failure.attempts), failure.error, failure.failed_ms)
             for letter, span, failure in self._letters.all(connection)

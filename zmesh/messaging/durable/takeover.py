@@ -61,8 +61,14 @@ class OrphanedWork:
     2. If that lasts for ``UNATTENDED_S``, the sequence is *suspended*, so that its agent starts no further item.
     3. ``_take_over`` moves the waiting items to the outbox, and resumes the sequence.
 
-    A span is *reassignable* if its sender still has a copy. That is true of work items, except for dead letters that an
-    operator has replayed. Their sender cannot move those, so this class does, even while the sender is running.
+    A *replayed* item is a dead letter that an operator has returned to the inbox. Its sender has no copy any more, so
+    the item is not ``is_reassignable``, and only this node can move it. What is taken over depends on both parties:
+
+        agent         sender                            taken over
+        served        up                                nothing
+        served        away                              the items behind a stalled one
+        not served    up, and attending to its work     only the replayed items
+        not served    away, or has forgotten its work   all waiting items
     """
 
     def __init__(self, runtime: NodeRuntime, locator: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
@@ -86,29 +92,29 @@ class OrphanedWork:
         self._check_at = now + CHECK_S
         previously_orphaned = self._orphaned_since
         self._orphaned_since = {}
-        senders = self._inbox.work.senders()
+        senders = self._inbox.work.prune_and_list_senders()
         for sequence, sender in senders.items():
             is_served = self._inbox.machine.is_served(sequence.to_agent)
-            has_sender = self._locator.is_up(sender)
-            if is_served and has_sender:
+            is_sender_up = self._locator.is_up(sender)
+            if is_served and is_sender_up:
                 continue
             # The span that is being delivered counts too, because some of its messages may not have started.
             unended = self._inbox.machine.unended_spans(sequence)
-            has_movable_work = any(self._movable.among(unended, is_served=is_served))
+            has_movable_work = any(self._movable.with_workers(unended, is_served=is_served))
             if not has_movable_work:
                 continue
 
             since = self._orphaned_since[sequence] = previously_orphaned.get(sequence, now)
-            if has_sender and sequence not in previously_orphaned:
+            if is_sender_up and sequence not in previously_orphaned:
                 # The sender may have reassigned the work already. Pause until it says which items still belong here.
                 self._inbox.work.suspend_and_ask([sequence])
             if now - since >= UNATTENDED_S and sequence not in self._moving:
-                self._start_takeover(now, sequence, is_served=is_served, has_sender=has_sender)
+                self._start_takeover(now, sequence, is_served=is_served, is_sender_up=is_sender_up)
         return self._check_at if senders else inf
 
-    def _start_takeover(self, now: float, sequence: SequenceKey, *, is_served: bool, has_sender: bool) -> None:
+    def _start_takeover(self, now: float, sequence: SequenceKey, *, is_served: bool, is_sender_up: bool) -> None:
         """Take a sequence over, unless its sender will reassign all of it, or its agent is making progress."""
-        is_attended = has_sender and self._is_attended(now, sequence)
+        is_attended = is_sender_up and self._is_attended(now, sequence)
         if is_attended and all(span.is_reassignable for span in self._inbox.machine.unended_spans(sequence)):
             return
         is_suspended = self._try_to_suspend(now, sequence)
@@ -128,9 +134,8 @@ class OrphanedWork:
     def _try_to_suspend(self, now: float, sequence: SequenceKey) -> bool:
         """Suspend a sequence, unless its agent makes progress. Returns whether it was suspended."""
         machine = self._inbox.machine
-        # ``release`` suspends a stalled sequence, and returns the number of its last started message, or else None.
         # Try this even for a closed agent, whose handler may still be running.
-        last_started = self._inbox.work.release(now, sequence)
+        last_started = self._inbox.work.suspend_if_stalled(now, sequence)
         if last_started is not None:
             return True
         return not machine.is_served(sequence.to_agent) and machine.suspend(now, sequence, SUSPENSION_S)
@@ -192,12 +197,14 @@ class MovableWork:
         # provided that the attempt is at least ``for_s`` away.
         if is_served:
             stays_up_to = self._inbox.machine.blocked_after(self._runtime.clock(), sequence, for_s=0.0) or 0
-        for span, workers in self.among(self._inbox.machine.waiting_spans(sequence), is_served=is_served):
+        for span, workers in self.with_workers(self._inbox.machine.waiting_spans(sequence), is_served=is_served):
             is_left_to_sender = only_replayed and span.is_reassignable
             if not is_left_to_sender and span.first > stays_up_to:
                 yield span, workers
 
-    def among(self, spans: Iterable[ReceivedSpan], *, is_served: bool) -> Iterable[tuple[ReceivedSpan, list[int]]]:
+    def with_workers(
+        self, spans: Iterable[ReceivedSpan], *, is_served: bool
+    ) -> Iterable[tuple[ReceivedSpan, list[int]]]:
         """Yield those spans of one sequence that other agents could handle, each with these agents."""
         # Spans with the same key have the same workers, so the results are cached.
         workers: dict[tuple[object, ...], list[int]] = {}
@@ -269,10 +276,10 @@ class WaitingMessages:
         self._inbox = inbox
         self._outbox = outbox
         # Maps each absent agent to the time since which messages have waited for it.
-        self._since: dict[int, float] = {}
-        # These lists have the sources of the open problems about absent and about stuck agents.
-        self._absent: list[str] = []
-        self._stuck: list[str] = []
+        self._absent_since: dict[int, float] = {}
+        # These are the sources of the open problems about absent agents.
+        self._open_sources: list[str] = []
+        self._stuck_agents = StuckAgentReporter(runtime, inbox)
         # The last result of ``_find_waiting``, and the state of the journal for which it was computed.
         self._found: dict[int, WaitingSample] = {}
         self._searched_state: object = None
@@ -283,70 +290,25 @@ class WaitingMessages:
         if now < self._check_at:
             return self._check_at
         self._check_at = now + WAITING_CHECK_S
-        of_inbox = self._inbox.machine.unserved()
+        absent_in_inbox = self._inbox.machine.unserved()
         # ``HELD`` is no agent, but the address of spare copies of events, for queue groups that are not known yet.
-        of_outbox = [agent for agent in self._outbox.absent_receivers() if agent != HELD]
-        self._since = {agent: self._since.get(agent, now) for agent in (*of_inbox, *of_outbox)}
-        overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
+        absent_in_outbox = [agent for agent in self._outbox.absent_receivers() if agent != HELD]
+        self._absent_since = {
+            agent: self._absent_since.get(agent, now) for agent in (*absent_in_inbox, *absent_in_outbox)
+        }
+        overdue = {agent for agent, since in self._absent_since.items() if now - since >= WAITING_S}
 
         # The search looks at every message, so it is repeated only if these agents or the numbers of spans change.
         state = overdue, len(self._inbox.spans.by_row), len(self._outbox.all_stored())
         if state != self._searched_state:
             self._searched_state = state
-            self._found = self._find_waiting(overdue.intersection(of_inbox), overdue.intersection(of_outbox))
-        if overdue or self._absent:
-            self._report_absent(self._found_with_backlogs(overdue), of_inbox)
-        self._check_stuck(now)
-        return self._check_at if self._since or self._inbox.has_unfinished else inf
-
-    def _found_with_backlogs(self, overdue: set[int]) -> dict[int, WaitingSample]:
-        """Return the last search's result, plus the backlogs of overdue queue groups.
-
-        Until a member has room, a queue's items wait in the outbox under a made-up agent id, the queue's *address*.
-        """
-        waiting = dict(self._found)
-        for (address, _), backlog in self._outbox.backlogs.all.items():
-            if address in overdue:
-                spans, count = waiting.get(address, (backlog.oldest, 0))
-                waiting[address] = WaitingSample(spans, count + backlog.count)
-        return waiting
-
-    def _report_absent(self, waiting: dict[int, WaitingSample], of_inbox: Container[int]) -> None:
-        """End the problems that are solved, and begin or update the others."""
-        sources = {agent: _source(agent, spans[0].target) for agent, (spans, _) in waiting.items()}
-        for source in self._absent:
-            if source not in sources.values():
-                self._incidents.end(IncidentKind.MESSAGES_WAITING, source=source)
-        self._absent = list(sources.values())
-        for agent, (spans, count) in waiting.items():
-            reason = _explain(agent, spans, count) + self._where_to_start(spans, is_in_inbox=agent in of_inbox)
-            self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=sources[agent], reason=reason)
-
-    def _where_to_start(self, spans: list[StoredSpan], *, is_in_inbox: bool) -> str:
-        """Return an addition to the advice if the missing agent must run on this node, and otherwise ""."""
-        # Under a policy, this node may lack the right to pass on messages that another node has sent.
-        has_foreign_work = any((span.from_node and span.target) or span.origin for span in spans)
-        if self._access.enforced_or_observed is not None and has_foreign_work:
-            return ", on this node (unless the policy allows this node to forward such messages)"
-        if is_in_inbox and not all(span.target for span in spans):
-            return ", on this node (messages that it has received for an id do not move to another node)"
-        return ""
-
-    def _check_stuck(self, now: float) -> None:
-        stuck = {
-            f"durable messages for agent {agent}": (
-                f"durable messages are queued behind message {message_id}, on which agent {agent} has reported no "
-                f"progress for {silent_s:.0f} s: add a timeout to the handler, call 'await message.progress()' during "
-                "long work, or start reading the agent's messages"
+            self._found = self._find_waiting(
+                overdue.intersection(absent_in_inbox), overdue.intersection(absent_in_outbox)
             )
-            for agent, message_id, silent_s in self._inbox.stalled_agents(now, STUCK_S)
-        }
-        for source in self._stuck:
-            if source not in stuck:
-                self._incidents.end(IncidentKind.HANDLERS_STUCK, source=source)
-        self._stuck = list(stuck)
-        for source, reason in stuck.items():
-            self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
+        if overdue or self._open_sources:
+            self._report_absent(self._found_with_backlogs(overdue), absent_in_inbox)
+        self._stuck_agents.update(now)
+        return self._check_at if self._absent_since or self._inbox.has_unfinished else inf
 
     def _find_waiting(self, received: set[int], unsent: set[int]) -> dict[int, WaitingSample]:
         """Map each agent to its first few waiting spans, and the total number of its waiting messages.
@@ -370,6 +332,64 @@ class WaitingMessages:
             agent: WaitingSample(spans[:MAX_NAMED], sum(len(span.senders) - span.ended_out_of_order for span in spans))
             for agent, spans in waiting.items()
         }
+
+    def _found_with_backlogs(self, overdue: set[int]) -> dict[int, WaitingSample]:
+        """Return the last search's result, plus the backlogs of overdue queue groups.
+
+        Until a member has room, a queue's items wait in the outbox under a made-up agent id, the queue's *address*.
+        """
+        waiting = dict(self._found)
+        for (address, _), backlog in self._outbox.backlogs.all.items():
+            if address in overdue:
+                spans, count = waiting.get(address, (backlog.oldest, 0))
+                waiting[address] = WaitingSample(spans, count + backlog.count)
+        return waiting
+
+    def _report_absent(self, waiting: dict[int, WaitingSample], absent_in_inbox: Container[int]) -> None:
+        """End the problems that are solved, and begin or update the others."""
+        sources = {agent: _source(agent, spans[0].target) for agent, (spans, _) in waiting.items()}
+        for source in self._open_sources:
+            if source not in sources.values():
+                self._incidents.end(IncidentKind.MESSAGES_WAITING, source=source)
+        self._open_sources = list(sources.values())
+        for agent, (spans, count) in waiting.items():
+            reason = _explain(agent, spans, count) + self._where_to_start(spans, is_in_inbox=agent in absent_in_inbox)
+            self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=sources[agent], reason=reason)
+
+    def _where_to_start(self, spans: list[StoredSpan], *, is_in_inbox: bool) -> str:
+        """Return an addition to the advice if the missing agent must run on this node, and otherwise ""."""
+        # Under a policy, this node may lack the right to pass on messages that another node has sent.
+        has_foreign_work = any((span.from_node and span.target) or span.origin for span in spans)
+        if self._access.enforced_or_observed is not None and has_foreign_work:
+            return ", on this node (unless the policy allows this node to forward such messages)"
+        if is_in_inbox and not all(span.target for span in spans):
+            return ", on this node (messages that it has received for an id do not move to another node)"
+        return ""
+
+
+class StuckAgentReporter:
+    """Keeps one problem open for each agent whose messages have waited behind a silent handler for ``STUCK_S``."""
+
+    def __init__(self, runtime: NodeRuntime, inbox: DurableInbox) -> None:
+        self._incidents = runtime.incidents
+        self._inbox = inbox
+        self._open_sources: list[str] = []
+
+    def update(self, now: float) -> None:
+        stuck = {
+            f"durable messages for agent {agent}": (
+                f"durable messages are queued behind message {message_id}, on which agent {agent} has reported no "
+                f"progress for {silent_s:.0f} s: add a timeout to the handler, call 'await message.progress()' during "
+                "long work, or start reading the agent's messages"
+            )
+            for agent, message_id, silent_s in self._inbox.stalled_agents(now, STUCK_S)
+        }
+        for source in self._open_sources:
+            if source not in stuck:
+                self._incidents.end(IncidentKind.HANDLERS_STUCK, source=source)
+        self._open_sources = list(stuck)
+        for source, reason in stuck.items():
+            self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
 
 def _source(agent: int, encoded_target: str) -> str:

@@ -83,8 +83,8 @@ POLL_S: Final = 5.0
 MAX_QUEUE_SPAN: Final = 8  # Spans to a queue are short, because a whole span goes to one member.
 MOVED_AT_ONCE: Final = 16  # One transaction moves this many spans, of up to 1 MiB each.
 SUSPECTED_SPANS: Final = 16  # If a message has killed its node, it is among this many of the oldest unfinished spans.
-# ``WorkQueue._moved_away`` has at most this many sequences.
-MAX_MOVED_AWAY: Final = 10_000
+# ``_StaleCopies`` has at most this many sequences.
+MAX_STALE_SEQUENCES: Final = 10_000
 # Half of the messages behind a slow item are reclaimed, but at least this many, and at most ``MAX_PREFETCH``. The rest
 # stay, as the item may end soon.
 MIN_RECLAIMED: Final = 64
@@ -100,11 +100,36 @@ class Reassignment(NamedTuple):
     after: int
 
 
-class _StaleCopies(NamedTuple):
+class _StaleRange(NamedTuple):
     """A node may still store reassigned messages of a sequence, up to the number ``last``."""
 
     node_id: str
     last: int
+
+
+class _StaleCopies:
+    """Remembers which nodes may still store work that was reassigned, until they can be told to drop it."""
+
+    def __init__(self, locator: AgentLocator) -> None:
+        self._locator = locator
+        self.by_sequence: dict[OutboxKey, _StaleRange] = {}
+
+    def add(self, span: SentSpan, node_id: str) -> None:
+        earlier = self.by_sequence.get(span.sequence)
+        last = span.last if earlier is None else max(span.last, earlier.last)
+        self.by_sequence[span.sequence] = _StaleRange(node_id, last)
+        if len(self.by_sequence) > MAX_STALE_SEQUENCES:
+            # Dropping the oldest entry is safe: its node asks for its assignments when the agent is registered again.
+            del self.by_sequence[next(iter(self.by_sequence))]
+
+    def pop_reachable(self, excluded: Collection[OutboxKey]) -> dict[str, list[SequencePosition]]:
+        """Remove the sequences whose nodes are up, and return them by node."""
+        by_node: dict[str, list[SequencePosition]] = {}
+        for sequence, (node_id, last) in list(self.by_sequence.items()):
+            if sequence not in excluded and self._locator.is_up(node_id):
+                del self.by_sequence[sequence]
+                by_node.setdefault(node_id, []).append(SequencePosition(*sequence, last))
+        return by_node
 
 
 class _Reclaims:
@@ -149,7 +174,10 @@ class WorkQueue:
     - It waits behind a slow item while another agent is idle. The sender asks for it (``reclaim``), and moves it only
       after the receiver has released it (``plan_for_released``), so that nothing is handled twice.
 
-    The ``plan_`` methods return a ``Reassignment``, or None. ``Assigner`` stores its items again. ``reassigned``
+    A span is *unsent* at first, then sent, and *assigned* once its agent's node has confirmed that it is stored. An
+    unsent span can simply move. Any other may leave a *stale copy* on that node, which must be told to drop it.
+
+    The ``plan_`` methods return a ``Reassignment``, or None. ``Assigner`` stores its items again. ``revoke``
     is called after each commit, and ``end_reassignment`` at the end.
     """
 
@@ -171,7 +199,6 @@ class WorkQueue:
         self._machine = shipper.machine
         # The workload has each agent's unfinished work items. Its ``spans`` are keyed by (agent, priority, target).
         self._workload = shipper.workload
-        # A span is *assigned* once its agent's node has stored it.
         self._assigned = shipper.workload.assigned
         # The locator looks up agents and nodes. An agent's *home* is the node that it runs on.
         self._locator = locator
@@ -180,8 +207,7 @@ class WorkQueue:
         self._absences = AbsenceTracker(takeover_s)
         # These spans belong to a ``Reassignment`` that has not ended.
         self._moving: dict[SentSpan, None] = {}
-        # The nodes of these sequences have yet to be told of a reassignment.
-        self._moved_away: dict[OutboxKey, _StaleCopies] = {}
+        self._stale_copies = _StaleCopies(locator)
         self._reclaims = _Reclaims()
         # The receivers of these sequences have lost kept messages, and ``KeptRecovery`` decides what to resend. Each
         # value is the last number that the agent's node has reported, or None.
@@ -193,14 +219,14 @@ class WorkQueue:
 
     @property
     def has_work(self) -> bool:
-        return bool(self._workload.spans or self._moved_away or self._spans.kept)
+        return bool(self._workload.spans or self._stale_copies.by_sequence or self._spans.kept)
 
     def begin_check(self, now: float) -> bool:
         """Start the periodic check, and return True, if it is due."""
         if now < self.check_at:
             return False
         self.check_at = now + CHECK_S
-        self.report_moved_away()
+        self.report_stale_copies()
         self._absences.keep_only(self._workload.unfinished)
         return True
 
@@ -246,18 +272,17 @@ class WorkQueue:
             # ``end_state`` is None unless the target is a queue group that was deleted or replaced.
             end_state = self._locator.end_state_of(decode_target(encoded))
             if end_state is None:
-                moves += self._moves_away_from(agent_id, spans, is_lost=is_lost)
+                moves += self._reserve_substitutes(agent_id, spans, is_lost=is_lost)
             else:
                 for span in self._oldest_not_moving(spans):
                     self._shipper.end_unwanted(span, self._spans.stored[span], end_state)
-                    # As after a reassignment, the span must be deleted both here and on its agent's node.
-                    self.reassigned(span, [span])
-        return self._plan(moves)
+                    self.revoke(span, [span])
+        return self._begin_reassignment(moves)
 
     def _oldest_not_moving(self, spans: Iterable[SentSpan]) -> list[SentSpan]:
         return list(islice((span for span in spans if span not in self._moving), MOVED_AT_ONCE))
 
-    def _moves_away_from(self, agent_id: int, spans: Collection[SentSpan], *, is_lost: bool) -> list[Move]:
+    def _reserve_substitutes(self, agent_id: int, spans: Collection[SentSpan], *, is_lost: bool) -> list[Move]:
         """Choose substitutes for the oldest spans of an unreachable agent, and reserve room with them."""
         moves: list[Move] = []
         for span in self._oldest_not_moving(spans):
@@ -309,7 +334,7 @@ class WorkQueue:
     #
     # 1. ``reclaim`` asks A's node for the sequence.
     # 2. There, ``ReceivedWork.answer_reclaim`` suspends the sequence, and releases everything after 3.
-    # 3. ``plan_for_released`` moves 4-8 to B. After the commit, ``reassigned`` ends them in A's sequence.
+    # 3. ``plan_for_released`` moves 4-8 to B. After the commit, ``revoke`` ends them in A's sequence.
     # 4. ``_send_assignments`` tells A's node that only 3 is left. That node drops 4-8, and resumes the sequence.
 
     def reclaim(self) -> None:
@@ -371,11 +396,11 @@ class WorkQueue:
                 other = min(idle, key=self._workload.work_of)
                 moves.append((span, other))
                 self._workload.reserve(other, span.length)
-        return self._plan(moves, after=slow_item)
+        return self._begin_reassignment(moves, after=slow_item)
 
     # -- shared by both kinds of plan ----------------------------------------------------------------------------------
 
-    def _plan(self, moves: list[Move], after: int = 0) -> Reassignment | None:
+    def _begin_reassignment(self, moves: list[Move], after: int = 0) -> Reassignment | None:
         if not moves:
             return None
         self._moving |= dict.fromkeys(span for span, _ in moves)
@@ -418,8 +443,8 @@ class WorkQueue:
 
     # -- after a reassignment ------------------------------------------------------------------------------------------
 
-    def reassigned(self, old_span: SentSpan, parts: list[SentSpan]) -> None:
-        """End these parts of the old span, now that they are committed for another agent."""
+    def revoke(self, old_span: SentSpan, parts: list[SentSpan]) -> None:
+        """Take parts of a span from its agent, because they are committed for another agent, or no longer wanted."""
         stored = self._spans.stored.get(old_span)
         if stored is None:
             return  # The span has just expired.
@@ -430,15 +455,7 @@ class WorkQueue:
         self._shipper.receipts.forget(old_span._replace(first=parts[0].first))
         self.end_parts(old_span, [(part.first, part.last) for part in parts])
         if node_id:
-            self._remember_stale_copies(old_span, node_id)
-
-    def _remember_stale_copies(self, span: SentSpan, node_id: str) -> None:
-        earlier = self._moved_away.get(span.sequence)
-        last = span.last if earlier is None else max(span.last, earlier.last)
-        self._moved_away[span.sequence] = _StaleCopies(node_id, last)
-        if len(self._moved_away) > MAX_MOVED_AWAY:
-            # Dropping the oldest entry is safe: its node asks for its assignments when the agent is registered again.
-            del self._moved_away[next(iter(self._moved_away))]
+            self._stale_copies.add(old_span, node_id)
 
     def remove(self, span: SentSpan) -> None:
         """Delete a span that another node delivers now. Its receipts stay in use."""
@@ -463,26 +480,6 @@ class WorkQueue:
             self._assigned.remove(span)
         else:
             self._shipper.apply(self._machine.withdraw(self._runtime.clock(), span))
-
-    def report_moved_away(self) -> None:
-        """Notify nodes of the messages on their disks that were reassigned.
-
-        Otherwise a node that was cut off would handle them too, and one that has closed the agent would keep them.
-        """
-        if not self._moved_away:
-            return
-        reports: dict[str, list[SequencePosition]] = {}
-        moving = self._moving_sequences()
-        for sequence, (node_id, last) in list(self._moved_away.items()):
-            if sequence not in moving and self._locator.is_up(node_id):
-                del self._moved_away[sequence]
-                reports.setdefault(node_id, []).append(SequencePosition(*sequence, last))
-        for node_id, positions in reports.items():
-            self._send_assignments(node_id, positions)
-
-    def _moving_sequences(self) -> set[OutboxKey]:
-        """The sequences with messages that are being reassigned, and are not committed for their new agent yet."""
-        return {span.sequence for span in self._moving if span in self._spans.stored}
 
     # -- acks of receiving nodes ---------------------------------------------------------------------------------------
 
@@ -509,7 +506,10 @@ class WorkQueue:
     def _receive_attempts(self, report: SequenceSpan) -> None:
         sequence = report.to_agent, report.priority
         spans = list(self._assigned.spans_overlapping(*sequence, report.first, report.last))
-        for span in spans or self._workload.spans_of(*sequence, report.last):
+        if not spans:
+            # The report may concern a span that is not assigned yet.
+            spans = self._workload.spans_of(*sequence, report.last)
+        for span in spans:
             stored = self._spans.stored[span]
             if stored.producer_id == report.producer_id:
                 for number in range(max(report.first, span.first), min(report.last, span.last) + 1):
@@ -532,6 +532,8 @@ class WorkQueue:
             for span in self._workload.spans_of(*sequence, end):
                 if span in self._spans.stored and not self.is_unsent(span):
                     self.end_parts(span, by_producer.get(self._spans.stored[span].producer_id, ()))
+
+    # -- work that a node has lost from its disk -----------------------------------------------------------------------
 
     def resend_lost(self, node_id: str, position: SequencePosition) -> bool:
         """Send work again if a node has less than it had acknowledged: its disk was rolled back or replaced.
@@ -565,6 +567,23 @@ class WorkQueue:
             self._assigned.remove(span)
         self._shipper.apply(self._machine.put_back(now, lost))
         self._shipper.locate(position.to_agent)
+
+    # -- telling nodes which work is still theirs ----------------------------------------------------------------------
+
+    def report_stale_copies(self) -> None:
+        """Notify nodes of the messages on their disks that were reassigned.
+
+        Otherwise a node that was cut off would handle them too, and one that has closed the agent would keep them.
+        """
+        if not self._stale_copies.by_sequence:
+            return
+        reports = self._stale_copies.pop_reachable(excluded=self._moving_sequences())
+        for node_id, positions in reports.items():
+            self._send_assignments(node_id, positions)
+
+    def _moving_sequences(self) -> set[OutboxKey]:
+        """The sequences with messages that are being reassigned, and are not committed for their new agent yet."""
+        return {span.sequence for span in self._moving if span in self._spans.stored}
 
     def receive_questions(self, node_id: str, positions: list[SequencePosition]) -> None:
         """Answer a node that is back, and asks which of its stored messages it must still handle."""
@@ -647,7 +666,7 @@ class ReceivedWork:
         self._progress = progress
         self.is_leaving = False  # A node that is leaving releases no more work.
         self._sequences: dict[int, dict[SequenceKey, None]] = {}  # Maps an agent to its sequences with work items.
-        self._suspended: dict[SequenceKey, float] = {}  # Maps a sequence to the end of its suspension.
+        self._suspended_until: dict[SequenceKey, float] = {}
         self._ask_at = 0.0
         self._absent_senders: dict[str, None] = {}
         # Maps a sequence to the time when its sender last reclaimed it.
@@ -660,7 +679,7 @@ class ReceivedWork:
             sequence = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
             self._sequences.setdefault(stored.to_agent, {})[sequence] = None
 
-    def senders(self) -> dict[SequenceKey, str]:
+    def prune_and_list_senders(self) -> dict[SequenceKey, str]:
         """Return the sender's node for each sequence with work items, and forget the finished sequences."""
         found = {}
         for agent_id, sequences in list(self._sequences.items()):
@@ -699,28 +718,28 @@ class ReceivedWork:
         for sequence in sequences:
             is_suspended = self._machine.suspend(now, sequence, SUSPENSION_S)
             if is_suspended:
-                self._suspended[sequence] = now + SUSPENSION_S
+                self._suspended_until[sequence] = now + SUSPENSION_S
                 self._ask_at = now
                 self._runtime.timers.wake()
 
     def next_deadline(self) -> float | None:
-        return self._ask_at if self._suspended else None
+        return self._ask_at if self._suspended_until else None
 
     def handle_timeout(self, now: float) -> None:
         """Every ``ASK_S``, ask the senders of suspended sequences."""
-        if not self._suspended or now < self._ask_at:
+        if not self._suspended_until or now < self._ask_at:
             return
         self._ask_at = now + ASK_S
-        for sequence, until in list(self._suspended.items()):
+        for sequence, until in list(self._suspended_until.items()):
             if until <= now:
-                del self._suspended[sequence]
+                del self._suspended_until[sequence]
             elif self._locator.is_up(self._sender_of(sequence)):
                 self._acks.add_question(sequence, self._machine.accepted(sequence))
 
     def receive_assignment(self, now: float, journal_id: bytes, update: AssignmentUpdate) -> tuple[ReceiverEffect, ...]:
         """Resume a sequence with the work that its sender has left here. Returns the machine's effects."""
         sequence = SequenceKey(journal_id, update.to_agent, update.priority)
-        self._suspended.pop(sequence, None)
+        self._suspended_until.pop(sequence, None)
         is_covered = partial(self._is_covered, update)
         return self._machine.keep_assigned(now, sequence, update.last, update.left, is_covered)
 
@@ -763,7 +782,7 @@ class ReceivedWork:
                 self._progress.report_attempts(stored, span.first, span.first, attempts)
 
         if self._machine.is_served(sequence.to_agent):
-            last_started = self.release(now, sequence)
+            last_started = self.suspend_if_stalled(now, sequence)
             if last_started is not None:
                 self.suspend_and_ask([sequence])
                 self._acks.add_released(sequence, last_started)
@@ -772,7 +791,7 @@ class ReceivedWork:
         """Tell the sender which of the numbers that were once stored are no longer here."""
         here = [(span.first, span.last) for span in unended]
         # A dead letter (a message that has failed for good) is not gone until it is on a permanent disk.
-        here += [(number, number) for number in self._progress.uncommitted_letters(sequence)]
+        here += [(number, number) for number in self._progress.unsafe_letters(sequence)]
         here.sort()
         history = self._spans.table.history_of(*sequence)
         for producer_id, first, last in history.ranges(self._machine.last(sequence)):
@@ -780,18 +799,18 @@ class ReceivedWork:
                 if not is_here:
                     self._acks.add_gone(sequence, producer_id, begin, end)
 
-    def release(self, now: float, sequence: SequenceKey) -> int | None:
+    def suspend_if_stalled(self, now: float, sequence: SequenceKey) -> int | None:
         """Suspend a sequence if it is stalled. Returns the number after which no message has started, or None."""
-        if sequence in self._suspended or self.is_leaving:
+        if sequence in self._suspended_until or self.is_leaving:
             return None
         dispatched = self._dispatcher.stalled(now, sequence)
         if dispatched is None:
-            return self._release_if_blocked(now, sequence)
+            return self._suspend_if_blocked(now, sequence)
         self._machine.suspend(now, sequence, SUSPENSION_S)
         return self._take_back_unstarted(dispatched)
 
-    def _release_if_blocked(self, now: float, sequence: SequenceKey) -> int | None:
-        """Release a sequence that has no slow handler, but is blocked, as by an item that awaits its next attempt."""
+    def _suspend_if_blocked(self, now: float, sequence: SequenceKey) -> int | None:
+        """Suspend a sequence that has no slow handler, but is blocked, as by an item that awaits its next attempt."""
         blocked_after = self._machine.blocked_after(now, sequence, STALLED_S / 2)
         if blocked_after is None:
             return None

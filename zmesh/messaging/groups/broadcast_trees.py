@@ -159,6 +159,216 @@ class BroadcastTrees:
         self._last_gossip_bytes = b""
         dispatcher.register(self.receive, Kind.TREE)
 
+    # -- broadcasts of this node ---------------------------------------------------------------------------------------
+
+    def publish(self, count: int, data: bytes) -> None:
+        """Send ``data``, an encoded frame of ``count`` broadcasts, along the trees. The caller handles PUB/SUB."""
+        machine = self.machine
+        if machine.own.incarnation != self._runtime.incarnation:
+            machine.set_incarnation(self._runtime.incarnation)
+        if self.is_on:
+            if self._is_dormant:
+                self._activate_at_first_broadcast(self._runtime.clock())
+            first_number = machine.own.expected
+            self._own_broadcasts.add(first_number)
+        credit = self._current_credit = self._own_broadcasts.credit_for(len(data))
+        # The signature stays empty until ``_send_gossip`` first sends the frame. An own frame needs no decoded form.
+        unsigned = SignedFrame(data, signature=b"", topic_frame=None)
+        self._apply(machine.publish(self._runtime.clock(), count, len(data), unsigned))
+        self._current_credit = None
+        credit.release()
+
+    @property
+    def waiting_bytes(self) -> int:
+        """The total size of this node's broadcasts that are still queued for a neighbour."""
+        return self._own_broadcasts.waiting_bytes
+
+    @property
+    def first_unacked(self) -> int:
+        """The sequence number below which all of this node's broadcasts have been acknowledged by its neighbours."""
+        oldest_unacked = self._own_broadcasts.oldest_unacked
+        return self.machine.own.expected if oldest_unacked is None else oldest_unacked
+
+    # -- messages from neighbours --------------------------------------------------------------------------------------
+
+    def receive(self, outbox: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
+        """Process a neighbour's records, each of which uses ``credit_bytes`` of flow control credit.
+
+        Returns how many records are still being handled or forwarded. Their credit is released to ``credit_window``
+        later.
+        """
+        sender = outbox.origin.node_id
+        held = 0
+        for payload in record_group.payloads:
+            try:
+                message = decode_tree(payload)
+            except ProtocolViolation as violation:
+                self._runtime.refuse(sender, violation)
+                continue
+            credit = self._current_credit = SharedCredit(credit_bytes, credit_window.release)
+            if self.is_on and sender in self._nodes:
+                self._receive(self._runtime.clock(), sender, message)
+            self._current_credit = None
+            is_still_held = credit.drop_first_reference()
+            if is_still_held:
+                held += 1
+        return held
+
+    def _receive(self, now: float, sender: str, message: TreeMessage | LeaveTree) -> None:
+        if isinstance(message, LeaveTree):
+            must_remove = self._overlay.left(now, sender)
+            if must_remove:
+                self._remove_neighbour(now, sender)
+            return
+        was_greeted = isinstance(message, Positions) and message.kind in GREETINGS
+        must_add = self._overlay.greeted(now, sender) if was_greeted else self._overlay.heard(now, sender)
+        if must_add:
+            # One of the two nodes must begin the handshake.
+            self._add_neighbour(now, sender, sends_greeting=not was_greeted)
+        if sender not in self._neighbours:
+            return
+        if isinstance(message, Gossip) and not self._verify_or_postpone(message.frame, sender):
+            return
+        if self._is_dormant or self.machine.is_new:
+            self._activate_if_in_use(now, message)
+        self._apply(self.machine.receive(now, sender, message))
+
+    def _verify_or_postpone(self, frame: BroadcastFrame, sender: str) -> bool:
+        """Return whether the state machine may have a frame now. A duplicate passes, because the machine drops it."""
+        if frame.first < self.machine.position_of(frame.origin, frame.incarnation):
+            return True
+        member = self._nodes.get(frame.origin)
+        if member is None:
+            # The publisher's certificate has not arrived yet. When it does, ``add_member`` requests the frame again.
+            self._forwarders_of_unverified[frame.origin] = sender
+            return False
+        if not self.is_genuine(frame, member.certificate, sender):
+            return False
+
+        # The policy cannot authorize an agent that is not in the registry yet, so its frame is requested again too.
+        data: SignedFrame = frame.data
+        record_groups = data.topic_frame.record_groups if data.topic_frame is not None else ()
+        origin = self._origin_of(frame.origin, frame.incarnation)
+        must_wait = self._unregistered_senders.postpone(self._runtime.clock(), origin, record_groups)
+        if must_wait:
+            self._forwarders_of_unverified[frame.origin] = sender
+        return not must_wait
+
+    def is_genuine(self, frame: BroadcastFrame, certificate: bytes, sender: str) -> bool:
+        """Check that a frame's publisher has signed it. If not, report the neighbour that has forwarded it."""
+        data: SignedFrame = frame.data
+        if self.signer.is_genuine(frame.origin, certificate, data.published, data.signature):
+            return True
+        reason = f"the peer forwarded a broadcast without a valid signature from {frame.origin}"
+        self._runtime.refuse(sender, ProtocolViolation("forged_broadcast", reason))
+        return False
+
+    # -- effects -------------------------------------------------------------------------------------------------------
+
+    def _apply(self, effects: Iterable[TreeEffect]) -> None:
+        self._runtime.timers.wake()
+        for effect in effects:
+            if isinstance(effect, SendTo):
+                if isinstance(effect.message, Gossip):
+                    self._send_gossip(effect.neighbour, effect.message)
+                else:
+                    self._send_control(effect.neighbour, effect.message)
+            elif isinstance(effect, DeliverBroadcast):
+                # ``receive`` or ``publish`` has stored this frame's credit.
+                if self._current_credit is not None:
+                    self._deliver(effect.frame, self._current_credit)
+            else:
+                self._report_lost(effect)
+
+    def _send_control(self, node_id: str, message: TreeMessage) -> None:
+        neighbour = self._neighbours[node_id]
+        outgoing = message
+        if isinstance(message, Positions) and node_id in self._nodes_at_first_broadcast:
+            outgoing = Positions(NON_SKIPPING_EQUIVALENT.get(message.kind, message.kind), message.entries)
+        neighbour.push(encode_tree(outgoing), credit=None, own=None)
+
+    def _send_gossip(self, node_id: str, message: Gossip) -> None:
+        neighbour = self._neighbours[node_id]
+        if self._last_gossip is not message:
+            data: SignedFrame = message.frame.data
+            if not data.signature:
+                data.signature = self.signer.sign(data.published)
+            self._last_gossip_bytes = encode_tree(message)
+            self._last_gossip = message
+        is_own = message.frame.origin == self._runtime.node_id
+        own = self._own_broadcasts.get(message.frame.first) if is_own else None
+        neighbour.push(self._last_gossip_bytes, self._current_credit, own)
+
+    def _deliver(self, frame: BroadcastFrame, credit: SharedCredit) -> None:
+        """Deliver a frame to the local agents, and hold ``credit`` until they have handled the frame."""
+        data: SignedFrame = frame.data
+        if data.topic_frame is None:
+            # Skip this node's own frames. The publishing code delivers them to the local agents.
+            return
+        topic_frame = data.topic_frame
+        published = PublishedMessages(
+            topic_frame.record_groups, frame.first, topic_frame.timestamp, frame.size, options_of(topic_frame)
+        )
+        origin = self._origin_of(frame.origin, frame.incarnation)
+        credit_window = LocalDeliveryCredit(origin, credit, self._runtime.window_bytes // LARGE_BACKLOG_DIVISOR)
+        unhandled_bytes = self._local_agents.deliver(BROADCAST_TOPIC, origin, published, credit_window)
+        credit_window.hold_for(unhandled_bytes)
+
+    def _report_lost(self, lost: LostBroadcasts) -> None:
+        origin = self._origin_of(lost.origin, lost.incarnation)
+        self._runtime.losses.record(
+            LossCause.TOPIC_GAP, origin.id_prefix, lost.first, lost.count, from_node=lost.origin
+        )
+        self._local_agents.report_missed(BROADCAST_TOPIC, origin, lost.first, lost.count)
+        logger.warning(
+            "lost %d broadcast(s) from node %s: no peer still has them buffered for retransmission",
+            lost.count,
+            lost.origin,
+        )
+
+    def _origin_of(self, node_id: str, incarnation: int) -> Origin:
+        if node_id in self._origins:
+            known_incarnation, origin = self._origins[node_id]
+            if known_incarnation == incarnation:
+                return origin
+        # The ids of the node's broadcasts begin with this prefix. The slice removes the topic's final zero byte.
+        prefix = f"{node_id}:{incarnation:x}:{BROADCAST_TOPIC[:-1].decode()}:"
+        origin = Origin(node_id, prefix, None)
+        self._origins[node_id] = incarnation, origin
+        return origin
+
+    # -- from dormant to active ----------------------------------------------------------------------------------------
+
+    # A node must get all broadcasts since it joined, and should skip the earlier ones. Dormant nodes do not greet each
+    # other, so the time of the handshake does not show which those are. For example:
+    #
+    # 1. A and B are members, and dormant. A broadcasts, lists B in ``_nodes_at_first_broadcast``, and greets it.
+    # 2. Because B is listed, the greeting is STRANGER, never HELLO. So B skips nothing, and greets its own neighbours.
+    # 3. C joins later, and is not listed. It is greeted with HELLO, and skips A's broadcast.
+
+    def _activate_if_in_use(self, now: float, message: TreeMessage) -> None:
+        """Activate the trees if ``message`` shows that some node has sent a broadcast."""
+        if self._is_dormant and now >= self._new_until:
+            # No neighbour has reported earlier broadcasts in time, so this node no longer counts as new.
+            self.machine.mark_established()
+        shows_broadcasts = not isinstance(message, Positions) or bool(message.entries)
+        if not shows_broadcasts:
+            return
+        is_from_established_node = isinstance(message, Positions) and message.kind in SKIPPING_KINDS
+        if is_from_established_node and self.machine.is_new:
+            # The trees were already in use when this node joined, so it owes nobody the earlier broadcasts.
+            self._is_dormant = False
+            self._nodes_at_first_broadcast.clear()
+        elif self._is_dormant:
+            # This node is witnessing the mesh's first broadcast.
+            self._activate_at_first_broadcast(now)
+
+    def _activate_at_first_broadcast(self, now: float) -> None:
+        """Connect to the neighbours, because broadcasting has begun. All current members must get every broadcast."""
+        self._is_dormant = False
+        self._nodes_at_first_broadcast = dict.fromkeys(self._nodes)
+        self._reconcile_neighbours(now)
+
     # -- members of the mesh -------------------------------------------------------------------------------------------
 
     def add_member(self, node_id: str, incarnation: int, certificate: bytes, *, is_client: bool) -> None:
@@ -246,141 +456,6 @@ class BroadcastTrees:
         """Return the next broadcast number expected from a node's incarnation, or None if no broadcast has arrived."""
         return self.machine.position_of(node_id, incarnation) or None
 
-    # -- broadcasts of this node ---------------------------------------------------------------------------------------
-
-    def publish(self, count: int, data: bytes) -> None:
-        """Send ``data``, an encoded frame of ``count`` broadcasts, along the trees. The caller handles PUB/SUB."""
-        machine = self.machine
-        if machine.own.incarnation != self._runtime.incarnation:
-            machine.set_incarnation(self._runtime.incarnation)
-        if self.is_on:
-            if self._is_dormant:
-                self._activate_at_first_broadcast(self._runtime.clock())
-            first_number = machine.own.expected
-            self._own_broadcasts.add(first_number)
-        credit = self._current_credit = self._own_broadcasts.credit_for(len(data))
-        # The signature stays empty until ``_send_gossip`` first sends the frame. An own frame needs no decoded form.
-        unsigned = SignedFrame(data, signature=b"", topic_frame=None)
-        self._apply(machine.publish(self._runtime.clock(), count, len(data), unsigned))
-        self._current_credit = None
-        credit.release()
-
-    @property
-    def waiting_bytes(self) -> int:
-        """The total size of this node's broadcasts that are still queued for a neighbour."""
-        return self._own_broadcasts.waiting_bytes
-
-    @property
-    def first_unacked(self) -> int:
-        """The sequence number below which all of this node's broadcasts have been acknowledged by its neighbours."""
-        oldest_unacked = self._own_broadcasts.oldest_unacked
-        return self.machine.own.expected if oldest_unacked is None else oldest_unacked
-
-    # -- messages from neighbours --------------------------------------------------------------------------------------
-
-    def receive(self, outbox: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
-        """Process a neighbour's records, each of which uses ``credit_bytes`` of flow control credit.
-
-        Returns how many records are still being handled or forwarded. Their credit is released to ``credit_window``
-        later.
-        """
-        sender = outbox.origin.node_id
-        held = 0
-        for payload in record_group.payloads:
-            try:
-                message = decode_tree(payload)
-            except ProtocolViolation as violation:
-                self._runtime.refuse(sender, violation)
-                continue
-            credit = self._current_credit = SharedCredit(credit_bytes, credit_window.release)
-            if self.is_on and sender in self._nodes:
-                self._receive(self._runtime.clock(), sender, message)
-            self._current_credit = None
-            is_still_held = credit.drop_first_reference()
-            if is_still_held:
-                held += 1
-        return held
-
-    def _receive(self, now: float, sender: str, message: TreeMessage | LeaveTree) -> None:
-        if isinstance(message, LeaveTree):
-            must_remove = self._overlay.left(now, sender)
-            if must_remove:
-                self._remove_neighbour(now, sender)
-            return
-        was_greeted = isinstance(message, Positions) and message.kind in GREETINGS
-        must_add = self._overlay.greeted(now, sender) if was_greeted else self._overlay.heard(now, sender)
-        if must_add:
-            # One of the two nodes must begin the handshake.
-            self._add_neighbour(now, sender, sends_greeting=not was_greeted)
-        if sender not in self._neighbours:
-            return
-        if isinstance(message, Gossip) and not self._is_acceptable(message.frame, sender):
-            return
-        if self._is_dormant or self.machine.is_new:
-            self._activate_if_in_use(now, message)
-        self._apply(self.machine.receive(now, sender, message))
-
-    def _is_acceptable(self, frame: BroadcastFrame, sender: str) -> bool:
-        """Verify a frame's signature. Returns True for any duplicate, because the state machine drops duplicates."""
-        if frame.first < self.machine.position_of(frame.origin, frame.incarnation):
-            return True
-        member = self._nodes.get(frame.origin)
-        if member is None:
-            # The publisher's certificate has not arrived yet. When it does, ``add_member`` requests the frame again.
-            self._forwarders_of_unverified[frame.origin] = sender
-            return False
-        return self.is_genuine(frame, member.certificate, sender)
-
-    def is_genuine(self, frame: BroadcastFrame, certificate: bytes, sender: str) -> bool:
-        """Check that a frame comes from its publisher: the node has signed it, and the sending agent is known.
-
-        A forged frame is reported. A frame of an agent that is not in the registry yet is requested again later.
-        """
-        data: SignedFrame = frame.data
-        if not self.signer.is_genuine(frame.origin, certificate, data.published, data.signature):
-            reason = f"the peer forwarded a broadcast without a valid signature from {frame.origin}"
-            self._runtime.refuse(sender, ProtocolViolation("forged_broadcast", reason))
-            return False
-
-        record_groups = data.topic_frame.record_groups if data.topic_frame is not None else ()
-        origin = self._origin_of(frame.origin, frame.incarnation)
-        must_wait = self._unregistered_senders.postpone(self._runtime.clock(), origin, record_groups)
-        if must_wait:
-            self._forwarders_of_unverified[frame.origin] = sender
-        return not must_wait
-
-    # -- from dormant to active ----------------------------------------------------------------------------------------
-
-    # A node must get all broadcasts since it joined, and should skip the earlier ones. Dormant nodes do not greet each
-    # other, so the time of the handshake does not show which those are. For example:
-    #
-    # 1. A and B are members, and dormant. A broadcasts, lists B in ``_nodes_at_first_broadcast``, and greets it.
-    # 2. Because B is listed, the greeting is STRANGER, never HELLO. So B skips nothing, and greets its own neighbours.
-    # 3. C joins later, and is not listed. It is greeted with HELLO, and skips A's broadcast.
-
-    def _activate_if_in_use(self, now: float, message: TreeMessage) -> None:
-        """Activate the trees if ``message`` shows that some node has sent a broadcast."""
-        if self._is_dormant and now >= self._new_until:
-            # No neighbour has reported earlier broadcasts in time, so this node no longer counts as new.
-            self.machine.mark_established()
-        shows_broadcasts = not isinstance(message, Positions) or bool(message.entries)
-        if not shows_broadcasts:
-            return
-        is_from_established_node = isinstance(message, Positions) and message.kind in SKIPPING_KINDS
-        if is_from_established_node and self.machine.is_new:
-            # The trees were already in use when this node joined, so it owes nobody the earlier broadcasts.
-            self._is_dormant = False
-            self._nodes_at_first_broadcast.clear()
-        elif self._is_dormant:
-            # This node is witnessing the mesh's first broadcast.
-            self._activate_at_first_broadcast(now)
-
-    def _activate_at_first_broadcast(self, now: float) -> None:
-        """Connect to the neighbours, because broadcasting has begun. All current members must get every broadcast."""
-        self._is_dormant = False
-        self._nodes_at_first_broadcast = dict.fromkeys(self._nodes)
-        self._reconcile_neighbours(now)
-
     # -- neighbours ----------------------------------------------------------------------------------------------------
 
     @property
@@ -467,80 +542,6 @@ class BroadcastTrees:
         position = self.machine.own.expected
         self._runtime.losses.record(LossCause.LAGGING_SUBSCRIBER, prefix, position, detail=detail, to_node=node_id)
         logger.warning("node %s is not accepting broadcasts; continuing without waiting for it", node_id)
-
-    # -- effects -------------------------------------------------------------------------------------------------------
-
-    def _apply(self, effects: Iterable[TreeEffect]) -> None:
-        self._runtime.timers.wake()
-        for effect in effects:
-            if isinstance(effect, SendTo):
-                if isinstance(effect.message, Gossip):
-                    self._send_gossip(effect.neighbour, effect.message)
-                else:
-                    self._send_control(effect.neighbour, effect.message)
-            elif isinstance(effect, DeliverBroadcast):
-                # ``receive`` or ``publish`` has stored this frame's credit.
-                if self._current_credit is not None:
-                    self._deliver(effect.frame, self._current_credit)
-            else:
-                self._report_lost(effect)
-
-    def _send_control(self, node_id: str, message: TreeMessage) -> None:
-        neighbour = self._neighbours[node_id]
-        outgoing = message
-        if isinstance(message, Positions) and node_id in self._nodes_at_first_broadcast:
-            outgoing = Positions(NON_SKIPPING_EQUIVALENT.get(message.kind, message.kind), message.entries)
-        neighbour.push(encode_tree(outgoing), credit=None, own=None)
-
-    def _send_gossip(self, node_id: str, message: Gossip) -> None:
-        neighbour = self._neighbours[node_id]
-        if self._last_gossip is not message:
-            data: SignedFrame = message.frame.data
-            if not data.signature:
-                data.signature = self.signer.sign(data.published)
-            self._last_gossip_bytes = encode_tree(message)
-            self._last_gossip = message
-        is_own = message.frame.origin == self._runtime.node_id
-        own = self._own_broadcasts.get(message.frame.first) if is_own else None
-        neighbour.push(self._last_gossip_bytes, self._current_credit, own)
-
-    def _deliver(self, frame: BroadcastFrame, credit: SharedCredit) -> None:
-        """Deliver a frame to the local agents, and hold ``credit`` until they have handled the frame."""
-        data: SignedFrame = frame.data
-        if data.topic_frame is None:
-            # Skip this node's own frames. The publishing code delivers them to the local agents.
-            return
-        topic_frame = data.topic_frame
-        published = PublishedMessages(
-            topic_frame.record_groups, frame.first, topic_frame.timestamp, frame.size, options_of(topic_frame)
-        )
-        origin = self._origin_of(frame.origin, frame.incarnation)
-        credit_window = LocalDeliveryCredit(origin, credit, self._runtime.window_bytes // LARGE_BACKLOG_DIVISOR)
-        unhandled_bytes = self._local_agents.deliver(BROADCAST_TOPIC, origin, published, credit_window)
-        credit_window.hold_for(unhandled_bytes)
-
-    def _report_lost(self, lost: LostBroadcasts) -> None:
-        origin = self._origin_of(lost.origin, lost.incarnation)
-        self._runtime.losses.record(
-            LossCause.TOPIC_GAP, origin.id_prefix, lost.first, lost.count, from_node=lost.origin
-        )
-        self._local_agents.report_missed(BROADCAST_TOPIC, origin, lost.first, lost.count)
-        logger.warning(
-            "lost %d broadcast(s) from node %s: no peer still has them buffered for retransmission",
-            lost.count,
-            lost.origin,
-        )
-
-    def _origin_of(self, node_id: str, incarnation: int) -> Origin:
-        if node_id in self._origins:
-            known_incarnation, origin = self._origins[node_id]
-            if known_incarnation == incarnation:
-                return origin
-        # The ids of the node's broadcasts begin with this prefix. The slice removes the topic's final zero byte.
-        prefix = f"{node_id}:{incarnation:x}:{BROADCAST_TOPIC[:-1].decode()}:"
-        origin = Origin(node_id, prefix, None)
-        self._origins[node_id] = incarnation, origin
-        return origin
 
 
 # -- the credit of a frame that is passed on ---------------------------------------------------------------------------

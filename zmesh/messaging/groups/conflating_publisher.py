@@ -174,10 +174,10 @@ class ConflationBuffer:
     """Holds the latest unsent messages for one ``newest=True`` subscription. Each priority has its own buffer."""
 
     __slots__ = (
+        "excluded_sender",
         "is_round_requested",
         "is_sending_large",
         "node_id",
-        "not_from",
         "priority",
         "to_refresh",
         "topic",
@@ -190,7 +190,7 @@ class ConflationBuffer:
         self.priority = priority
         # An agent must not receive its own messages. So if the only subscriber is a local agent, this holds the agent's
         # id, and the buffer skips that agent's messages.
-        self.not_from: int | None = None
+        self.excluded_sender: int | None = None
         self.waiting = LatestMessages()
         # The two kinds of request are independent. A refresh is answered first, and leaves a regular request open.
         self.is_round_requested = True
@@ -237,10 +237,10 @@ class ConflatingPublisher:
         unicast.register(RoundRequest, self._receive_request)
         links.on_renewed.append(self._resume_after_reset)
 
-    def subscribe(self, node_id: str, topic: bytes, not_from: int | None = None) -> bool:
+    def subscribe(self, node_id: str, topic: bytes, excluded_sender: int | None = None) -> bool:
         """Add or renew a subscription. Returns False if there are too many subscriptions.
 
-        Messages from the agent ``not_from`` are skipped. The first round of messages is sent automatically, and the
+        Messages from ``excluded_sender`` are skipped. The first round of messages is sent automatically, and the
         subscriber must request each later round.
         """
         if (node_id, topic) not in self.buffers:
@@ -253,7 +253,7 @@ class ConflatingPublisher:
             self._matching.clear()
         for buffer in self.buffers[node_id, topic]:
             buffer.is_round_requested = True
-            buffer.not_from = not_from
+            buffer.excluded_sender = excluded_sender
             self._send_soon(buffer)
         return True
 
@@ -307,7 +307,7 @@ class ConflatingPublisher:
             self._put(buffer, messages)
             # Messages that were superseded within this frame never enter the buffer, so record their loss here.
             for from_agent, first, count in replaced:
-                if from_agent != buffer.not_from:
+                if from_agent != buffer.excluded_sender:
                     detail = detail_of(LossCause.SUPERSEDED, f"node {buffer.node_id}")
                     self._runtime.losses.record(
                         LossCause.SUPERSEDED,
@@ -369,22 +369,14 @@ class ConflatingPublisher:
 
     def _put(self, buffer: ConflationBuffer, messages: Sequence[LatestMessage]) -> None:
         for message in messages:
-            may_exceed_limit = len(message.payload) > INLINE_BYTES and self._unicast.limits.get(buffer.node_id)
-            is_lost = may_exceed_limit and self._lose_if_too_large(buffer, message)
-            if is_lost:
-                continue
-            if message.from_agent != buffer.not_from:
+            size = len(message.payload)
+            may_exceed_limit = size > INLINE_BYTES and self._unicast.limits.get(buffer.node_id)
+            if may_exceed_limit and self._unicast.is_too_large(buffer.node_id, size):
+                self._unicast.report_too_large(buffer.node_id, self._prefix_of(message), message.number, size)
+            elif message.from_agent != buffer.excluded_sender:
                 for lost, cause in buffer.waiting.put(message):
                     self._record_loss(buffer, lost, cause, detail_of(cause, f"node {buffer.node_id}"))
         self._send_soon(buffer)
-
-    def _lose_if_too_large(self, buffer: ConflationBuffer, message: LatestMessage) -> bool:
-        """Return whether a message exceeds the subscriber's size limit. If it does, also record the message as lost."""
-        size = len(message.payload)
-        is_too_large = self._unicast.is_too_large(buffer.node_id, size)
-        if is_too_large:
-            self._unicast.report_too_large(buffer.node_id, self._prefix_of(message), message.number, size)
-        return is_too_large
 
     def _prefix_of(self, message: LatestMessage) -> str:
         return id_prefix_of(self._runtime.node_id, self._runtime.incarnation, topic_of(message.group))
@@ -506,7 +498,7 @@ class ConflatingPublisher:
         self._is_leaving = True
         for (node_id, topic), buffers in self.buffers.items():
             # Renewing a subscription schedules its next round.
-            self.subscribe(node_id, topic, buffers[0].not_from)
+            self.subscribe(node_id, topic, buffers[0].excluded_sender)
 
     def busy_nodes(self) -> list[str]:
         """Return the nodes to which a round is being sent, or is about to be."""

@@ -93,12 +93,12 @@ class ConflatedFeed:
     __slots__ = (
         "can_refresh",
         "incarnation",
-        "needs_request",
+        "needs_round_request",
         "node_id",
         "priority",
         "refresh_sent_at",
-        "refreshing",
         "rtt_s",
+        "subjects_in_refresh",
         "topic",
         "usual_delay_ms",
     )
@@ -109,11 +109,11 @@ class ConflatedFeed:
         self.topic = topic
         self.priority = priority
         # After each round, the publisher waits for this node to request the next.
-        self.needs_request = False
+        self.needs_round_request = False
         # A publisher that is too old, or is gone, cannot be asked. Its stale messages are delivered as they are.
         self.can_refresh = topic != LEGACY_TOPIC
         # While a refresh request is unanswered, this lists the subjects for which it asks for newer messages.
-        self.refreshing: list[Subject] = []
+        self.subjects_in_refresh: list[Subject] = []
         self.refresh_sent_at = -inf
         # A message counts as fresh for at least the estimated round-trip time to the publisher, because asking for a
         # newer one would take longer than the message has waited.
@@ -184,7 +184,7 @@ class ConflatingSubscriber:
         self._in_flight = [InFlightCredit(self) for _ in range(PRIORITIES)]
         # This holds the highest message number seen for each (group, sender, key), and is used to drop duplicates. For
         # example, a message can arrive once live, and again as a retained message.
-        self._seen: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
+        self._highest_numbers: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
         # This counts how often another message has gone ahead of a waiting ``newest=True`` message.
         self._passed_over = 0
         # This counts how many deliveries in a row have overtaken a message of lower priority. When the count reaches
@@ -201,7 +201,7 @@ class ConflatingSubscriber:
         self.topics[topic] = last
         if last:
             # The retained messages must not be dropped as duplicates.
-            self._seen.clear()
+            self._highest_numbers.clear()
 
     def put(self, feed: ConflatedFeed, messages: Iterable[LatestMessage], fresh_at: float) -> None:
         """Queue messages for the agent. Each replaces any older message with the same group, sender and key.
@@ -215,7 +215,7 @@ class ConflatingSubscriber:
         for message in messages:
             subject = subject_of(message)
             key = feed.node_id, feed.incarnation, feed.priority, subject
-            if message.number <= self._seen.get(key, 0):
+            if message.number <= self._highest_numbers.get(key, 0):
                 continue
             if not self._may_publish(feed, message):
                 self._record_loss(
@@ -225,9 +225,9 @@ class ConflatingSubscriber:
                     "the policy does not allow the sending agent to publish to this group",
                 )
                 continue
-            self._seen[key] = message.number
-            if len(self._seen) > 2 * MAX_SUBJECTS:
-                self._seen.popitem(last=False)
+            self._highest_numbers[key] = message.number
+            if len(self._highest_numbers) > 2 * MAX_SUBJECTS:
+                self._highest_numbers.popitem(last=False)
             for lost, cause in pending.waiting.put(message):
                 pending.fresh_at.pop(subject_of(lost), None)
                 self._record_loss(feed, lost, cause, detail_of(cause, f"agent {self.agent_id}"))
@@ -310,8 +310,10 @@ class ConflatingSubscriber:
             subject, message = next(iter(pending.waiting.by_subject.items()))
             is_urgent = feed.priority >= HIGH and len(message.payload) <= INLINE_BYTES
             if not is_urgent:
-                may_deliver = is_ready and self._poll_freshness(feed, pending, subject)
-                if not may_deliver:
+                if not is_ready:
+                    return False
+                self._awaits_refresh = self._refresh_if_stale(feed, pending, subject)
+                if self._awaits_refresh:
                     return False
             del pending.fresh_at[subject]
             # Move the feed to the end, so that the feeds take turns.
@@ -341,33 +343,31 @@ class ConflatingSubscriber:
     def _request_round(self, feed: ConflatedFeed) -> None:
         # If this node has asked the publisher to replace stale messages, postpone the request for the next round.
         # Otherwise, that round would become stale while the agent handles the replacements.
-        if feed.needs_request and not feed.refreshing:
-            feed.needs_request = False
+        if feed.needs_round_request and not feed.subjects_in_refresh:
+            feed.needs_round_request = False
             self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority))
 
-    def _poll_freshness(self, feed: ConflatedFeed, pending: PendingLatest, subject: Subject) -> bool:
-        """Return whether the message for ``subject``, a (group, sender, key) tuple, can be delivered now.
+    def _refresh_if_stale(self, feed: ConflatedFeed, pending: PendingLatest, subject: Subject) -> bool:
+        """Ask the publisher to replace a stale message. Returns whether delivery must wait for the reply.
 
-        If the message is stale, this method asks the publisher for a newer one. It then returns False until the
-        publisher replies or the request times out.
+        The reply wakes this subscriber. After ``REFRESH_TIMEOUT_S``, a timer does, and the stale message is delivered.
         """
         now = self._runtime.clock()
         is_fresh = now - pending.fresh_at[subject] <= max(STALE_S, feed.rtt_s)
         if is_fresh or not feed.can_refresh:
-            return True
-        if not feed.refreshing:
-            feed.refreshing = list(islice(pending.waiting.by_subject, MAX_ASKED))
+            return False
+        if not feed.subjects_in_refresh:
+            feed.subjects_in_refresh = list(islice(pending.waiting.by_subject, MAX_ASKED))
             feed.refresh_sent_at = now
-            self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority, feed.refreshing))
+            self._unicast.send_control(feed.node_id, RoundRequest(feed.topic, feed.priority, feed.subjects_in_refresh))
         wait_s = feed.refresh_sent_at + REFRESH_TIMEOUT_S - now
         # A timer may fire a millisecond early.
         if wait_s <= 0.001:
-            return True
+            return False
         if self._refresh_timer is not None:
             self._refresh_timer.cancel()
         self._refresh_timer = self._runtime.loop.call_later(wait_s, self.wake)
-        self._awaits_refresh = True
-        return False
+        return True
 
     def _deliver(self, feed: ConflatedFeed, message: LatestMessage, in_flight: InFlightCredit) -> None:
         """Check a message against the policy, decrypt it if necessary, and put it into the agent's mailbox."""
@@ -521,7 +521,7 @@ class ConflatingSubscribers:
         self._local_publisher.subscribe(self._runtime.node_id, topic, only_agent_id)
         for feeds in self._feeds.values():
             for feed in feeds.values():
-                if feed.topic == topic and feed.needs_request:
+                if feed.topic == topic and feed.needs_round_request:
                     for subscriber in subscribers:
                         subscriber.request_round_when_ready(feed)
 
@@ -563,12 +563,12 @@ class ConflatingSubscribers:
     def renew(self, node_id: str) -> None:
         """Forget the unanswered refresh requests to a publisher. They may have been lost with the previous session."""
         for feed in self._feeds.get(node_id, {}).values():
-            feed.refreshing = []
+            feed.subjects_in_refresh = []
 
     def forget_peer(self, node_id: str) -> None:
         """Stop sending requests to a publisher that is gone. Its waiting messages are still delivered."""
         for feed in self._feeds.pop(node_id, {}).values():
-            feed.needs_request = False
+            feed.needs_round_request = False
             feed.can_refresh = False
 
     def _get_or_add_feed(self, node_id: str, incarnation: int, topic: bytes, priority: int) -> ConflatedFeed:
@@ -613,14 +613,14 @@ class ConflatingSubscribers:
         delay_ms = runtime.wall_ms() - round_.sent_ms
         # In the reply to a refresh request, ``covered`` says how many of the requested subjects the publisher has
         # checked. In an ordinary round, it is 0.
-        confirmed = feed.refreshing[: round_.covered]
+        confirmed = feed.subjects_in_refresh[: round_.covered]
         # The publisher answers a refresh request immediately, so the time since that request is the round-trip time.
         if round_.covered:
-            feed.refreshing = []
+            feed.subjects_in_refresh = []
             feed.usual_delay_ms = delay_ms
             feed.rtt_s = min(now - feed.refresh_sent_at, 2 * REFRESH_TIMEOUT_S)
         else:
-            feed.needs_request = True
+            feed.needs_round_request = True
             feed.usual_delay_ms = min(feed.usual_delay_ms, delay_ms)
             feed.rtt_s *= RTT_DECAY
 
@@ -667,7 +667,7 @@ class ConflatingSubscribers:
 
     # -- messages that arrive on the SUB socket instead ----------------------------------------------------------------
 
-    def receive_copy(self, node_id: str, incarnation: int, data: bytes) -> None:
+    def receive_urgent_copy(self, node_id: str, incarnation: int, data: bytes) -> None:
         """Accept urgent messages from a publisher's PUB socket. Raises ``ProtocolViolation`` if they are invalid.
 
         The publisher sends copies of urgent messages on that socket, because the link may be congested.
@@ -692,7 +692,7 @@ class ConflatingSubscribers:
                 ]
                 subscriber.put(feed, self._without_own_or_duplicate(subscriber, node_id, wanted), self._runtime.clock())
 
-    def take_frame(self, origin: Origin, incarnation: int, frame: PublishedMessages) -> None:
+    def receive_legacy_frame(self, origin: Origin, incarnation: int, frame: PublishedMessages) -> None:
         """Pass only the latest messages of a frame to the ``newest=True`` agents.
 
         Publishers normally do this filtering, but an older version of zmesh sends every message.
@@ -702,7 +702,7 @@ class ConflatingSubscribers:
         subscribers = self.of(group)
         if not subscribers or frame.is_durable:
             return
-        messages, replaced = latest_of(group, frame)
+        messages, superseded = latest_of(group, frame)
         feed = self._get_or_add_feed(node_id, incarnation, LEGACY_TOPIC, frame.priority)
         for subscriber in subscribers:
             wanted = self._without_own_or_duplicate(subscriber, node_id, messages)
@@ -711,7 +711,7 @@ class ConflatingSubscribers:
                 record_loss = partial(
                     self._runtime.losses.record, detail=detail, from_node=node_id, to_agent=subscriber.agent_id
                 )
-                for from_agent, first, count in replaced:
+                for from_agent, first, count in superseded:
                     record_loss(LossCause.SUPERSEDED, origin.id_prefix, first, count, from_agent=from_agent)
                 subscriber.put(feed, wanted, self._runtime.clock())
 

@@ -157,7 +157,7 @@ class Subscriptions:
             return
         try:
             if data[0] == CONFLATED:
-                self._conflating_subscribers.receive_copy(peer.node_id, peer.incarnation, data[topic_end:])
+                self._conflating_subscribers.receive_urgent_copy(peer.node_id, peer.incarnation, data[topic_end:])
                 return
             encoded = data[topic_end:] if len(data) < COPIED_BYTES else memoryview(data)[topic_end:]
             frame = decode_topic_frame(encoded)
@@ -273,7 +273,7 @@ class Subscriptions:
         those through protocols of their own.
         """
         if self._conflating_subscribers.by_topic and not feed.supports_conflation and feed.origin.group is not None:
-            self._conflating_subscribers.take_frame(feed.origin, feed.incarnation, frame)
+            self._conflating_subscribers.receive_legacy_frame(feed.origin, feed.incarnation, frame)
         # ``deliver`` returns the bytes that agents have not handled yet, which count against the flow control window.
         held_bytes = self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays, self._busy_notices)
         if held_bytes:

@@ -490,7 +490,7 @@ class DurableOutbox:
                 to_ship.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
             self._runtime.statistics.durable_stored += span.length
         for before, parts in replaced.items():
-            self._work_queue.reassigned(before, parts)
+            self._work_queue.revoke(before, parts)
         return to_ship, awaiting_receipts
 
     def _track_back_from_forwarding(self, submission: SubmittedSpan, before: SentSpan, span: SentSpan) -> None:
@@ -544,7 +544,7 @@ class DurableOutbox:
         """React to agents that have moved or gone, and to connections that are lost."""
         self._shipper.mesh_changed()
         self.assigner.mesh_changed()
-        self._work_queue.report_moved_away()
+        self._work_queue.report_stale_copies()
 
     def handle_timeout(self, now: float) -> float:
         """Expire messages, check the links, and reassign work if that is due. Returns when to call this again."""

@@ -154,7 +154,11 @@ class StoredSpan(Struct):
         return self.row - self.last + number
 
     def end(self, first: int, last: int) -> bool:
-        """Mark these messages as ended. Returns whether all have ended."""
+        """Mark these messages as ended. Returns whether all have ended.
+
+        For example, in the span 1-5, ending 4-5 only counts two messages. Ending 1-3 then shrinks the span to 4-5,
+        which that count covers, so the result is True.
+        """
         if first > self.first:
             # These messages are not at the front, so they cannot be removed, and are only counted.
             self.ended_out_of_order += 1 + last - first

@@ -64,16 +64,33 @@ class _Target(Struct, frozen=True):
         return matches(self.group, origin.group)
 
 
-class _SlowAgent(Struct):
-    consumer: Consumer
-    # The throttles keep the backlog at this size. They end if it shrinks to half of that.
-    wanted_bytes: int
-    # The last report to the publishers covered the progress up to ``reported_at``. The agent had then handled
-    # ``reported_bytes`` in total.
-    reported_at: float
-    reported_bytes: int
-    # Maps each target to the time at which its publisher last granted the throttle, or to ``-inf`` if it has not.
-    targets: dict[_Target, float] = {}
+class _SlowAgent:
+    """An agent for which this node requests throttles, and the progress that its publishers have been told of."""
+
+    def __init__(self, consumer: Consumer, wanted_bytes: int, now: float) -> None:
+        self.consumer = consumer
+        # The throttles keep the backlog at this size. They end if it shrinks to half of that.
+        self.wanted_bytes = wanted_bytes
+        # Maps each target to the time at which its publisher last granted the throttle, or to ``-inf`` if it has not.
+        self.targets: dict[_Target, float] = {}
+        # Only work after this time earns an allowance, so an agent that has been stuck since its publisher began to
+        # wait gets none. The margin excludes earlier work that a periodic check has noticed late.
+        waiting_since = now - BEHIND_S
+        self.reported_at = waiting_since + 2 * CHECK_INTERVAL_S
+        self._reported_bytes = consumer.released_bytes
+
+    def take_allowance(self) -> int:
+        """Count the agent's progress as reported, and return how many bytes each target may publish in return.
+
+        For example, an agent with two targets has handled 100 kB. Each may publish 50 kB, which keeps the backlog at
+        its size, or 25 kB if the backlog must shrink.
+        """
+        consumer = self.consumer
+        handled_bytes = consumer.released_bytes - self._reported_bytes
+        self.reported_at = consumer.worked_at
+        self._reported_bytes = consumer.released_bytes
+        share = ALLOWANCE_SHARE if consumer.held_bytes > self.wanted_bytes else 1.0
+        return int(share * handled_bytes / len(self.targets))
 
 
 class ThrottleRequests:
@@ -99,7 +116,7 @@ class ThrottleRequests:
         self._unicast = unicast
         # These peers are dead or have left.
         self._away = away
-        self._agents: dict[int, _SlowAgent] = {}
+        self._slow_agents: dict[int, _SlowAgent] = {}
         unicast.register(ThrottleGrant, self._receive_grant)
         unicast.register(BacklogQuery, self._answer_query)
 
@@ -109,47 +126,38 @@ class ThrottleRequests:
         holding = self._consumers.holding
         for consumer in holding:
             self._add_targets(consumer, now)
-        for agent_id, agent in list(self._agents.items()):
+        for agent_id, agent in list(self._slow_agents.items()):
             consumer = agent.consumer
             if consumer not in holding or consumer.held_bytes <= agent.wanted_bytes // 2:
-                del self._agents[agent_id]
+                del self._slow_agents[agent_id]
                 self._send(agent, allowance_bytes=None)
             elif consumer.worked_at > agent.reported_at and agent.targets:
-                handled_bytes = consumer.released_bytes - agent.reported_bytes
-                agent.reported_at = consumer.worked_at
-                agent.reported_bytes = consumer.released_bytes
-                share = ALLOWANCE_SHARE if consumer.held_bytes > agent.wanted_bytes else 1.0
-                self._send(agent, int(share * handled_bytes / len(agent.targets)))
+                self._send(agent, agent.take_allowance())
 
     def _add_targets(self, consumer: Consumer, now: float) -> None:
-        """Find the publishers that an agent is blocking, or whose messages it is missing."""
+        """Begin to throttle the publishers that an agent is blocking, or whose messages it is missing."""
         window_bytes = self._runtime.window_bytes
         credits_held = consumer.credits_held
         if consumer.held_bytes >= MAX_BACKLOG_WINDOWS * window_bytes:
-            targets = self._by_subscription(consumer, [*(source.origin for source in credits_held), *consumer.gaps])
+            targets = self._targets_covering(consumer, [*(source.origin for source in credits_held), *consumer.gaps])
             wanted_bytes = MAX_BACKLOG_WINDOWS * window_bytes // 2
         else:
-            # Throttle only the blocked publishers. For an agent that is clearly too slow, also include those that will
-            # count as blocked ``BEHIND_S`` from now, because only a throttle protects that agent in an outage.
+            # A clearly slow agent does not wait the ``BEHIND_S`` after which a full window counts as blocked. Without a
+            # throttle, an outage during that time would make it miss messages.
             is_clearly_slow = consumer.slow_measurements >= MIN_SLOW_MEASUREMENTS
             as_of = now + BEHIND_S if is_clearly_slow else now
             blocked = [source.origin for source, credit in credits_held.items() if source.is_blocked(credit, as_of)]
             targets = [_Target(origin.node_id, origin.group) for origin in blocked]
             if consumer.gaps:
-                targets += self._by_subscription(consumer, list(consumer.gaps))
+                targets += self._targets_covering(consumer, list(consumer.gaps))
             wanted_bytes = min(consumer.held_bytes // 2, window_bytes)
 
-        if targets and consumer.agent_id not in self._agents:
-            # ``update`` sends an allowance only for work after ``reported_at``. Set that to when the publisher began to
-            # wait, so that an agent that stopped then gets none. Add a margin, because earlier work may have been
-            # noticed only at a later periodic check.
-            blocked_at = now - BEHIND_S
-            reported_at = blocked_at + 2 * CHECK_INTERVAL_S
-            self._agents[consumer.agent_id] = _SlowAgent(consumer, wanted_bytes, reported_at, consumer.released_bytes)
+        if targets and consumer.agent_id not in self._slow_agents:
+            self._slow_agents[consumer.agent_id] = _SlowAgent(consumer, wanted_bytes, now)
         for target in targets:
-            self._agents[consumer.agent_id].targets.setdefault(target, -inf)
+            self._slow_agents[consumer.agent_id].targets.setdefault(target, -inf)
 
-    def _by_subscription(self, consumer: Consumer, origins: list[Origin]) -> list[_Target]:
+    def _targets_covering(self, consumer: Consumer, origins: list[Origin]) -> list[_Target]:
         """Return targets that cover the origins. One of the agent's patterns stands for all the groups it matches."""
         joined = map(group_of, self._members.topics_of(consumer.agent_id))
         patterns = [group for group in joined if group is not None and is_pattern(group)]
@@ -174,7 +182,7 @@ class ThrottleRequests:
 
     def _receive_grant(self, node_id: str, grant: ThrottleGrant, _body: bytes | None) -> None:
         """Return a publisher's credit early, because its throttle now limits the agent's backlog."""
-        agent = self._agents.get(grant.agent_id)
+        agent = self._slow_agents.get(grant.agent_id)
         target = _Target(node_id, grant.group)
         if agent is None or target not in agent.targets:
             return
@@ -206,7 +214,7 @@ class ThrottleRequests:
         if consumer is None or not consumer.held_bytes:
             return 0
         is_behind = bool(mailbox.backlog) and consumer.delay_s >= BEHIND_S / 2
-        if not is_behind and agent_id not in self._agents:
+        if not is_behind and agent_id not in self._slow_agents:
             return 0
         if self._runtime.clock() - consumer.worked_at > LAG_LIMIT_S:
             return None

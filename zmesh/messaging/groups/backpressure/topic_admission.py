@@ -30,6 +30,23 @@ ROOM_INTERVAL_S: Final = 0.1
 ROOM_TIMEOUT_S: Final = 2.0
 
 
+class _TopicBatch:
+    """New topics whose first messages are awaited together."""
+
+    def __init__(self, ends_at: float) -> None:
+        self.ends_at = ends_at
+        # This maps each admitted group to the number of its first message.
+        self.first_numbers: dict[str, int] = {}
+        # Publications wait once this many groups are admitted. ``raise_limit`` moves it towards ``BATCH_TOPICS``.
+        self.limit = TOPICS_PER_ITERATION
+
+    def raise_limit(self) -> int:
+        """Make room for the topics of one more loop iteration, and return how many those are."""
+        size = len(self.first_numbers)
+        self.limit = min(BATCH_TOPICS, size + TOPICS_PER_ITERATION)
+        return self.limit - size
+
+
 class TopicAdmission:
     """Applies backpressure to publications that need a new topic.
 
@@ -37,7 +54,9 @@ class TopicAdmission:
     topics. Every unacknowledged topic causes reminders and retransmissions, which would slow the subscribers further.
     Topics are therefore created in batches, and each batch waits until the previous one is acknowledged.
 
-    One task waits and evicts on behalf of all publications, and admits them in the order of their arrival.
+    One task waits and evicts on behalf of all publications, and admits them in the order of their arrival. For example,
+    of 300 new topics, 32 are created at once. The task admits 32 more per loop iteration, until the batch has 256. The
+    last 44 wait until those are acknowledged, or the batch times out.
     """
 
     def __init__(self, runtime: NodeRuntime, publisher: Publisher, max_topics: int, spare_topics: int = 0) -> None:
@@ -52,19 +71,15 @@ class TopicAdmission:
         self._publisher = publisher
         self._max_topics = max_topics
         self._spare_topics = spare_topics
-        # This maps each group of the current batch to the number of its first message.
-        self._batch: dict[str, int] = {}
-        self._batch_ends_at = -inf
-        # Once the batch has this many groups, further publications wait.
-        self._yield_at_size = TOPICS_PER_ITERATION
+        self._batch = _TopicBatch(ends_at=-inf)
         self._waiting: OrderedDict[str, list[asyncio.Future[None]]] = OrderedDict()
         # These publications are waiting, or were admitted and have yet to run. No later one may overtake them.
-        self._queued = 0
+        self._suspended_calls = 0
         self._task: asyncio.Task[None] | None = None
 
     @property
     def has_waiters(self) -> bool:
-        return self._queued > 0
+        return self._suspended_calls > 0
 
     @property
     def _free_slots(self) -> int:
@@ -75,55 +90,55 @@ class TopicAdmission:
 
         Raises ``UsageError`` if the publisher has too many topics.
         """
-        if self._runtime.clock() >= self._batch_ends_at:
+        if self._runtime.clock() >= self._batch.ends_at:
             self._begin_batch()
-        must_yield = len(self._batch) >= self._yield_at_size
+        must_yield = len(self._batch.first_numbers) >= self._batch.limit
         # A *crowded* publisher has so many topics that it should evict the idle ones, even below the limit.
         must_evict = self._free_slots <= 0 or self._publisher.is_crowded
-        if self._queued or must_yield or must_evict:
+        if self._suspended_calls or must_yield or must_evict:
             admitted: asyncio.Future[None] = self._runtime.loop.create_future()
             self._waiting.setdefault(group, []).append(admitted)
             if self._task is None:
                 self._task = self._runtime.tasks.spawn(self._admit_waiting())
-            self._queued += 1
+            self._suspended_calls += 1
             try:
                 await admitted
             finally:
-                self._queued -= 1
-        self._batch.setdefault(group, self._publisher.next_number(group))
+                self._suspended_calls -= 1
+        self._batch.first_numbers.setdefault(group, self._publisher.next_number(group))
 
     def close(self, error: NetworkError) -> None:
         """Raise ``error`` in the publications that are waiting."""
         if self._task is not None:
             self._task.cancel()
-        self._wake(len(self._waiting), error)
+        self._wake_oldest(len(self._waiting), error)
 
     async def _admit_waiting(self) -> None:
         try:
             while self._waiting:
                 # Unsent messages can neither be acknowledged, nor can their topics be evicted.
                 self._publisher.flush()
-                if len(self._batch) >= BATCH_TOPICS:
+                if len(self._batch.first_numbers) >= BATCH_TOPICS:
                     await self._finish_batch()
                 # Only the groups that are waiting now fail if no room is found. Later ones get an attempt of their own,
                 # with the full timeout.
                 group_count = len(self._waiting)
                 await self._make_room()
                 if self._free_slots > 0:
-                    self._yield_at_size = min(BATCH_TOPICS, len(self._batch) + TOPICS_PER_ITERATION)
-                    self._wake(min(self._free_slots, self._yield_at_size - len(self._batch)))
+                    room_in_batch = self._batch.raise_limit()
+                    self._wake_oldest(min(self._free_slots, room_in_batch))
                 else:
                     reason = (
                         f"a node can publish to at most {self._max_topics} groups that have subscribers or retained "
                         "messages: reuse group names, or use names with fewer tokens"
                     )
-                    self._wake(group_count, UsageError(reason))
+                    self._wake_oldest(group_count, UsageError(reason))
                 # Let the admitted publications create their topics.
                 await asyncio.sleep(0)
         finally:
             self._task = None
 
-    def _wake(self, group_count: int, error: NetworkError | None = None) -> None:
+    def _wake_oldest(self, group_count: int, error: NetworkError | None = None) -> None:
         """Resume the publications of the groups that have waited longest, or raise ``error`` in them."""
         for group in list(islice(self._waiting, group_count)):
             for admitted in self._waiting.pop(group):
@@ -135,15 +150,13 @@ class TopicAdmission:
                     admitted.set_exception(type(error)(*error.args))
 
     def _begin_batch(self) -> None:
-        self._batch = {}
-        self._yield_at_size = TOPICS_PER_ITERATION
-        self._batch_ends_at = self._runtime.clock() + BATCH_TIMEOUT_S
+        self._batch = _TopicBatch(ends_at=self._runtime.clock() + BATCH_TIMEOUT_S)
 
     async def _finish_batch(self) -> None:
         """Wait until the first message of each new topic is acknowledged, or the batch times out. Begin the next."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._batch_ends_at - self._runtime.clock()):
-                for group, first in list(self._batch.items()):
+            async with asyncio.timeout(self._batch.ends_at - self._runtime.clock()):
+                for group, first in list(self._batch.first_numbers.items()):
                     topic = self._publisher.published.get(group)
                     if topic is not None and topic.is_sent(first):
                         await topic.acknowledged(first)

@@ -114,12 +114,14 @@ class PublisherConnections:
         self._listing.add(group)
         self._tidy_later()
         self._set_in_groups(True)
-        index = self._publications
-        if is_pattern(group):
-            found = [name for pattern, names in index.patterns.items() if overlaps(pattern, group) for name in names]
-        else:
-            found = index.match(group)
-        self._update_all([node_id for node_id in found if node_id not in self._subscriptions.peers])
+        publishers = self._publishers_of(group)
+        self._reconcile([node_id for node_id in publishers if node_id not in self._subscriptions.peers])
+
+    def _publishers_of(self, group: str) -> list[str]:
+        if not is_pattern(group):
+            return self._publications.match(group)
+        listed = self._publications.patterns.items()
+        return [node_id for pattern, node_ids in listed if overlaps(pattern, group) for node_id in node_ids]
 
     def joined(self, topic: bytes) -> None:
         """Record that ``join_group`` is returning, so the agent must get every message of ``topic`` from now on.
@@ -147,7 +149,7 @@ class PublisherConnections:
         if is_in_groups != self._is_in_groups:
             self._is_in_groups = is_in_groups
             if self.is_wide:
-                self._update_all(self._older_publishers)
+                self._reconcile(self._older_publishers)
 
     def _tidy_later(self) -> None:
         if self._tidy_timer is None and not self._is_closed:
@@ -212,7 +214,7 @@ class PublisherConnections:
             self._publications.add(pattern, record.node_id)
         if record.publishes and not record.is_revision_7:
             self._older_publishers[record.node_id] = None
-        self._update(record, address)
+        self._connect_or_disconnect(record, address)
 
     def forget_peer(self, node_id: str, *, may_return: bool) -> None:
         """Drop a peer. With ``may_return``, remember when, in order to catch up if the same process comes back."""
@@ -230,7 +232,7 @@ class PublisherConnections:
     def set_wide(self, is_wide: bool) -> None:
         self.is_wide = is_wide
         if is_wide:
-            self._update_all(self._older_publishers)
+            self._reconcile(self._older_publishers)
             self._withdraw_from_unused()
             return
         # Subscribe to every peer, because any of them may be broadcasting. ``record.publishes`` does not tell which: a
@@ -244,7 +246,7 @@ class PublisherConnections:
             return
         self._invitations[node_id] = invitation
         if node_id in self.peers:
-            self._update_all([node_id])
+            self._reconcile([node_id])
         peer = self._subscriptions.peers.get(node_id)
         if peer is not None and peer.incarnation == invitation.incarnation:
             self._catch_up.start(peer)
@@ -255,13 +257,13 @@ class PublisherConnections:
         invitation = self._invitations.get(record.node_id)
         return invitation is not None and invitation.incarnation == record.incarnation
 
-    def _update_all(self, node_ids: Iterable[str]) -> None:
+    def _reconcile(self, node_ids: Iterable[str]) -> None:
         for node_id in node_ids:
             if node_id not in self._away:
                 peer = self.peers[node_id]
-                self._update(peer.record, peer.address)
+                self._connect_or_disconnect(peer.record, peer.address)
 
-    def _update(self, record: NodeRecord, address: PeerAddress | None) -> None:
+    def _connect_or_disconnect(self, record: NodeRecord, address: PeerAddress | None) -> None:
         """Subscribe to a peer if this node needs its messages, and otherwise disconnect from it."""
         if self._is_needed(record):
             self._connect(record, address)

@@ -68,6 +68,49 @@ class _Segment:
         return self._by_group
 
 
+class _DroppedFrames:
+    """Remembers where dropped frames began, so that a late subscriber can count what it has missed.
+
+    A dropped frame waits in ``unmarked`` until ``mark`` replaces it by its mark: (time, first message number, group).
+    Queries mark all waiting frames first.
+    """
+
+    def __init__(self) -> None:
+        self.unmarked: list[HeldFrame] = []
+        self._marks: deque[tuple[float, int, str]] = deque(maxlen=MAX_MARKS)
+        # A group's last mark stays here even when busier groups have pushed it out of ``_marks``.
+        self._last_marks: dict[str, tuple[float, int, str]] = {}
+
+    def mark(self, limit: int | None = None) -> None:
+        """Replace the oldest dropped frames by marks, or all of them if there is no ``limit``."""
+        if not self.unmarked:
+            return
+        frames = self.unmarked[:limit]
+        del self.unmarked[:limit]
+        # Each new mark frees an old one. A list of all the new marks would trigger garbage collections.
+        self._marks.extend(map(_mark_of, frames))
+        # Later frames overwrite earlier ones. ``map`` and ``zip`` avoid running Python code for each frame.
+        last_frame_by_group = dict(zip(map(_group_of, frames), frames, strict=True))
+        last_marks = map(_mark_of, last_frame_by_group.values())
+        self._last_marks.update(zip(last_frame_by_group, last_marks, strict=True))
+        if len(self._last_marks) > MAX_MARKED_GROUPS:
+            newest = sorted(self._last_marks.values())[-MAX_MARKED_GROUPS // 2 :]
+            self._last_marks = {group: (at, first, group) for at, first, group in newest}
+
+    def groups(self) -> Collection[str]:
+        self.mark()
+        return self._last_marks
+
+    def first_number_since(self, group: str, at: float) -> int | None:
+        """Return the first marked message that was published to a group since ``at``, or None if there is none."""
+        self.mark()
+        last_at, last_number, _ = self._last_marks.get(group, (-inf, 0, group))
+        if last_at < at:
+            return None
+        numbers = (first for published_at, first, its_group in self._marks if published_at >= at and its_group == group)
+        return next(numbers, last_number)
+
+
 class FrameHistory:
     """The latest frames of all groups of one publisher, whether or not they have subscribers.
 
@@ -88,14 +131,10 @@ class FrameHistory:
         self._segment_s = SEGMENT_S * runtime.timeout_scale
         self._newer = _Segment()
         self._older = _Segment()
-        # These frames are dropped, but have no marks yet.
-        self._unmarked: list[HeldFrame] = []
-        # A mark is (time, first message number, group).
-        self._marks: deque[tuple[float, int, str]] = deque(maxlen=MAX_MARKS)
-        self._last_marks: dict[str, tuple[float, int, str]] = {}
+        self._dropped = _DroppedFrames()
         self._newer_bytes = 0
         self._newer_since = -inf
-        # The older segment is kept until this time. It is None until the newer one is full.
+        # While a rotation waits for ``publications`` to reach all members, this is the end of that wait.
         self._keep_until: float | None = None
 
     def add(self, frame: HeldFrame) -> None:
@@ -104,30 +143,32 @@ class FrameHistory:
         self._newer.frames.append(frame)
         self._newer_bytes += len(frame.data) + FRAME_OVERHEAD_BYTES
         if self._newer_bytes > SEGMENT_BYTES and not self.is_full:
-            self._overflow(frame.at)
+            self._rotate_or_grow(frame.at)
 
-    def _overflow(self, now: float) -> None:
+    def _rotate_or_grow(self, now: float) -> None:
         """Handle a full newer segment: rotate now, or let it grow while unknown subscribers may need the older one."""
         if self._keep_until is None and now < self._newer_since + self.spread_s:
-            # The segment has filled faster than a subscription spreads. List all groups of the history, and keep their
-            # frames until the latest of those entries has reached all members.
-            groups = dict.fromkeys(map(_group_of, self._older.frames + self._newer.frames))
-            # ``add`` returns the time at which a group was listed, which may be long ago.
-            listing_times = [self.publications.add(group) for group in groups]
-            self._keep_until = max(listing_times) + self.spread_s
+            # The segment has filled faster than a subscription spreads.
+            listed_at = self._list_all_groups()
+            self._keep_until = listed_at + self.spread_s
         if self._keep_until is None or now >= self._keep_until:
             self._rotate(now)
         else:
             self.is_full = self._newer_bytes > MAX_SEGMENT_BYTES
+
+    def _list_all_groups(self) -> float:
+        """List the groups of all frames in ``publications``. Returns when the last was listed, possibly long ago."""
+        groups = dict.fromkeys(map(_group_of, self._older.frames + self._newer.frames))
+        return max(map(self.publications.add, groups))
 
     def tick(self, now: float) -> float:
         """Drop the older segment if that is due, which also ends ``is_full``. Returns when to call this again."""
         if now >= self._rotate_at:
             self.is_full = False
             self._rotate(now)
-        if not self._unmarked:
+        if not self._dropped.unmarked:
             return self._rotate_at
-        self._mark_dropped_frames(MARKS_PER_TICK)
+        self._dropped.mark(MARKS_PER_TICK)
         return now + TICK_S
 
     @property
@@ -138,37 +179,21 @@ class FrameHistory:
 
     def drop_frames(self) -> None:
         """Drop all frames. A late subscriber counts them as lost."""
-        self._unmarked += self._older.frames + self._newer.frames
-        self._mark_dropped_frames()
+        self._dropped.unmarked += self._older.frames + self._newer.frames
+        self._dropped.mark()
         self._older = _Segment()
         self._newer = _Segment()
 
     def _rotate(self, now: float) -> None:
-        self._mark_dropped_frames()
-        self._unmarked = self._older.frames
-        if len(self._unmarked) <= MARKS_PER_TICK:
-            self._mark_dropped_frames()
+        self._dropped.mark()
+        self._dropped.unmarked = self._older.frames
+        if len(self._dropped.unmarked) <= MARKS_PER_TICK:
+            self._dropped.mark()
         self._older = self._newer
         self._newer = _Segment()
         self._newer_bytes = 0
         self._newer_since = now
         self._keep_until = None
-
-    def _mark_dropped_frames(self, limit: int | None = None) -> None:
-        """Replace the oldest dropped frames by marks, or all of them if there is no ``limit``."""
-        if not self._unmarked:
-            return
-        frames = self._unmarked[:limit]
-        del self._unmarked[:limit]
-        # Each new mark frees an old one. A list of all the new marks would trigger garbage collections.
-        self._marks.extend(map(_mark_of, frames))
-        # Later frames overwrite earlier ones. ``map`` and ``zip`` avoid running Python code for each frame.
-        last_frame_by_group = dict(zip(map(_group_of, frames), frames, strict=True))
-        last_marks = map(_mark_of, last_frame_by_group.values())
-        self._last_marks.update(zip(last_frame_by_group, last_marks, strict=True))
-        if len(self._last_marks) > MAX_MARKED_GROUPS:
-            newest = sorted(self._last_marks.values())[-MAX_MARKED_GROUPS // 2 :]
-            self._last_marks = {group: (at, first, group) for at, first, group in newest}
 
     @property
     def last_frame_at(self) -> float:
@@ -177,8 +202,7 @@ class FrameHistory:
 
     def groups(self, pattern: str) -> list[str]:
         """Return the matching groups that have frames or marks."""
-        self._mark_dropped_frames()
-        tables = (self._last_marks, self._older.by_group(), self._newer.by_group())
+        tables = (self._dropped.groups(), self._older.by_group(), self._newer.by_group())
         return list(dict.fromkeys(group for groups in tables for group in matching(pattern, groups)))
 
     def frames_since(self, group: str, at: float) -> list[HeldFrame]:
@@ -192,12 +216,9 @@ class FrameHistory:
         ``frames`` are those that the history still has. If more than ``MAX_MARKS`` frames were dropped since ``at``,
         ``first`` is too high, but is still the number of a dropped message.
         """
-        self._mark_dropped_frames()
+        first_dropped = self._dropped.first_number_since(group, at)
         frames = self.frames_since(group, at)
-        dropped_at, last_dropped, _ = self._last_marks.get(group, (-inf, 0, group))
-        if dropped_at < at:
-            # Nothing that was published since then has been dropped.
-            first_kept = frames[0].first if frames else None
-            return first_kept, frames
-        dropped = (first for marked_at, first, its_group in self._marks if marked_at >= at and its_group == group)
-        return next(dropped, last_dropped), frames
+        if first_dropped is not None:
+            return first_dropped, frames
+        first_kept = frames[0].first if frames else None
+        return first_kept, frames
