@@ -168,7 +168,7 @@ class ThreadPool:
         self._are_callbacks_scheduled = False
         # Whether the loop is scheduled to wake a thread.
         self._is_wake_scheduled = False
-        # The lock guards the remaining fields.
+        # The lock guards changes of the remaining fields. Only a woken thread clears its flag without the lock.
         self._lock = threading.Lock()
         # Each idle thread is blocked on a lock of its own. Releasing that lock wakes the thread.
         self._idle: list[threading.Lock] = []
@@ -192,62 +192,6 @@ class ThreadPool:
             return outcome_of(result, error)  # This raises.
         return await result if issubclass(type(result), Awaitable) else result
 
-    def track_abandoned(self, call: WorkItem) -> None:
-        """Track a call that nobody waits for any more, and report an incident if it hangs.
-
-        Without that report, a hung thread would only look like a busy worker.
-        """
-        if call.has_ended:
-            _, error = call.outcome
-            release_locals(error)
-            return
-        ended = call.ended
-        self.abandoned[call] = Abandoned(self.loop.time(), holds_slot=ended is not None)
-        pools_with_abandoned_calls.add(self)
-        is_overdue = False
-
-        def mark_overdue() -> None:
-            nonlocal is_overdue
-            is_overdue = True
-            self._count_overdue(+1)
-
-        def end() -> None:
-            timer.cancel()
-            self.abandoned.pop(call, None)
-            call.ended = None  # This function refers to the call, which would be a reference cycle.
-            if not self.abandoned:
-                pools_with_abandoned_calls.discard(self)
-            if is_overdue:
-                self._count_overdue(-1)
-            if ended is not None:
-                ended()
-
-        timer = self.loop.call_later(self._overdue_s, mark_overdue)
-        call.ended = end
-
-    @property
-    def thread_count(self) -> int:
-        return self._thread_count
-
-    def queued(self) -> set[WorkItem]:
-        """The calls that cannot start until a thread ends its call."""
-        if self._idle or self._thread_count < self._limit:
-            return set()
-        return set(self._queued_calls.copy())
-
-    def _count_overdue(self, change: int) -> None:
-        self._overdue_count += change
-        if self._incidents is not None and self._overdue_count and not self._is_closed:
-            reason = (
-                f"{self._name} is still running {self._overdue_s:g} s after its call was cancelled or timed out "
-                f"({self._overdue_count}/{self._limit} concurrency slots are held by such calls). Python cannot stop a "
-                "thread: add timeouts to its slow calls, check context.is_cancelled in it, or restart this node. With "
-                "--workers, that happens automatically once other work has to wait"
-            )
-            self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self._name, reason=reason)
-        elif self._incidents is not None:
-            self._incidents.end(IncidentKind.WORK_GOES_ON, source=self._name)
-
     def run(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> ThreadCall:
         """Start ``work`` with this task's context variables. The loop calls ``ended`` afterwards, in any case."""
         call = ThreadCall(work, contextvars.copy_context(), self.loop.create_future(), ended)
@@ -265,49 +209,19 @@ class ThreadPool:
             self._is_wake_scheduled = True
             self.loop.call_soon(self._run_scheduled_wake)
 
-    @contextmanager
-    def spare_thread(self) -> Iterator[None]:
-        """Raise the thread limit by one during the block.
-
-        Use this while one of the pool's threads is only waiting, since it may wait for a call that is queued in this
-        pool.
-        """
-        self._limit += 1
-        self._wake_thread()
-        try:
-            yield
-        finally:
-            self._limit -= 1
-
-    def post(self, callback: Callable[[], None]) -> None:
-        """Have the loop call this, from any thread. Callbacks keep their order."""
-        self._posted.append(callback)
-        if not self._are_callbacks_scheduled:
-            self._are_callbacks_scheduled = True
-            try:
-                self.loop.call_soon_threadsafe(self._run_posted_callbacks)
-            except RuntimeError:
-                # The event loop is closed.
-                self._posted.clear()
-
-    def close(self) -> None:
-        """End each thread as soon as it has no call. This does not wait for them."""
-        with self._lock:
-            self._is_closed = True
-            while self._idle:
-                self._idle.pop().release()
-
-    def _run_posted_callbacks(self) -> None:
-        self._are_callbacks_scheduled = False
-        for _ in range(len(self._posted)):
-            self._posted.popleft()()
+    # -- waking a thread -----------------------------------------------------------------------------------------------
 
     def _run_scheduled_wake(self) -> None:
         self._is_wake_scheduled = False
         self._wake_thread()
 
     def _wake_thread(self) -> None:
-        """Wake an idle thread or start a new one, unless a thread is already on its way to the queue."""
+        """Wake an idle thread or start a new one, unless a thread is already on its way to the queue.
+
+        No call is overlooked, because a woken thread clears ``_is_thread_on_its_way`` before it reads the queue. With
+        the calls A and B queued, thread 1 clears the flag, takes A, and wakes thread 2 for B. If A is short, thread 1
+        takes B too, and thread 2 finds nothing. If A blocks, thread 2 runs B.
+        """
         with self._lock:
             needs_thread = not self._is_thread_on_its_way and bool(self._queued_calls)
             has_capacity = bool(self._idle) or self._thread_count < self._limit
@@ -333,6 +247,8 @@ class ThreadPool:
                 call = self._queued_calls.popleft()
                 call.outcome = None, error
                 self.post(call)
+
+    # -- in each thread ------------------------------------------------------------------------------------------------
 
     def _thread_main(self) -> None:
         wakeup = threading.Lock()
@@ -376,6 +292,106 @@ class ThreadPool:
             self._idle.remove(wakeup)
             self._thread_count -= 1
             return False
+
+    # -- returning outcomes to the event loop --------------------------------------------------------------------------
+
+    def post(self, callback: Callable[[], None]) -> None:
+        """Have the loop call this, from any thread. Callbacks keep their order."""
+        self._posted.append(callback)
+        if not self._are_callbacks_scheduled:
+            self._are_callbacks_scheduled = True
+            try:
+                self.loop.call_soon_threadsafe(self._run_posted_callbacks)
+            except RuntimeError:
+                # The event loop is closed.
+                self._posted.clear()
+
+    def _run_posted_callbacks(self) -> None:
+        # Clear the flag first, so that a callback that is posted from now on schedules another run.
+        self._are_callbacks_scheduled = False
+        for _ in range(len(self._posted)):
+            self._posted.popleft()()
+
+    # -- abandoned calls -----------------------------------------------------------------------------------------------
+
+    def track_abandoned(self, call: WorkItem) -> None:
+        """Track a call that nobody waits for any more, and report an incident if it hangs.
+
+        Without that report, a hung thread would only look like a busy worker.
+        """
+        if call.has_ended:
+            _, error = call.outcome
+            release_locals(error)
+            return
+        free_slot = call.ended
+        self.abandoned[call] = Abandoned(self.loop.time(), holds_slot=free_slot is not None)
+        pools_with_abandoned_calls.add(self)
+        is_overdue = False
+
+        def mark_overdue() -> None:
+            nonlocal is_overdue
+            is_overdue = True
+            self._count_overdue(+1)
+
+        def untrack_and_free_slot() -> None:
+            timer.cancel()
+            self.abandoned.pop(call, None)
+            call.ended = None  # This function refers to the call, which would be a reference cycle.
+            if not self.abandoned:
+                pools_with_abandoned_calls.discard(self)
+            if is_overdue:
+                self._count_overdue(-1)
+            if free_slot is not None:
+                free_slot()
+
+        timer = self.loop.call_later(self._overdue_s, mark_overdue)
+        call.ended = untrack_and_free_slot
+
+    def _count_overdue(self, change: int) -> None:
+        self._overdue_count += change
+        if self._incidents is not None and self._overdue_count and not self._is_closed:
+            reason = (
+                f"{self._name} is still running {self._overdue_s:g} s after its call was cancelled or timed out "
+                f"({self._overdue_count}/{self._limit} concurrency slots are held by such calls). Python cannot stop a "
+                "thread: add timeouts to its slow calls, check context.is_cancelled in it, or restart this node. With "
+                "--workers, that happens automatically once other work has to wait"
+            )
+            self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self._name, reason=reason)
+        elif self._incidents is not None:
+            self._incidents.end(IncidentKind.WORK_GOES_ON, source=self._name)
+
+    # -- the number of threads -----------------------------------------------------------------------------------------
+
+    @property
+    def thread_count(self) -> int:
+        return self._thread_count
+
+    def queued(self) -> set[WorkItem]:
+        """The calls that cannot start until a thread ends its call."""
+        if self._idle or self._thread_count < self._limit:
+            return set()
+        return set(self._queued_calls.copy())
+
+    @contextmanager
+    def spare_thread(self) -> Iterator[None]:
+        """Raise the thread limit by one during the block.
+
+        Use this while one of the pool's threads is only waiting, since it may wait for a call that is queued in this
+        pool.
+        """
+        self._limit += 1
+        self._wake_thread()
+        try:
+            yield
+        finally:
+            self._limit -= 1
+
+    def close(self) -> None:
+        """End each thread as soon as it has no call. This does not wait for them."""
+        with self._lock:
+            self._is_closed = True
+            while self._idle:
+                self._idle.pop().release()
 
 
 class PinnedThread:

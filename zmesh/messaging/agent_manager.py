@@ -183,10 +183,7 @@ class AgentManager:
         )
         durable.locator = self.recipients
 
-        # These are the registry entries of this node's agents, which ``announce`` keeps up to date.
-        self._records: dict[int, AgentRecord] = {}
-        self._announce_timer: asyncio.TimerHandle | None = None
-        self._announced_at = 0.0
+        self._announcer = _AgentAnnouncer(runtime, registry, self.denials, agents_changed)
         # This timer discards the cached session keys of end-to-end encrypted messages.
         self._key_expiry_timer: asyncio.TimerHandle | None = None
         # These agents have cached routes, which ``forget_routes`` must discard.
@@ -196,7 +193,6 @@ class AgentManager:
         # The generator is seeded, so that simulations are reproducible.
         self._rng = Random(f"agents of {runtime.node_id} {runtime.incarnation}")
         self._handler_concurrency = handler_concurrency
-        self._agents_changed = agents_changed
         self._has_left = False
         runtime.access.on_sender.append(self._homes.remember_sender)
 
@@ -333,44 +329,22 @@ class AgentManager:
 
     def records(self) -> tuple[AgentRecord, ...]:
         """The registry entries of this node's agents, sorted by agent id."""
-        return tuple(self._records[agent_id] for agent_id in sorted(self._records))
+        return self._announcer.sorted_records()
 
     def _announce_health(self) -> None:
         for agent_id in list(self._agents):
-            if self._records[agent_id].healthy is not self.health.is_well(agent_id):
+            if self._announcer.records[agent_id].healthy is not self.health.is_well(agent_id):
                 self.announce(agent_id)
 
     def announce(self, agent_id: int) -> None:
-        """Announce that an agent was registered, changed or closed. This node's registry is updated immediately.
-
-        Announcements to other nodes are batched, because each one lists all agents of this node. The more agents there
-        are, the longer the batching interval is.
-        """
+        """Announce that an agent was registered, changed or closed. This node's registry is updated immediately."""
         agent = self._agents.get(agent_id)
         if agent is None:
-            del self._records[agent_id]
+            self._announcer.remove(agent_id)
         else:
-            previous = self._records.get(agent_id)
-            self._records[agent_id] = AgentRecord(
-                agent_id,
-                agent.capabilities,
-                dict(agent.metadata),
-                self.health.is_well(agent_id),
-                agent.weight,
-                tuple(sorted(agent.queues.items())),
-                previous.since_ms if previous is not None else self._runtime.wall_ms(),
-            )
-        self._registry.table.change_own_agent(agent_id, self._records.get(agent_id))
+            self._announcer.update(agent_id, agent, is_healthy=self.health.is_well(agent_id))
         self.forget_routes()
-        if self._announce_timer is None:
-            wait_s = self._announced_at + ANNOUNCE_AGENT_S * len(self._records) - self._runtime.clock()
-            self._announce_timer = asyncio.get_running_loop().call_later(max(0.0, wait_s), self._announce_all)
-
-    def _announce_all(self) -> None:
-        self._announce_timer = None
-        self._announced_at = self._runtime.clock()
-        self._agents_changed(self.records())
-        self.denials.reconcile()
+        self._announcer.announce_soon()
 
     def forget_routes(self) -> None:
         """Discard all cached routes and access decisions, because the mesh has changed."""
@@ -467,13 +441,15 @@ class AgentManager:
     async def _send_by_capability(self, agent: Agent, to: Capability, payload: bytes, options: SendOptions) -> Receipt:  # noqa: C901  # Splitting it would add calls.
         """Send to one agent with the capability. Under backpressure, wait until an agent can accept the message.
 
-        Each pass of the loop chooses an agent. If that agent has room for the whole message, it gets it at once.
-        Otherwise, the caller normally waits.
+        Each pass of the loop chooses an agent, and then takes the first case that applies:
 
-        Waiting can deadlock if the caller is a handler whose own agent (``own_agent``) has the capability. Suppose that
-        agents A and B both serve "crawl", have full mailboxes, and send to "crawl" from their handlers: each would wait
-        for the other. So A takes its message itself. If the message still goes to B, for example because of its routing
-        key, ``CyclicSender`` sends it, unless it has a TTL, which ends its wait anyway.
+        1. The chosen agent has room for the whole message, and gets it at once.
+        2. The caller is a handler whose own agent has the capability, so waiting could deadlock: if A and B both serve
+           "crawl", have full mailboxes, and send to "crawl" from their handlers, each would wait for the other.
+           a. If the chosen agent has no room, and no routing key ties the message to it, A takes the message itself.
+           b. Otherwise ``CyclicSender`` sends it to B. That is unnecessary with a TTL, which ends the wait anyway.
+        3. The message is large or urgent, or has a TTL. It waits in the chosen agent's outbox, which handles all three.
+        4. Any other message waits until any of the agents has room.
 
         The loop chooses again if some agent has gained room during the wait, or if the chosen agent's node was lost.
         """
@@ -481,8 +457,6 @@ class AgentManager:
         from_agent = agent.agent_id
         ttl_ms = options.ttl_ms
         self.check_open(agent)
-        # Small, ordinary messages wait until any of the agents has room. The others wait in the chosen agent's outbox,
-        # which applies their TTL and priority, and splits them into chunks.
         waits_for_chosen_agent = len(payload) > INLINE_BYTES or ttl_ms or options.priority > _NORMAL
         checked_capability(to.name)
         agent.route_cache.remember_capability(router, from_agent, to)
@@ -494,7 +468,7 @@ class AgentManager:
             chosen_has_room = has_room(outbox, destination.agent_id)
             is_immediate = chosen_has_room and len(payload) <= outbox.max_unchunked_bytes
 
-            # The ``KEYED`` strategies tie a message to the chosen agent, so it cannot be redirected.
+            # Redirect the message in case 2a.
             own_agent = None if is_immediate else self._cyclic_sender.own_candidate(to)
             if own_agent is not None and not chosen_has_room and to.choice not in KEYED:
                 destination = own_agent
@@ -502,15 +476,15 @@ class AgentManager:
 
             route = message_route(outbox, from_agent, destination.agent_id, options, self.tracing.headers())
             try:
-                if is_immediate or destination is own_agent:
+                if is_immediate or destination is own_agent:  # Cases 1 and 2a
                     number = await self._append(route, payload)
-                elif own_agent is not None and not ttl_ms:
+                elif own_agent is not None and not ttl_ms:  # Case 2b
                     own_mailbox = self._mailboxes[own_agent.agent_id]
                     number = await self._cyclic_sender.send_to_sibling(own_mailbox, to, route, payload)
-                elif waits_for_chosen_agent:
+                elif waits_for_chosen_agent:  # Case 3
                     # ``unless_dead`` ends a wait with ``PeerLost`` if the chosen agent's node dies.
                     number = await self.requests.unless_dead(outbox, self._append(route, payload))
-                else:
+                else:  # Case 4
                     waiting_for_any_agent = router.wait_for_room(to, from_agent, len(payload))
                     must_choose_again = await self.requests.unless_dead(outbox, waiting_for_any_agent)
                     if must_choose_again:
@@ -858,14 +832,68 @@ class AgentManager:
         self._has_left = True
         if self._key_expiry_timer is not None:
             self._key_expiry_timer.cancel()
-        if self._announce_timer is not None:
-            self._announce_timer.cancel()
+        self._announcer.close()
         self.forget_routes()
         for mailbox in self._mailboxes.values():
             mailbox.close()
         self._mailboxes.clear()
         self.slot_requester.fail(error)
         self.local.close(error)
+
+
+class _AgentAnnouncer:
+    """Keeps the registry entries of this node's agents, and announces them to the mesh.
+
+    This node's registry gets each change at once. Announcements to other nodes are batched, because each one lists all
+    agents. The more agents there are, the longer the batching interval is.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        registry: Registry,
+        denials: Denials,
+        send_to_mesh: Callable[[tuple[AgentRecord, ...]], None],
+    ) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self._denials = denials
+        self._send_to_mesh = send_to_mesh
+        self.records: dict[int, AgentRecord] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._announced_at = 0.0
+
+    def sorted_records(self) -> tuple[AgentRecord, ...]:
+        return tuple(self.records[agent_id] for agent_id in sorted(self.records))
+
+    def update(self, agent_id: int, agent: Agent, *, is_healthy: bool) -> None:
+        previous = self.records.get(agent_id)
+        since_ms = self._runtime.wall_ms() if previous is None else previous.since_ms
+        queues = tuple(sorted(agent.queues.items()))
+        record = AgentRecord(
+            agent_id, agent.capabilities, dict(agent.metadata), is_healthy, agent.weight, queues, since_ms
+        )
+        self.records[agent_id] = record
+        self._registry.table.change_own_agent(agent_id, record)
+
+    def remove(self, agent_id: int) -> None:
+        del self.records[agent_id]
+        self._registry.table.change_own_agent(agent_id, None)
+
+    def announce_soon(self) -> None:
+        if self._timer is None:
+            wait_s = self._announced_at + ANNOUNCE_AGENT_S * len(self.records) - self._runtime.clock()
+            self._timer = asyncio.get_running_loop().call_later(max(0.0, wait_s), self._announce)
+
+    def _announce(self) -> None:
+        self._timer = None
+        self._announced_at = self._runtime.clock()
+        self._send_to_mesh(self.sorted_records())
+        self._denials.reconcile()
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
 
 
 class _UnlistedSender(NamedTuple):

@@ -78,6 +78,15 @@ class Denials:
         """
         if self._access.enforced_or_observed is None and not self._pauses:
             return
+        self._join_allowed()
+        denied = dict([*self._denied_services(), *self._denied_subscriptions()])
+        self._pauses.end_all_but(denied)
+        for description, reason in denied.items():
+            # The description is both the key of the pause and its text.
+            self._pauses.begin(description, description, reason)
+
+    def _join_allowed(self) -> None:
+        """Start the waiting subscriptions that the policy allows now, and drop those of closed agents."""
         agents = self._registry.agents_of(self._runtime.node_id)
         for (agent_id, topic), (queue, join) in list(self._waiting.items()):
             if agent_id not in agents:
@@ -85,14 +94,9 @@ class Denials:
             elif self._access.allows(subscription_act(queue), topic, agent_id):
                 del self._waiting[agent_id, topic]
                 self._runtime.tasks.spawn(self.join_when_allowed(agent_id, topic, queue, join), f"joining {topic}")
-        denied = dict(self._denied())
-        self._pauses.end_all_but(denied)
-        for description, reason in denied.items():
-            # The description is both the key of the pause and its text.
-            self._pauses.begin(description, description, reason)
 
-    def _denied(self) -> Iterator[tuple[str, str]]:
-        """Yield (description, reason) for each service and subscription that the policy forbids."""
+    def _denied_services(self) -> Iterator[tuple[str, str]]:
+        """Yield (description, reason) for each service that the policy forbids."""
         access = self._access
         node_id = self._runtime.node_id
         for agent in self._registry.agents_of(node_id).values():
@@ -104,6 +108,11 @@ class Denials:
             if DENIED_KEY in agent.metadata:
                 name, _, reason = agent.metadata[DENIED_KEY].partition("\n")
                 yield f"service {name}", reason
+
+    def _denied_subscriptions(self) -> Iterator[tuple[str, str]]:
+        """Yield (description, reason) for each joined or waiting subscription that the policy forbids."""
+        access = self._access
+        node_id = self._runtime.node_id
         # Publishers authorize the members of a queue group by agent, and other subscribers by node.
         subscriptions: list[tuple[str, str, int | None]] = []
         for topic, member, _, queue in self._memberships.subscribers():

@@ -206,15 +206,11 @@ def _known_fields(raw: Raw, kind: type[A2AParams]) -> object:
 # -- from parts to values ----------------------------------------------------------------------------------------------
 
 
-def _with_resolved_references(info: FunctionInfo) -> FunctionInfo:
-    return msgspec.structs.replace(info, arguments=linked(info.arguments))
-
-
 def text_parameter(info: FunctionInfo) -> str | None:
     """The parameter that gets the text of a message without other parts; None if that text must be JSON."""
-    info = _with_resolved_references(info)
-    name = _implied_parameter(info, {})
-    return name if name is not None and not _takes_object(info.arguments["properties"][name]) else None
+    matcher = _ArgumentMatcher(info)
+    name = matcher.implied_parameter()
+    return name if name is not None and not _takes_object(matcher.parameters[name]) else None
 
 
 def file_parameters(info: FunctionInfo) -> list[str]:
@@ -225,94 +221,99 @@ def file_parameters(info: FunctionInfo) -> list[str]:
 def arguments_in(parts: Sequence[Part], info: FunctionInfo) -> bytes:
     """The arguments that a message means, in JSON. The function checks them. Raises ``A2AError``, ``UsageError``."""
     for_files = file_parameters(info)
-    info = _with_resolved_references(info)
-    parameters: Json = info.arguments.get("properties", {})
-    arguments: Json = {}
+    matcher = _ArgumentMatcher(info)
 
     # Data parts come first.
     data = [part.data for part in parts if part.data is not msgspec.UNSET]
     for value in data:
-        arguments |= _as_named_arguments(value, info, arguments)
+        matcher.assigned |= matcher.match_json(value)
         # The function will refuse these arguments anyway, and further parts could add millions more.
-        if len(arguments) > len(parameters):
+        if len(matcher.assigned) > len(matcher.parameters):
             break
 
     # Files fill the file parameters that are still free.
     for part in _files(parts):
-        name = next((name for name in for_files if name not in arguments), None)
+        name = next((name for name in for_files if name not in matcher.assigned), None)
         if name is None:
             more = "no more files" if for_files else "no files"
             raise A2AError(A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, f"{info.name} takes {more}: send text or data")
-        arguments[name] = _file_value(part, parameters[name])
+        matcher.assigned[name] = _file_value(part, matcher.parameters[name])
 
     # The text supplies what is still missing. If the data parts have all required arguments, it is only a remark.
     text = _text(parts)
-    is_complete = bool(data) and not _missing_parameters(info, arguments)
-    if text is not None and parameters and not is_complete:
-        arguments = _arguments_in_text(text, info, arguments) | arguments
+    is_complete = bool(data) and not matcher.missing_parameters()
+    if text is not None and matcher.parameters and not is_complete:
+        matcher.assigned = matcher.match_text(text) | matcher.assigned
 
-    json = compact(raw_of(arguments))
+    json = compact(raw_of(matcher.assigned))
     # A job stores its arguments, which limits their size.
     if info.durable:
         checked_size(json, f"the arguments of {info.name}", is_json=True)
     return _with_integers(json)
 
 
-def _arguments_in_text(text: str, info: FunctionInfo, assigned: Json) -> Json:
-    """The arguments that the text of a message adds."""
-    name = _implied_parameter(info, assigned)
-    if name is not None:
-        schema = info.arguments["properties"][name]
-        if accepts_string(schema):
-            return {name: text}
-        return _as_named_arguments(coerce_text(text, schema), info, assigned)
+class _ArgumentMatcher:
+    """Finds the parameters that a part is meant for, given the arguments that earlier parts have ``assigned``."""
 
-    # Without an implied parameter, only a JSON object of arguments is of use. Other text is an error if arguments are
-    # missing, and is otherwise ignored.
-    value = json_or_string(text)
-    if is_object(value) or _missing_parameters(info, assigned):
-        return _as_named_arguments(value, info, assigned)
-    return {}
+    def __init__(self, info: FunctionInfo) -> None:
+        schema = linked(info.arguments)
+        self._function = info.name
+        self._required: Sequence[str] = schema.get("required", ())
+        self.parameters: Json = schema.get("properties", {})  # Each name maps to its schema.
+        self.assigned: Json = {}
 
+    def missing_parameters(self) -> list[str]:
+        return [name for name in self._required if name not in self.assigned and name in self.parameters]
 
-def _as_named_arguments(value: Raw, info: FunctionInfo, assigned: Json) -> Json:
-    """Convert a JSON value, which is an object of arguments or a bare value, to named arguments.
+    def implied_parameter(self) -> str | None:
+        """Return the parameter that gets a bare value, or None.
 
-    An object is ambiguous if the implied parameter takes an object too. It then counts as a bare value, unless it has
-    the parameter's name as a key. For ``def ship(order: Order)``, ``{"id": 7}`` and ``{"order": {"id": 7}}`` mean the
-    same.
-    """
-    parameters = info.arguments.get("properties", {})
-    name = _implied_parameter(info, assigned)
-    try:
-        if is_object(value):
-            is_bare_value = name is not None and _takes_object(parameters[name]) and not pick_fields(value, [name])
-            if not is_bare_value:
-                return split_object(value, parameters)
-    except msgspec.DecodeError as error:
-        raise InvalidArguments(f"{info.name}: {error!s:.200}") from None
-    if name is None:
-        raise InvalidArguments(f"{info.name} takes its arguments by name, in one JSON object")
-    return {name: value}
+        It is the only required parameter that is missing. If none is missing, it is the first one without a value,
+        provided that it takes any string.
+        """
+        if missing := self.missing_parameters():
+            return missing[0] if len(missing) == 1 else None
+        for name, schema in self.parameters.items():
+            if name not in self.assigned:
+                return name if accepts_string(schema) else None
+        return None
 
+    def match_json(self, value: Raw) -> Json:
+        """Convert a JSON value, which is an object of arguments or a bare value, to named arguments.
 
-def _implied_parameter(info: FunctionInfo, assigned: Json) -> str | None:
-    """Return the parameter that gets a bare value, or None. ``assigned`` has the arguments found so far.
+        An object is ambiguous if the implied parameter takes an object too. It then counts as a bare value, unless it
+        has the parameter's name as a key. For ``def ship(order: Order)``, ``{"id": 7}`` and
+        ``{"order": {"id": 7}}`` mean the same.
+        """
+        name = self.implied_parameter()
+        try:
+            if is_object(value):
+                is_bare_value = (
+                    name is not None and _takes_object(self.parameters[name]) and not pick_fields(value, [name])
+                )
+                if not is_bare_value:
+                    return split_object(value, self.parameters)
+        except msgspec.DecodeError as error:
+            raise InvalidArguments(f"{self._function}: {error!s:.200}") from None
+        if name is None:
+            raise InvalidArguments(f"{self._function} takes its arguments by name, in one JSON object")
+        return {name: value}
 
-    It is the only required parameter that is missing. If none is missing, it is the first one without a value, provided
-    that it takes any string.
-    """
-    if missing := _missing_parameters(info, assigned):
-        return missing[0] if len(missing) == 1 else None
-    for name, schema in info.arguments.get("properties", {}).items():
-        if name not in assigned:
-            return name if accepts_string(schema) else None
-    return None
+    def match_text(self, text: str) -> Json:
+        """The arguments that the text of a message adds."""
+        name = self.implied_parameter()
+        if name is not None:
+            schema = self.parameters[name]
+            if accepts_string(schema):
+                return {name: text}
+            return self.match_json(coerce_text(text, schema))
 
-
-def _missing_parameters(info: FunctionInfo, assigned: Json) -> list[str]:
-    parameters = info.arguments.get("properties", {})
-    return [name for name in info.arguments.get("required", ()) if name not in assigned and name in parameters]
+        # Without an implied parameter, only a JSON object of arguments is of use. Other text is an error if arguments
+        # are missing, and is otherwise ignored.
+        value = json_or_string(text)
+        if is_object(value) or self.missing_parameters():
+            return self.match_json(value)
+        return {}
 
 
 def answer_in(parts: Sequence[Part], schema: Json | None) -> bytes:

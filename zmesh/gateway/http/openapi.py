@@ -41,44 +41,21 @@ def add_functions(document: dict[str, Any], functions: Iterable[FunctionInfo]) -
         names.add(_folded(name))
         # The schema comes from another agent. If it is nested too deeply, skip the function.
         with contextlib.suppress(RecursionError):
-            operation = _operation(info, name, schemas, general["responses"]["default"]["content"])
+            operation = _call_operation(info, name, schemas, general["responses"]["default"]["content"])
             document["paths"][f"/v1/request/{quote(info.name, safe='')}"] = {"post": operation | {"parameters": params}}
             if info.durable:
-                _add_jobs(document["paths"], info, name.removeprefix("call"), operation, schemas.of(info.result))
+                _add_job_operations(
+                    document["paths"], info, name.removeprefix("call"), operation, schemas.add(info.result)
+                )
 
 
-def _add_jobs(paths: dict[str, Any], info: FunctionInfo, suffix: str, call: dict[str, object], result: object) -> None:
-    """Add the two operations on jobs that have the function's own types: spawning, and waiting for the result.
-
-    ``suffix`` ends their ids, as "_resize" does in "spawn_resize". ``call`` is the operation that calls the function
-    directly, and ``result`` is the schema of its result.
-    """
-    path = f"/v1/jobs/{quote(info.name, safe='')}"
-    spawn = paths["/v1/jobs/{function}"]["post"]
-    wait = paths["/v1/jobs/{function}/{id}/result"]["get"]
-
-    def specialized(general: dict[str, Any], name: str) -> dict[str, Any]:
-        """Copy a general operation for this function, whose name is now a fixed part of the path."""
-        parameters = [parameter for parameter in general["parameters"] if parameter["name"] != "function"]
-        return general | {"operationId": name + suffix, "tags": ["functions"], "parameters": parameters}
-
-    done = {"200": {"description": "the job's result", "content": {"application/json": {"schema": result}}}}
-    paths[path] = {"post": specialized(spawn, "spawn") | {"requestBody": call["requestBody"]}}
-    paths[f"{path}/{{id}}/result"] = {"get": specialized(wait, "result_of") | {"responses": wait["responses"] | done}}
-
-
-def _folded(name: str) -> str:
-    """A name as generators compare it: ``getUser`` and ``get_user`` would become the same file or class."""
-    return name.replace("_", "").lower()
-
-
-def _operation(info: FunctionInfo, name: str, schemas: _Schemas, problem: object) -> dict[str, object]:
-    """Describe the call of one function. ``name`` is the operation's id, and ``problem`` the content of any error."""
+def _call_operation(info: FunctionInfo, name: str, schemas: _Schemas, error_content: object) -> dict[str, object]:
+    """Describe the call of one function. ``name`` is the operation's id."""
     summary, _, more = info.description.partition("\n\n")
     # "call_get_user" becomes "GetUser".
     title = "".join(word[:1].upper() + word[1:] for word in name.split("_")[1:])
-    arguments = schemas.of({**info.arguments, "title": f"{title}Arguments"})
-    result = schemas.of(info.result)
+    arguments = schemas.add({**info.arguments, "title": f"{title}Arguments"})
+    result = schemas.add(info.result)
     text = {"schema": {"type": "string"}}
     content: dict[str, object]
     if info.stream:
@@ -104,41 +81,79 @@ def _operation(info: FunctionInfo, name: str, schemas: _Schemas, problem: object
         "requestBody": {"required": True, "content": {"application/json": {"schema": arguments}}},
         "responses": {
             "200": {"description": outcome, "content": content},
-            **{status: {"description": words, "content": problem} for status, words in failures.items()},
+            **{status: {"description": words, "content": error_content} for status, words in failures.items()},
         },
     }
 
 
+def _add_job_operations(
+    paths: dict[str, Any], info: FunctionInfo, suffix: str, call: dict[str, object], result: object
+) -> None:
+    """Add the two operations on jobs that have the function's own types: spawning, and waiting for the result.
+
+    ``suffix`` ends their ids, as "_resize" does in "spawn_resize". ``call`` is the operation that calls the function
+    directly, and ``result`` is the schema of its result.
+    """
+    path = f"/v1/jobs/{quote(info.name, safe='')}"
+    spawn = paths["/v1/jobs/{function}"]["post"]
+    wait = paths["/v1/jobs/{function}/{id}/result"]["get"]
+
+    def specialized(general: dict[str, Any], name: str) -> dict[str, Any]:
+        """Copy a general operation for this function, whose name is now a fixed part of the path."""
+        parameters = [parameter for parameter in general["parameters"] if parameter["name"] != "function"]
+        return general | {"operationId": name + suffix, "tags": ["functions"], "parameters": parameters}
+
+    done = {"200": {"description": "the job's result", "content": {"application/json": {"schema": result}}}}
+    paths[path] = {"post": specialized(spawn, "spawn") | {"requestBody": call["requestBody"]}}
+    paths[f"{path}/{{id}}/result"] = {"get": specialized(wait, "result_of") | {"responses": wait["responses"] | done}}
+
+
+def _folded(name: str) -> str:
+    """A name as generators compare it: ``getUser`` and ``get_user`` would become the same file or class."""
+    return name.replace("_", "").lower()
+
+
 class _Schemas:
-    """Moves classes and enumerations into the components, so that a generated client has one class for each."""
+    """Moves classes and enumerations into the components, so that a generated client has one class for each.
+
+    For example, ``{"type": "array", "items": {"title": "User", "properties": ...}}`` adds the component "User", and
+    becomes ``{"type": "array", "items": {"$ref": "#/components/schemas/User"}}``. An equal class in another function
+    shares that component. A different class with the same title becomes "User2".
+    """
 
     def __init__(self, components: dict[str, Any]) -> None:
         self._components = components
-        self._taken = {_folded(name) for name in components}
+        self._folded_names = {_folded(name) for name in components}
         # This maps a schema's title and content to its component's name, so that equal schemas share one.
-        self._names: dict[str, str] = {}
+        self._name_by_content: dict[str, str] = {}
         # For each distinct ``$defs``, this maps its old references to the new ones.
-        self._references: dict[str, dict[str, str]] = {}
+        self._references_by_defs: dict[str, dict[str, str]] = {}
 
-    def of(self, root: dict[str, Any]) -> dict[str, Any]:
-        """A function's schema for the document. Each of its ``$defs`` becomes a component."""
+    def add(self, root: dict[str, Any]) -> dict[str, Any]:
+        """Add a schema's ``$defs`` and classes to the components, and return the schema that refers to them."""
         definitions = root.get("$defs")
         if not isinstance(definitions, dict):
-            return self._rewritten(root, {})
+            return self._rewrite(root, {})
         identity = repr(definitions)
-        if identity not in self._references:
-            names = {key: self._free_name(_identifier(key) or "Type") for key in definitions}
-            references = {DEFINITIONS + key: _COMPONENTS + name for key, name in names.items()}
-            for key, name in names.items():
-                self._components[name] = self._with_parts_rewritten(definitions[key], references) | {"title": name}
-            self._references[identity] = references
-        return self._rewritten(root, self._references[identity])
+        if identity not in self._references_by_defs:
+            self._references_by_defs[identity] = self._add_definitions(definitions)
+        return self._rewrite(root, self._references_by_defs[identity])
 
-    def _rewritten(self, given: object, references: dict[str, str]) -> dict[str, Any]:
-        return self._as_reference(self._with_parts_rewritten(given, references))
+    def _add_definitions(self, definitions: dict[str, Any]) -> dict[str, str]:
+        """Make a component of each definition. Returns the new target of each old ``$ref``."""
+        # Definitions may refer to each other, so all get their names first.
+        names = {key: self._reserve_name(_identifier(key) or "Type") for key in definitions}
+        references = {DEFINITIONS + key: _COMPONENTS + name for key, name in names.items()}
+        for key, name in names.items():
+            self._components[name] = self._rewrite_inline(definitions[key], references) | {"title": name}
+        return references
 
-    def _with_parts_rewritten(self, given: object, references: dict[str, str]) -> dict[str, Any]:
-        """Copy a schema, and rewrite its subschemas. ``references`` maps each old ``$ref`` to its new target."""
+    def _rewrite(self, given: object, references: dict[str, str]) -> dict[str, Any]:
+        """Rewrite a schema and its subschemas. A named class or enumeration becomes a ``$ref``."""
+        return self._move_to_components(self._rewrite_inline(given, references))
+
+    def _rewrite_inline(self, given: object, references: dict[str, str]) -> dict[str, Any]:
+        """Like ``_rewrite``, but move only subschemas. ``references`` maps each old ``$ref`` to its new target."""
         if not isinstance(given, dict):
             return {}
         # Keywords such as "$defs" and "$ref", and the mapping of a discriminator, refer to the original schema's
@@ -148,17 +163,17 @@ class _Schemas:
             schema["$ref"] = references[given["$ref"]]
         for key in _SCHEMA_KEYWORDS:
             if isinstance(schema.get(key), dict):
-                schema[key] = self._rewritten(schema[key], references)
+                schema[key] = self._rewrite(schema[key], references)
         for key in _SCHEMA_LIST_KEYWORDS:
             if isinstance(schema.get(key), list):
-                schema[key] = [self._rewritten(each, references) for each in schema[key]]
+                schema[key] = [self._rewrite(each, references) for each in schema[key]]
         if isinstance(schema.get("properties"), dict):
             schema["properties"] = {
-                name: self._rewritten(each, references) for name, each in schema["properties"].items()
+                name: self._rewrite(each, references) for name, each in schema["properties"].items()
             }
         return _for_generators(schema)
 
-    def _as_reference(self, schema: dict[str, Any]) -> dict[str, Any]:
+    def _move_to_components(self, schema: dict[str, Any]) -> dict[str, Any]:
         """Move a named class or enumeration into the components, and refer to it. Other schemas stay in place."""
         title = _identifier(str(schema.pop("title", "")))
         if not title or not ("properties" in schema or "enum" in schema):
@@ -166,20 +181,20 @@ class _Schemas:
         # A default belongs to the field, and not to its type, so it stays beside the reference.
         siblings: dict[str, Any] = {key: schema.pop(key) for key in ("default", "x-default") if key in schema}
         identity = f"{title} {sorted(schema.items())!r}"
-        name = self._names.get(identity)
+        name = self._name_by_content.get(identity)
         if name is None:
-            name = self._free_name(title)
-            self._names[identity] = name
+            name = self._reserve_name(title)
+            self._name_by_content[identity] = name
             self._components[name] = {"title": name, **schema}
         return {"$ref": _COMPONENTS + name, **siblings}
 
-    def _free_name(self, title: str) -> str:
+    def _reserve_name(self, title: str) -> str:
         name = title
         number = 1
-        while _folded(name) in self._taken:
+        while _folded(name) in self._folded_names:
             number += 1
             name = f"{title}{number}"
-        self._taken.add(_folded(name))
+        self._folded_names.add(_folded(name))
         return name
 
 
@@ -198,7 +213,7 @@ def _for_generators(schema: dict[str, Any]) -> dict[str, Any]:
     if isinstance(schema.get("default"), dict | list):
         schema["x-default"] = schema.pop("default")
     values = schema.get("enum")
-    if isinstance(values, list) and not _can_be_named(values):
+    if isinstance(values, list) and not _fit_one_enum(values):
         schema["anyOf"] = [{"type": "null"} if value is None else {"const": value} for value in schema.pop("enum")]
     # pydantic states the type of an enumeration, but msgspec does not.
     elif isinstance(values, list) and None not in values:
@@ -206,7 +221,7 @@ def _for_generators(schema: dict[str, Any]) -> dict[str, Any]:
     return schema
 
 
-def _can_be_named(values: list[object]) -> bool:
+def _fit_one_enum(values: list[object]) -> bool:
     """Whether the values can be the members of one enumeration: they have one type, and different names."""
     kinds = {type(value) for value in values if value is not None}
     names = {re.sub(r"[\W_]", "", value).upper() if isinstance(value, str) else repr(value) for value in values}

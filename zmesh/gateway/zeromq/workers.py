@@ -86,8 +86,7 @@ class WorkerEndpoint:
 
     def __init__(self, caller: Caller, connection: CurveConnection, tasks: Tasks, warn: Callable[[str], None]) -> None:
         """``warn`` logs why the worker gets no calls."""
-        # A ``Caller`` is any client of the gateway: here the worker itself, and not a caller of its function.
-        self._caller = caller
+        self._worker_identity = caller
         self._connection = connection
         self._tasks = tasks
         # The envelope and the protocol header of the worker's last message. Each message to it begins with them.
@@ -96,7 +95,7 @@ class WorkerEndpoint:
         self._ready_frames: list[bytes] = []
         self._is_stream = False
         self._function: ExternalFunction | None = None
-        self._heartbeats: asyncio.TimerHandle | None = None
+        self._heartbeat_timer: asyncio.TimerHandle | None = None
         self._missed_heartbeats = 0
         # The unfinished calls, by the *address* that the worker repeats in its replies.
         self._calls: dict[bytes, _WorkerCall] = {}
@@ -112,7 +111,7 @@ class WorkerEndpoint:
         code = frames[0][0] if frames and len(frames[0]) == 1 else 0
         command = commands[code - 1] if 1 <= code <= len(commands) else None
         try:
-            self._caller.check_valid()
+            self._worker_identity.check_valid()
             if command == "READY":
                 self._register(frames[1:])
             elif command == "DISCONNECT":
@@ -120,13 +119,13 @@ class WorkerEndpoint:
             elif command in (None, "REQUEST"):
                 raise UsageError("this is not a command of a Majordomo worker: begin with READY, the byte 0x01")
             elif self._function is None:  # The node may have restarted. The worker responds with READY.
-                self._disconnect()
-            elif command != "HEARTBEAT":
+                self._send_disconnect()
+            elif command in ("PARTIAL", "FINAL"):
                 self._receive_reply(frames[1:], is_final=command == "FINAL")
         except NetworkError as error:
             self._warn(str(error))
             self.close()
-            self._disconnect(*error_body(error))
+            self._send_disconnect(*error_body(error))
 
     def close(self) -> None:
         """Stop serving the function, and fail its running calls."""
@@ -134,13 +133,13 @@ class WorkerEndpoint:
             return
         self._function.close()
         self._function = None
-        if self._heartbeats is not None:
-            self._heartbeats.cancel()
+        if self._heartbeat_timer is not None:
+            self._heartbeat_timer.cancel()
         while self._calls:
             _, call = self._calls.popitem()
             call.end(ExternalWorkerLost())
 
-    def _disconnect(self, *error: bytes) -> None:
+    def _send_disconnect(self, *error: bytes) -> None:
         """Send DISCONNECT, unless one still waits for its delay or for room in the connection's queue."""
         if self._disconnecting is None or self._disconnecting.done():
             message = self._message("DISCONNECT", *error)
@@ -174,21 +173,22 @@ class WorkerEndpoint:
         if declared.stream and self._head[-1] == WORKER_1:
             raise UsageError("a stream needs version 2 of Majordomo: use the header 'MDPW02'")
         declared = replace(declared, concurrency=declared.concurrency or 1)
-        self._function = ExternalFunction(self._caller, name, declared, self._invoke, self._tasks, self._warn)
+        self._function = ExternalFunction(self._worker_identity, name, declared, self._invoke, self._tasks, self._warn)
         self._ready_frames = frames
         self._is_stream = declared.stream
-        self._send_heartbeat()
+        self._send_heartbeat_or_drop()
 
-    def _send_heartbeat(self) -> None:
+    def _send_heartbeat_or_drop(self) -> None:
         """Send a heartbeat, or drop the worker if it has been silent for too long.
 
         A busy worker may be unable to send heartbeats, so its silence does not count while callers are waiting for it.
         """
-        is_awaited = any(call.is_awaited for call in self._calls.values())
-        if not is_awaited and self._calls and self._function is not None:
-            # The running calls were abandoned, but other callers may be queued behind them.
-            is_awaited = self._function.has_waiting_calls
-        if not is_awaited:
+        has_waiting_callers = any(call.is_awaited for call in self._calls.values())
+        runs_only_abandoned_calls = bool(self._calls) and not has_waiting_callers
+        if runs_only_abandoned_calls and self._function is not None:
+            # Other callers may be queued behind the abandoned calls.
+            has_waiting_callers = self._function.has_waiting_calls
+        if not has_waiting_callers:
             self._missed_heartbeats += 1
 
         max_missed = MAX_ABANDONED_HEARTBEATS if self._calls else MAX_MISSED_HEARTBEATS
@@ -197,10 +197,10 @@ class WorkerEndpoint:
         elif self._missed_heartbeats > max_missed:
             self._warn("it has stopped sending heartbeats")
             self.close()
-            self._disconnect()
+            self._send_disconnect()
         else:
             self._connection.try_send(self._message("HEARTBEAT"))
-            self._heartbeats = asyncio.get_running_loop().call_later(HEARTBEAT_S, self._send_heartbeat)
+            self._heartbeat_timer = asyncio.get_running_loop().call_later(HEARTBEAT_S, self._send_heartbeat_or_drop)
 
     def _receive_reply(self, frames: list[bytes], *, is_final: bool) -> None:
         """Handle PARTIAL or FINAL.

@@ -72,56 +72,72 @@ class DurableBatchAcks:
         self._open_acks: dict[bytes, DurableBatchAck] = {}
         self._ended_up_to: dict[SequenceKey, int] = {}
         self._is_leaving = False
-        # While this is set, ``_send_all`` runs in the next tick.
-        self._is_scheduled = False
-        self._timer: asyncio.TimerHandle | None = None  # The timer sends the outcomes that were deferred.
+        # While any ack is open, at least one of these two is set. The earlier one sends all open acks.
+        self._sends_next_tick = False
+        self._deferral_timer: asyncio.TimerHandle | None = None
 
     def forget_senders(self, busy: Iterable[bytes]) -> None:
         """Drop the senders that the registry no longer knows, except those whose journal ids are in ``busy``."""
         kept = {*busy, *self._open_acks}
         self.senders = {key: node for key, node in self.senders.items() if key in kept or self._locator.is_known(node)}
 
+    # -- collecting reports --------------------------------------------------------------------------------------------
+
+    def _scheduled_ack(self, journal_id: bytes, *, may_wait: bool = False) -> DurableBatchAck:
+        """The open ack to the owner of a journal. It is sent in the next tick, or after ``OUTCOMES_S``."""
+        if may_wait and not self._open_acks:
+            self._deferral_timer = self._runtime.loop.call_later(OUTCOMES_S, self._send_all)
+        elif not may_wait and not self._sends_next_tick:
+            self._sends_next_tick = True
+            self._runtime.loop.call_soon(self._send_all)
+        ack = self._open_acks.get(journal_id)
+        if ack is None:
+            ack = self._open_acks[journal_id] = DurableBatchAck(journal_id)
+        return ack
+
     def add_stored(self, effect: AckStored) -> None:
         """Report that all messages of the sequence up to ``effect.last`` are stored here."""
         key = effect.sequence
-        self._ack_for(key.journal_id).acked.append(SequencePosition(key.to_agent, key.priority, effect.last))
+        self._scheduled_ack(key.journal_id).acked.append(SequencePosition(key.to_agent, key.priority, effect.last))
 
     def add_gap(self, effect: Gap) -> None:
         """Report that messages are missing after ``effect.last``, so that the sender resends them."""
         key = effect.sequence
-        self._ack_for(key.journal_id).gaps.append(SequencePosition(key.to_agent, key.priority, effect.last))
+        self._scheduled_ack(key.journal_id).gaps.append(SequencePosition(key.to_agent, key.priority, effect.last))
 
     def add_ended(self, key: SequenceKey, last: int, *, has_more: bool) -> None:
         """Report that all messages of the sequence up to ``last`` have ended. ``has_more`` means that others wait."""
         # Only open and schedule the ack here. ``_send_all`` adds the latest number of each sequence to it.
-        self._ack_for(key.journal_id, may_wait=has_more and self._may_defer_progress(key))
+        self._scheduled_ack(key.journal_id, may_wait=has_more and self._may_defer_progress(key))
         self._ended_up_to[key] = last
 
     def add_duplicates(self, key: SequenceKey, last: int) -> None:
         """Report duplicates up to ``last`` that an earlier process of the sender has numbered."""
-        self._ack_for(key.journal_id).duplicates.append(SequencePosition(key.to_agent, key.priority, last))
+        self._scheduled_ack(key.journal_id).duplicates.append(SequencePosition(key.to_agent, key.priority, last))
 
     def add_released(self, key: SequenceKey, last: int) -> None:
         """Report that no message after ``last`` has started, so that the sender may reassign those."""
-        self._ack_for(key.journal_id).released.append(SequencePosition(key.to_agent, key.priority, last))
+        self._scheduled_ack(key.journal_id).released.append(SequencePosition(key.to_agent, key.priority, last))
 
     def add_question(self, key: SequenceKey, last: int) -> None:
         """Ask which messages up to ``last`` are still assigned here. The question must not overtake a release."""
-        self._ack_for(key.journal_id).asked.append(SequencePosition(key.to_agent, key.priority, last))
+        self._scheduled_ack(key.journal_id).asked.append(SequencePosition(key.to_agent, key.priority, last))
 
     def add_conflict(self, key: SequenceKey, producer_id: int, first: int, last: int) -> None:
         """Report that the inbox has other messages under these numbers."""
-        self._ack_for(key.journal_id).conflicts.append(
+        self._scheduled_ack(key.journal_id).conflicts.append(
             SequenceSpan(key.to_agent, key.priority, producer_id, first, last)
         )
 
     def add_gone(self, key: SequenceKey, producer_id: int, first: int, last: int) -> None:
         """Report messages that have ended here, or were forwarded."""
-        self._ack_for(key.journal_id).gone.append(SequenceSpan(key.to_agent, key.priority, producer_id, first, last))
+        self._scheduled_ack(key.journal_id).gone.append(
+            SequenceSpan(key.to_agent, key.priority, producer_id, first, last)
+        )
 
     def add_attempts(self, key: SequenceKey, producer_id: int, first: int, last: int, attempts: int) -> None:
         report = SequenceSpan(key.to_agent, key.priority, producer_id, first, last, attempts)
-        self._ack_for(key.journal_id, may_wait=self._may_defer_progress(key)).attempts.append(report)
+        self._scheduled_ack(key.journal_id, may_wait=self._may_defer_progress(key)).attempts.append(report)
 
     def _may_defer_progress(self, key: SequenceKey) -> bool:
         """Whether a progress report may be delayed, which requires that this node is the sender itself.
@@ -136,7 +152,9 @@ class DurableBatchAcks:
         report = DurableOutcome(
             key.to_agent, key.priority, span.first, outcome, error[:MAX_ERROR_CHARS], producer_id, span.length
         )
-        self._ack_for(key.journal_id, may_wait=may_wait).handled.append(report)
+        self._scheduled_ack(key.journal_id, may_wait=may_wait).handled.append(report)
+
+    # -- sending -------------------------------------------------------------------------------------------------------
 
     async def wait_until_received(self, node_id: str) -> None:
         """Wait until a node has the acks of earlier ticks, for at most ``REPORT_TIMEOUT_S``."""
@@ -146,24 +164,12 @@ class DurableBatchAcks:
                 async with asyncio.timeout(REPORT_TIMEOUT_S):
                     await link.acknowledged(link.next_record - 1)
 
-    def _ack_for(self, journal_id: bytes, *, may_wait: bool = False) -> DurableBatchAck:
-        """The open ack to the owner of a journal. It is sent in the next tick, or after ``OUTCOMES_S``."""
-        if may_wait and not self._open_acks:
-            self._timer = self._runtime.loop.call_later(OUTCOMES_S, self._send_all)
-        elif not may_wait and not self._is_scheduled:
-            self._is_scheduled = True
-            self._runtime.loop.call_soon(self._send_all)
-        ack = self._open_acks.get(journal_id)
-        if ack is None:
-            ack = self._open_acks[journal_id] = DurableBatchAck(journal_id)
-        return ack
-
     def leave(self) -> None:
         """Send all open acks in the next tick, including deferred acks, and defer no further progress."""
         self._is_leaving = True
         # Asking for an ack without ``may_wait`` schedules it for the next tick.
         for journal_id in self._open_acks:
-            self._ack_for(journal_id)
+            self._scheduled_ack(journal_id)
 
     def send_collected(self) -> None:
         """Send all open acks now, unless one of them is for this node itself.
@@ -174,12 +180,12 @@ class DurableBatchAcks:
             self._send_all()
 
     def _send_all(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        if self._deferral_timer is not None:
+            self._deferral_timer.cancel()
+            self._deferral_timer = None
         acks = self._open_acks
         self._open_acks = {}
-        self._is_scheduled = False
+        self._sends_next_tick = False
         for key, last in self._ended_up_to.items():
             acks[key.journal_id].ended.append(SequencePosition(key.to_agent, key.priority, last))
         self._ended_up_to = {}
@@ -268,8 +274,8 @@ class WorkProgress:
     def __init__(self, machine: DurableReceiver, acks: DurableBatchAcks, *, is_ephemeral: bool) -> None:
         self._machine = machine
         self._acks = acks
-        # These dead letters await their commit. Each key is (row, message number).
-        self._uncommitted: dict[tuple[int, int], SequenceKey] = {}
+        # Each key is a dead letter's (row, message number).
+        self._awaiting_commit: dict[tuple[int, int], SequenceKey] = {}
         # The senders have yet to copy the dead letters with these numbers.
         self._uncopied: dict[SequenceKey, set[int]] = {}
         self.is_ephemeral = is_ephemeral
@@ -281,15 +287,18 @@ class WorkProgress:
             self._acks.add_attempts(sequence, stored.producer_id, first, last, attempts)
 
     def report_ended(self, sequence: SequenceKey) -> None:
-        """Report up to which number the sender may delete its copies."""
-        letters = self.uncommitted_letters(sequence)
+        """Report up to which number the sender may delete its copies.
+
+        If the messages up to 9 have ended, but 7 is a dead letter that is not on a permanent disk yet, this reports 6.
+        """
+        letters = self.unsafe_letters(sequence)
         last = self._machine.last_ended(sequence)
         ended = min(last, min(letters) - 1) if letters else last
         self._acks.add_ended(sequence, ended, has_more=last < self._machine.last(sequence))
 
-    def uncommitted_letters(self, sequence: SequenceKey) -> list[int]:
+    def unsafe_letters(self, sequence: SequenceKey) -> list[int]:
         """The numbers of the sequence's dead letters that are not on a permanent disk yet."""
-        numbers = [number for (_, number), key in self._uncommitted.items() if key == sequence]
+        numbers = [number for (_, number), key in self._awaiting_commit.items() if key == sequence]
         return [*numbers, *self._uncopied.get(sequence, ())]
 
     def await_copy(self, sequence: SequenceKey, number: int) -> None:
@@ -303,10 +312,10 @@ class WorkProgress:
             self.report_ended(sequence)
 
     def add_dead_letter(self, span: ReceivedSpan) -> None:
-        self._uncommitted[span.row, span.first] = span.sequence
+        self._awaiting_commit[span.row, span.first] = span.sequence
 
     def dead_letters_committed(self, letters: Iterable[NewDeadLetter]) -> None:
         for letter in letters:
-            sequence = self._uncommitted.pop((letter.row, letter.number), None)
+            sequence = self._awaiting_commit.pop((letter.row, letter.number), None)
             if sequence is not None:
                 self.report_ended(sequence)

@@ -103,8 +103,8 @@ def spans_of(
             yield stored, span.after
         else:
             # Take the span apart, and join its messages again as far as that is allowed.
-            alone = replace(batch, spans=[span], options=[replace(options, at=0)])
-            yield from _join_records(as_records(alone), node_id, wall_ms, may_send, is_own=is_own)
+            batch_of_this_span = replace(batch, spans=[span], options=[replace(options, at=0)])
+            yield from _join_records(as_records(batch_of_this_span), node_id, wall_ms, may_send, is_own=is_own)
 
 
 def stored_span(
@@ -173,7 +173,8 @@ def _join_records(
 ) -> Iterator[tuple[StoredSpan, int]]:
     """Join the records of a batch into spans. Yields (span, ``after`` number), like ``spans_of``.
 
-    The first record that does not fit into a span begins the next one.
+    The first record that does not fit into a span begins the next one. For example, the records 1, 2, 3 and 5 with
+    equal headers become the spans 1 to 3, and 5. This runs for every message, so its checks are inlined.
     """
     records = batch.messages
     record_count = len(records)
@@ -185,7 +186,9 @@ def _join_records(
         options = options_by_index.get(at, options)
         span = stored_span(batch, _as_span(first), options, node_id, wall_ms, is_own=is_own)
         is_sealed = first.message_type >= SEALED
-        is_refused = may_send(span.sender_node, first.from_agent, span.to_agent, span.group, is_sealed) is False
+        is_first_sender_refused = (
+            may_send(span.sender_node, first.from_agent, span.to_agent, span.group, is_sealed) is False
+        )
         ids = [first.message_id]
         room_bytes = SPAN_BYTES - len(first.payload) - RECORD_BYTES
         at += 1
@@ -193,7 +196,7 @@ def _join_records(
         # Extend the span with the following records, at most until the options change.
         while at < record_count and at not in options_by_index:
             record = records[at]
-            is_next = record.after == span.last == record.number - 1
+            is_next = record.after == span.last and record.number == span.last + 1
             if not is_next or len(record.payload) > room_bytes:
                 break
             has_same_header = (
@@ -214,7 +217,7 @@ def _join_records(
                 if is_sealed or span.origin:
                     break
                 is_sender_refused = may_send(node_id, record.from_agent, span.to_agent, span.group, is_sealed) is False
-                if is_sender_refused != is_refused:
+                if is_sender_refused != is_first_sender_refused:
                     break
 
             span.last = record.number

@@ -10,7 +10,6 @@ finished steps. ``log`` has captured what the attempt has logged, and closing it
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -75,27 +74,27 @@ async def store_result(
     writes += log_writes
 
     # Delete as much of the other data as fits into the same transaction.
-    data_keys, kept_bytes = _unneeded_keys(attempt)
+    unneeded_keys, kept_bytes = _unneeded_keys(attempt)
     kept_bytes += earlier_attempts_bytes
     size += kept_bytes + sum(len(write.value) for write in log_writes)
-    writes += map(Delete, data_keys[:MAX_DELETES])
+    writes += map(Delete, unneeded_keys[:MAX_DELETES])
     # Look up any values from ``Job.answer`` that the job never used, so that they can be deleted below.
     writes.append(Range(prefix + JOB_ANSWER))
 
     # ``has_data`` tells ``JobRetention`` whether it must look for data keys when the job expires.
     record = replace(without_error(without_worker_fields(attempt.claim.record)), state=JobState.DONE, data_bytes=0)
-    may_leave_keys = len(data_keys) > MAX_DELETES or record.question_number > 0
+    may_leave_keys = len(unneeded_keys) > MAX_DELETES or record.question_number > 0
     keeps_data = result.json is not None or kept_bytes > 0
     has_earlier_attempts = record.starts > 1
     has_data = may_leave_keys or keeps_data or has_earlier_attempts
     done = await _end_job(attempt, record, size, *writes, has_data=has_data, has_log=bool(log_writes))
-    if done is None:
+    if done is None:  # Another worker has taken the job.
         return
 
     # Delete the remaining data, and the chunks of any large values.
     # The transaction's last result belongs to the ``Range`` above.
     answers = [answer.key for answer in page_at(done, -1).items]
-    await delete_all(attempt.context.store.strong, data_keys[MAX_DELETES:] + answers)
+    await delete_all(attempt.context.store.strong, unneeded_keys[MAX_DELETES:] + answers)
     if attempt.journal.data_bytes > VALUE_BYTES:
         await retry_until_available(collect_chunks, attempt.context.store.strong, prefix)
 
@@ -130,17 +129,13 @@ async def store_failure(
 
     ``root`` is the scope of the job's function, or None if that has not started. ``final_errors`` are never retried.
     """
-    server = attempt.context.server
-    error = raised
-    while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
-        # Report the first exception of the group, because the group's own message does not say what failed.
-        error = error.exceptions[0]
+    error = _error_to_report(raised, attempt.context.server.raises)
 
     # Mark the point in the history from which a retry runs the failed operations again. No retry is allowed if it
     # would repeat a step that has succeeded, but whose result could not be stored.
-    may_retry = True
+    is_retry_safe = True
     if root is not None:
-        may_retry = root.record_retry_point(raised)
+        is_retry_safe = root.record_retry_point(raised)
     attempt.output.supersede_running_steps()
     writes = attempt.journal.peek_batch()
 
@@ -154,16 +149,46 @@ async def store_failure(
     )
     writes += attempt_writes
 
-    waiting = _record_for_free_retry(attempt, record, error, may_retry=may_retry)
+    # An error that is not the job's fault uses up no retry.
+    waiting = _record_for_free_retry(attempt, record, error, is_retry_safe=is_retry_safe)
     if waiting is not None:
         await attempt.claim.requeue(waiting, *writes)
+        return
+
+    # The failure counts against the job. An error that the function declares in ``raises`` is a regular outcome: it
+    # is stored with its details, and is neither logged nor retried.
+    server = attempt.context.server
+    record = replace(record, error_type=error_type, error_text=text, details=None, failures=record.failures + 1)
+    # ``is_of_call`` means that the invalid arguments are not the job's own, but those of a call that it has made.
+    has_invalid_arguments = isinstance(error, InvalidArguments) and not error.is_of_call
+    is_retry_useless = has_invalid_arguments or isinstance(error, final_errors)
+    if isinstance(error, server.raises) and not is_retry_useless:
+        expected = expected_error(error, server.raises)
+        record = replace(record, error_type=expected.error_type, details=attempt.credentials.mask(expected.details))
+        will_retry = False
     else:
-        record = replace(record, error_type=error_type, error_text=text, details=None)
-        await _retry_or_fail(attempt, record, writes, error, raised, may_retry=may_retry, final_errors=final_errors)
+        logger.error(
+            "job %r of %s raised an exception", attempt.claim.job_id, attempt.context.store.function, exc_info=raised
+        )
+        will_retry = is_retry_safe and not is_retry_useless and record.failures <= server.retry_policy.retries
+
+    if will_retry:
+        wakes_ms = attempt.runtime.wall_ms() + server.retry_policy.delay_ms(record.failures, record.uid)
+        await attempt.claim.requeue(replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms), *writes)
+    else:
+        await _end_job(attempt, replace(record, state=JobState.FAILED), record.data_bytes, *writes, has_data=True)
+
+
+def _error_to_report(raised: BaseException, declared: tuple[type[Exception], ...]) -> BaseException:
+    """Unwrap an undeclared exception group to its first exception, because a group does not say what has failed."""
+    error = raised
+    while isinstance(error, BaseExceptionGroup) and not isinstance(error, declared):
+        error = error.exceptions[0]
+    return error
 
 
 def _record_for_free_retry(
-    attempt: AttemptContext, record: JobRecord, error: BaseException, *, may_retry: bool
+    attempt: AttemptContext, record: JobRecord, error: BaseException, *, is_retry_safe: bool
 ) -> JobRecord | None:
     """Return the record that requeues the job without using up a retry, or None if the error is the job's fault.
 
@@ -177,7 +202,7 @@ def _record_for_free_retry(
     if isinstance(error, NetworkError) and error.is_outage_timeout and not is_expected:
         # The call may be what crashes the called workers, so their losses add up from one attempt to the next.
         record = replace(record, crashes=attempt.journal.crashes_since_result + error.lost_workers)
-        if not may_retry or record.crashes >= attempt.context.max_crashes:
+        if not is_retry_safe or record.crashes >= attempt.context.max_crashes:
             return None
         missing = error.missing_function
         if missing and not attempt.context.store.catalog.can_call(missing):
@@ -187,41 +212,6 @@ def _record_for_free_retry(
     if isinstance(error, UnrecordedValue) or is_store_outage(error):
         return _waiting_record(attempt, record, error)
     return None
-
-
-async def _retry_or_fail(
-    attempt: AttemptContext,
-    record: JobRecord,
-    writes: Sequence[Operation],
-    error: BaseException,
-    raised: BaseException,
-    *,
-    may_retry: bool,
-    final_errors: tuple[type[Exception], ...],
-) -> None:
-    """Count a failure against the job. ``raised`` is ``error`` itself, or the exception group that contains it."""
-    server = attempt.context.server
-    # Some errors are final, because a retry would not help, or because the function declares them in ``raises``.
-    # ``is_of_call`` means that the invalid arguments are not the job's own, but those of a call that it has made.
-    has_invalid_arguments = isinstance(error, InvalidArguments) and not error.is_of_call
-    is_final = has_invalid_arguments or isinstance(error, final_errors)
-    if isinstance(error, server.raises) and not is_final:
-        expected = expected_error(error, server.raises)
-        details = attempt.credentials.mask(expected.details)
-        record = replace(record, error_type=expected.error_type, details=details)
-        is_final = True
-    else:
-        logger.error(
-            "job %r of %s raised an exception", attempt.claim.job_id, attempt.context.store.function, exc_info=raised
-        )
-
-    record = replace(record, failures=record.failures + 1)
-    has_retries_left = may_retry and record.failures <= server.retry_policy.retries
-    if is_final or not has_retries_left:
-        await _end_job(attempt, replace(record, state=JobState.FAILED), record.data_bytes, *writes, has_data=True)
-    else:
-        wakes_ms = attempt.runtime.wall_ms() + server.retry_policy.delay_ms(record.failures, record.uid)
-        await attempt.claim.requeue(replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms), *writes)
 
 
 def _waiting_record(attempt: AttemptContext, record: JobRecord, error: BaseException) -> JobRecord:

@@ -140,9 +140,9 @@ class WorkerSupervisor:
         worker = self._workers.pop(agent_id, None)
         function = self._contexts[agent_id].server.name
         self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=incident_source(function))
-        if worker_task is None:
+        if worker_task is None:  # The node is drained, so the worker has been stopped already.
             return
-        if worker is None:
+        if worker is None:  # The task has not begun to run.
             worker_task.cancel()
             return
         worker.stop_claiming()
@@ -169,8 +169,8 @@ class WorkerSupervisor:
     def unfinished(self) -> int:
         """The number of jobs on this node. A stopping worker counts as at least one, until it has unregistered."""
         # A shutdown does not wait for a worker to unregister, because the store may be unavailable.
-        least = 1 if self._shutdown_grace_s is None else 0
-        stopping = sum(max(least, worker.unfinished) for worker in self._hand_overs)
+        min_per_worker = 1 if self._shutdown_grace_s is None else 0
+        stopping = sum(max(min_per_worker, worker.unfinished) for worker in self._hand_overs)
         running = sum(worker.unfinished for worker in self._workers.values())
         return stopping + running
 

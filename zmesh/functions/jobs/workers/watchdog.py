@@ -126,19 +126,19 @@ class QueueWatchdog:
         # The jobs that workers have declined, by id.
         self._declined: dict[str, JobRecord] = {}
         # Whether the workers or the declined jobs have changed since the last report.
-        self._is_outdated = False
+        self._are_incidents_outdated = False
         self._open_incidents: set[IncidentKind] = set()
         self._wakeup = asyncio.Event()
 
     def note_registrations(self) -> None:
         """Schedule a new report, because the workers' registrations have changed."""
-        self._is_outdated = True
+        self._are_incidents_outdated = True
         self._wakeup.set()
 
     def update_declined(self, declined: dict[str, JobRecord]) -> None:
         """Replace the declined jobs. Only the dispatcher knows them."""
         self._declined = declined
-        self._is_outdated = True
+        self._are_incidents_outdated = True
         self._wakeup.set()
 
     def update_interval(self, stored: bytes) -> None:
@@ -166,8 +166,8 @@ class QueueWatchdog:
             activity = read_activity()
             if not (activity.running_jobs or activity.has_waiting_jobs):
                 self._wakeup.clear()
-            if self._is_outdated:
-                self._report()
+            if self._are_incidents_outdated:
+                self._update_incidents()
             try:
                 await self._publish(self._stall_reason(activity))
             except (MinorityPartition, LeaseGone):
@@ -210,27 +210,31 @@ class QueueWatchdog:
             await self._store.strong.transact(Txn((), tuple(writes)), STORE_TIMEOUT_S)
             self._stored_interval = interval
 
-    def _report(self) -> None:
-        self._is_outdated = False
-        stall_reasons = (stall_reason_of(entry.value) for entry in self._workers.values())
-        # A worker that makes progress has the reason "", which sorts first. So ``min`` yields a reason, and the
-        # incident begins, only if every worker is stalled.
-        self._set_incident(IncidentKind.QUEUE_STALLED, min(stall_reasons, default=""))
+    def _update_incidents(self) -> None:
+        self._are_incidents_outdated = False
+        stall_reasons = [stall_reason_of(entry.value) for entry in self._workers.values()]
+        is_every_worker_stalled = bool(stall_reasons) and all(stall_reasons)
+        self._set_incident(IncidentKind.QUEUE_STALLED, min(stall_reasons) if is_every_worker_stalled else "")
+
         stuck = [job_id for job_id, job in self._declined.items() if set(job.declined_by).issuperset(self._workers)]
-        # A stuck job is *blocked* if its code no longer matches its recorded steps. Otherwise it cannot be decoded.
-        for kind, is_blocked in ((IncidentKind.JOBS_BLOCKED, True), (IncidentKind.JOBS_UNDECODABLE, False)):
-            ids = [job_id for job_id in stuck if self._declined[job_id].is_blocked == is_blocked]
-            reason = ""
-            if ids:
-                example = ids[0]
-                reason = describe_declined(example, self._declined[example], len(ids))
-            self._set_incident(kind, reason)
+        # A stuck job is *blocked* if its code no longer matches its recorded steps.
+        blocked = [job_id for job_id in stuck if self._declined[job_id].is_blocked]
+        undecodable = [job_id for job_id in stuck if not self._declined[job_id].is_blocked]
+        self._set_incident(IncidentKind.JOBS_BLOCKED, self._describe_stuck(blocked))
+        self._set_incident(IncidentKind.JOBS_UNDECODABLE, self._describe_stuck(undecodable))
+
+    def _describe_stuck(self, job_ids: list[str]) -> str:
+        if not job_ids:
+            return ""
+        example = job_ids[0]
+        return describe_declined(example, self._declined[example], len(job_ids))
 
     def close(self) -> None:
         for kind in sorted(self._open_incidents):
             self._set_incident(kind, "")
 
     def _set_incident(self, kind: IncidentKind, reason: str) -> None:
+        """Begin or update an incident, or end it if ``reason`` is empty."""
         if reason:
             self._open_incidents.add(kind)
             self._incidents.begin(kind, source=self._function, reason=reason)

@@ -129,8 +129,8 @@ class Worker:
         # These updates from the dispatcher have arrived before the store's reply to the claim.
         self._early_ownership_updates: dict[str, ClaimState] = {}
         # Updates of these jobs may have been missed, so their owners must be read from the store.
-        self._jobs_to_read: dict[str, None] = {}
-        self._has_jobs_to_read = asyncio.Event()
+        self._ownership_to_read: dict[str, None] = {}
+        self._has_ownership_to_read = asyncio.Event()
 
         self._statistics = self._runtime.history.series(self._store.function, "jobs")
         self._claimed_at = 0.0  # This is when the latest claim began.
@@ -413,18 +413,18 @@ class Worker:
         self._watchdog.note_interruption()
 
     def _read_ownership_soon(self, job_ids: Sequence[str]) -> None:
-        self._jobs_to_read.update(dict.fromkeys(job_ids))
-        self._has_jobs_to_read.set()
+        self._ownership_to_read.update(dict.fromkeys(job_ids))
+        self._has_ownership_to_read.set()
 
     async def _read_ownership_loop(self) -> NoReturn:
-        """Read from the store who owns the jobs in ``_jobs_to_read``, in batches, and act on each answer."""
+        """Read from the store who owns the jobs in ``_ownership_to_read``, in batches, and act on each answer."""
         while True:
-            while not self._jobs_to_read:
-                self._has_jobs_to_read.clear()
-                await self._has_jobs_to_read.wait()
-            job_ids = list(islice(self._jobs_to_read, MAX_TXN_OPERATIONS))
+            while not self._ownership_to_read:
+                self._has_ownership_to_read.clear()
+                await self._has_ownership_to_read.wait()
+            job_ids = list(islice(self._ownership_to_read, MAX_TXN_OPERATIONS))
             for job_id in job_ids:
-                del self._jobs_to_read[job_id]
+                del self._ownership_to_read[job_id]
 
             reads = tuple(Get(self._keys.open + job_id) for job_id in job_ids)
             done = await retry_until_available(self._strong.read, reads, STORE_TIMEOUT_S)
@@ -498,14 +498,23 @@ class Worker:
                 # If the claim still reaches the store, the job becomes free when the lease ends.
                 task.cancel()
 
-        # This view is live: after each ``await`` below, it has only the executions that have not ended yet.
+        await self._requeue_executions(grace_s, waits_for_threads=waits_for_threads)
+
+        # A job whose function had already ended is not handed over, and may still be storing its outcome.
+        executions = self._executions.values()
+        ending = [self._job_tasks[execution.job_id] for execution in executions if not execution.claim.is_settled]
+        if ending:
+            await asyncio.wait(ending)
+        await self._unregister(waits_for_threads=waits_for_threads)
+
+    async def _requeue_executions(self, grace_s: float, *, waits_for_threads: bool) -> None:
         executions = self._executions.values()
         has_threads = any(execution.slot.has_busy_threads for execution in executions)
-        must_wait = self._threads_hold_keys() or (waits_for_threads and has_threads)
+        must_keep_lease = self._threads_hold_keys() or (waits_for_threads and has_threads)
         # Ending the lease frees all suspended jobs at once, which saves a write per job. That shortcut is not
         # taken if the lease has to stay until threads have finished.
-        abandoned = [] if must_wait else [execution for execution in executions if execution.is_suspended]
-        for execution in abandoned:
+        freed_with_lease = [] if must_keep_lease else [execution for execution in executions if execution.is_suspended]
+        for execution in freed_with_lease:
             execution.stop_and_drop_claim()
 
         # Each remaining job is requeued with a transaction of its own.
@@ -514,15 +523,9 @@ class Worker:
             for execution in executions
             if not execution.claim.is_settled
         ]
-        if abandoned:
+        if freed_with_lease:
             hand_overs.append(self._store.note_departure(self._name))
         await asyncio.gather(*hand_overs, return_exceptions=True)
-
-        # A job whose function had already ended is not handed over, and may still be storing its outcome.
-        ending = [self._job_tasks[execution.job_id] for execution in executions if not execution.claim.is_settled]
-        if ending:
-            await asyncio.wait(ending)
-        await self._unregister(waits_for_threads=waits_for_threads)
 
     async def _unregister(self, *, waits_for_threads: bool) -> None:
         while waits_for_threads and self._threads_hold_keys():

@@ -89,6 +89,30 @@ class ForwardedSpan(Struct, eq=False):
         return cost_of(self.stored)
 
 
+class _RequestProgress:
+    """What the server has answered so far to one ``ServerRequest``. It answers each ticket separately.
+
+    A recall has the ticket of each copy to delete. A request to pause, or to send copies, has one ticket of its own.
+    """
+
+    def __init__(self, spans_by_ticket: dict[str, list[ForwardedSpan]]) -> None:
+        self.spans_by_ticket = spans_by_ticket
+        self.unanswered = set(spans_by_ticket)
+        self.has_server_paused = False
+
+    def receive(self, report: DurableOutcome) -> None:
+        """Record an answer. The spans whose copy the server has deleted lose their ticket."""
+        if report.outcome == PAUSED:
+            self.has_server_paused = True
+        ticket = report.error  # The answer to a request has its ticket in this field.
+        if ticket not in self.unanswered:
+            return
+        self.unanswered.remove(ticket)
+        if report.outcome == RETURNED:
+            for span in self.spans_by_ticket[ticket]:
+                span.ticket = ""
+
+
 class Forwarder:
     """Stores this node's new messages in a server's outbox instead of its own.
 
@@ -109,7 +133,7 @@ class Forwarder:
       recall follows when that server is back.
     - A better server appears, on a machine that is more likely to stay up. The present server is asked to pause, so
       that no message is delivered by both, and is then replaced like a lost one.
-    - An *earlier* node (before 0.8) appears, which would take the server for the sender. The spans that it could
+    - A node before version 0.8 appears, which would take the server for the sender. The spans that it could
       get are sent from this node's own outbox instead. Those that are not in memory are first fetched from the server.
 
     One task (``_run``) does all the sending. ``take`` and the ``receive_`` methods only update the state, and wake it.
@@ -133,7 +157,7 @@ class Forwarder:
         self._outbox = outbox
         self._locator = locator
         self._link_to = link_to
-        self._tickets = count()
+        self._ticket_numbers = count()
         self._rules = _ForwardingRules(runtime, registry, locator)
         self._candidates = _ServerCandidates(runtime, locator)
 
@@ -145,17 +169,18 @@ class Forwarder:
         self._session_resets_at_start = 0
         # While an answer is outstanding, the server is given up at this time. Each answer postpones it.
         self._answer_deadline = 0.0
+        # At most one request is open at a time. Between requests, this one is empty.
+        self._request = _RequestProgress({})
 
         # -- the move to a better server
         # If set, this server is more likely to stay up than the present one.
         self._better_server = ""
-        self._next_move_at = 0.0  # The present server is not asked to pause before this time.
-        self._is_paused = False  # The present server has agreed to pause.
+        # The present server is not asked to pause before this time. An eviction makes it infinite.
+        self._next_move_at = 0.0
 
-        # -- the mesh
-        # The next ``_step`` must look for the best server again.
-        self._has_mesh_changed = True
-        # The mesh has changed since ``_recall_for_earlier_nodes`` last checked the undelivered spans.
+        # -- work for the next ``_step``
+        self._must_choose_server = True
+        # The mesh has changed since ``_recall_for_pre_0_8_nodes`` last checked the undelivered spans.
         self._may_have_new_receivers = False
 
         # -- the spans, in the order of their stages
@@ -167,9 +192,7 @@ class Forwarder:
         # -- copies on servers
         # Each former server has an entry until its copies are recalled.
         self._leftovers: dict[str, _LeftoverCopies] = {}
-        # Maps the ticket of each unanswered ``ServerRequest`` to the spans that it concerns.
-        self._open_requests: dict[str, list[ForwardedSpan]] = {}
-        # When an earlier node appears, this node must decide whether to take back evicted spans too. Spans for one
+        # When a pre-0.8 node appears, this node must decide whether to take back evicted spans too. Spans for one
         # receiver get the same decision, so one sample per receiver stays here, without payloads. The field is None
         # while the server may have spans that this process does not know.
         self._evicted_samples: dict[object, StoredSpan] | None = None
@@ -185,7 +208,7 @@ class Forwarder:
         return self._link is not None and self._locator.is_up(self._server)
 
     def mesh_changed(self) -> None:
-        self._has_mesh_changed = self._may_have_new_receivers = True
+        self._must_choose_server = self._may_have_new_receivers = True
         self._wake()
 
     def _wake(self) -> None:
@@ -195,19 +218,19 @@ class Forwarder:
     def take(self, submitted: SubmittedSpan) -> bool:
         """Queue a new span for forwarding. Returns False if the outbox must store it itself."""
         # While the task is busy, it may be changing servers. The span then waits in the queue for its decision.
-        is_decided = self._is_idle.is_set() or self._task.done()
-        if is_decided and self._link is None:
+        is_server_decided = self._is_idle.is_set() or self._task.done()
+        if is_server_decided and self._link is None:
             return False
         # A span has an ``origin`` if this node has taken it over from another. It is checked without waiting.
         is_from_other_node = bool(submitted.stored.origin)
-        if (is_decided or is_from_other_node) and not self._rules.can_forward(submitted.stored, self._server):
+        if (is_server_decided or is_from_other_node) and not self._rules.can_forward(submitted.stored, self._server):
             return False
         # ``hand_out`` gives the messages their numbers and ids, and returns the progress for their receipts.
         self._queue.append(ForwardedSpan(submitted.stored, submitted.futures, self._outbox.hand_out(submitted)))
         self._wake()
         return True
 
-    def _stays_here(self, span: ForwardedSpan) -> bool:
+    def _must_store_here(self, span: ForwardedSpan) -> bool:
         """Whether a span must be stored in this node's own outbox, instead of being forwarded."""
         if span.holder is _SpanHolder.OWN_OUTBOX:
             return False  # ``_forward_own_journal`` has already decided to forward it.
@@ -247,18 +270,19 @@ class Forwarder:
                 # Senders that still wait get the error. Spans whose senders already have receipts are tried again.
                 self._fail(self._queue, error)
                 self._queue = deque(span for span in self._queue if span.progress is None)
-                self._has_mesh_changed = True
+                self._must_choose_server = True
                 await asyncio.sleep(RETRY_S)
                 continue
             if not (self._wakeup.is_set() or self._unconfirmed):
                 self._is_idle.set()
-            await self._wait(
-                has_deadline=bool(self._unconfirmed or self._undelivered or self._candidates.avoided_until)
+            await self._wait_for_wakeup(
+                polls=bool(self._unconfirmed or self._undelivered or self._candidates.avoided_until)
             )
 
-    async def _wait(self, has_deadline: bool) -> None:
+    async def _wait_for_wakeup(self, *, polls: bool) -> None:
+        """Sleep until the task is woken. With ``polls``, return after at most ``CHECK_S``, to check the servers."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(CHECK_S if has_deadline else None):
+            async with asyncio.timeout(CHECK_S if polls else None):
                 await self._wakeup.wait()
 
     async def _step(self) -> None:
@@ -267,14 +291,14 @@ class Forwarder:
         avoided_until = self._candidates.avoided_until
         if avoided_until and min(avoided_until.values()) <= self._runtime.clock():
             self._candidates.readmit_expired()
-            self._has_mesh_changed = True
-        if self._has_mesh_changed:
+            self._must_choose_server = True
+        if self._must_choose_server:
             await self._adapt_to_mesh()
 
-        await self._recall_for_earlier_nodes()
+        await self._recall_for_pre_0_8_nodes()
         while self._queue:
             await self._process_queue_head()
-            await self._recall_for_earlier_nodes()
+            await self._recall_for_pre_0_8_nodes()
 
         # Recalls and moves are safe only when the present server has confirmed every span. A move waits for that,
         # whereas recalls are left to a later step.
@@ -285,21 +309,21 @@ class Forwarder:
             return
         returned_servers = list(filter(self._locator.is_up, self._leftovers))
         for server in returned_servers:
-            await self._recall_copies(server)
+            await self._recall_leftovers(server)
         if may_move:
             await self._move_to_better_server(self._link)
 
     async def _adapt_to_mesh(self) -> None:
         """Look for the best server, and forward the messages that wait in this node's journal."""
-        self._has_mesh_changed = False
+        self._must_choose_server = False
         had_no_server = self._link is None
         self._choose_server()
-        # A backlog for an earlier version stays here, and is not searched again at each change.
-        is_search_useful = had_no_server or self._rules.is_leaving or not self._rules.has_earlier_nodes
+        # A backlog for a pre-0.8 node stays here, and is not searched again at each change.
+        is_search_useful = had_no_server or self._rules.is_leaving or not self._rules.has_pre_0_8_nodes
         if self._link is not None and is_search_useful:
             await self._forward_own_journal()
 
-    async def _recall_copies(self, former_server: str) -> None:
+    async def _recall_leftovers(self, former_server: str) -> None:
         """Ask a server that has returned to delete its copies. If that fails, it delivers duplicates with equal ids."""
         with suppress(PeerLost):
             link = self._link_to(former_server)
@@ -307,7 +331,7 @@ class Forwarder:
             await self._send_request(link, tickets)
 
     async def _process_queue_head(self) -> None:
-        if self._stays_here(self._queue[0]):
+        if self._must_store_here(self._queue[0]):
             await self._store_here()
         else:
             await self._send(self._queue)
@@ -325,7 +349,7 @@ class Forwarder:
         room = BATCH_BYTES
         while queue:
             is_batch_full = queue[0].cost_bytes > room and batch.spans
-            if is_batch_full or self._stays_here(queue[0]):
+            if is_batch_full or self._must_store_here(queue[0]):
                 break
             span = queue.popleft()
             stored = span.stored
@@ -350,7 +374,7 @@ class Forwarder:
 
     async def _store_here(self) -> None:
         """Store the first spans in this node's outbox, all or none. Raises ``JournalError``."""
-        spans = list(islice(takewhile(self._stays_here, self._queue), MAX_DURABLE_BATCH))
+        spans = list(islice(takewhile(self._must_store_here, self._queue), MAX_DURABLE_BATCH))
         await asyncio.gather(*(self._outbox.adopt(span.stored, has_receipts=True) for span in spans))
         for span in spans:
             self._queue.popleft()
@@ -395,15 +419,10 @@ class Forwarder:
             return
         for report in outcomes:
             key = report.to_agent, report.priority, report.number
-            if report.outcome == DECLINED:
-                self._candidates.avoid_declining(node_id)
-                self._wake()
-            elif report.outcome in (RETURNED, KEPT, PAUSED):
-                self._request_answered(report)
-            elif report.outcome != STORED:
-                # The span has reached its receiver's node, or has ended.
-                self._remove_undelivered(key)
-            elif node_id not in self._candidates.avoided_until and key in self._unconfirmed:
+            if report.outcome == STORED:
+                # An avoided server is about to be given up, and its unconfirmed spans are then sent again.
+                if node_id in self._candidates.avoided_until or key not in self._unconfirmed:
+                    continue
                 span = self._unconfirmed.pop(key)
                 _give_receipts(span)
                 self._renew_deadline()
@@ -413,6 +432,16 @@ class Forwarder:
                     self._remove_undelivered(key)
                 if not self._unconfirmed:
                     self._wakeup.set()
+            elif report.outcome == DECLINED:
+                self._candidates.avoid_declining(node_id)
+                self._wake()
+            elif report.outcome in (RETURNED, KEPT, PAUSED):
+                self._request.receive(report)
+                self._renew_deadline()
+                self._wakeup.set()
+            else:
+                # The span has reached its receiver's node, or has ended.
+                self._remove_undelivered(key)
 
     # -- the spans in memory -------------------------------------------------------------------------------------------
 
@@ -468,7 +497,7 @@ class Forwarder:
     def _choose_server(self) -> None:
         """Connect to the best server if there is no server yet. Otherwise, note whether a better one exists."""
         records = [node.record for node in self._registry.table.nodes.values() if not node.record.client]
-        self._rules.has_earlier_nodes = not all(record.is_revision_8 for record in records)
+        self._rules.has_pre_0_8_nodes = not all(record.is_revision_8 for record in records)
         tiers = _machine_tiers(records)
         best = self._candidates.best(records, tiers)
         self._better_server = ""
@@ -488,7 +517,7 @@ class Forwarder:
         link = self._link
         if link is None:
             return
-        awaits_answer = self._unconfirmed or self._open_requests
+        awaits_answer = self._unconfirmed or self._request.unanswered
         if awaits_answer and self._runtime.clock() > self._answer_deadline:
             self._candidates.avoid_overdue(self._server)
         is_open = link.closed is None and link.peer_session_resets == self._session_resets_at_start
@@ -501,32 +530,31 @@ class Forwarder:
 
     def _give_up_server(self) -> None:
         """Queue the server's spans again, and remember their tickets, to recall them if the server returns."""
+        spans = self._undelivered.values()
+        being_recalled = [span for span in spans if span.ticket in self._request.unanswered]
+        surely_on_server = [span for span in spans if span.ticket and span.ticket not in self._request.unanswered]
+        # These spans may have been delivered long ago, so they are neither sent again nor recalled.
+        left_with_server = {span for span in surely_on_server if span.holder is _SpanHolder.SERVER}
+
         leftovers = self._leftovers.setdefault(self._server, _LeftoverCopies())
-        left_with_server: set[ForwardedSpan] = set()
-        being_recalled = []
-        for span in self._undelivered.values():
-            if span.ticket in self._open_requests:
-                being_recalled.append(span)
-            elif not span.ticket:
-                continue  # The server has already deleted its copy.
-            elif span.holder is _SpanHolder.SERVER:
-                left_with_server.add(span)
-            else:
+        for span in surely_on_server:
+            if span not in left_with_server:
                 leftovers.add_reusable(span)
         for span in (*self._unconfirmed.values(), *being_recalled):
             leftovers.add_uncertain(span.ticket)
 
-        # Each span goes to the head of the queue, so the newest must go first.
+        # Each span goes to the head of the queue, so the newest must go first. A span that is still in this node's
+        # own outbox needs no place in the queue.
         for span in reversed((*self._undelivered.values(), *self._unconfirmed.values())):
             if span.holder is not _SpanHolder.OWN_OUTBOX and span not in left_with_server:
                 self._queue_again(span)
         self._undelivered = {key: span for key, span in self._undelivered.items() if span in left_with_server}
         self._undelivered_bytes = sum(span.cost_bytes for span in self._undelivered.values())
         self._unconfirmed = {}
-        self._open_requests = {}
+        self._request = _RequestProgress({})
         self._evicted_samples = None
         self._link = None
-        self._has_mesh_changed = True
+        self._must_choose_server = True
 
     # -- moving to a better server -------------------------------------------------------------------------------------
 
@@ -550,10 +578,9 @@ class Forwarder:
         """
         if self._has_backlog_to_move():
             ticket = self._new_ticket()
-            self._is_paused = False
             self._next_move_at = self._runtime.clock() + AVOID_S
-            await self._ask(link, {ServerRequest.PAUSE.with_ticket(ticket): []})
-            if not self._is_paused:
+            answers = await self._ask(link, {ServerRequest.PAUSE.with_ticket(ticket): []})
+            if not answers.has_server_paused:
                 return
             # A recall ends the pause, so there must be one even if all messages have been delivered.
             self._leftovers.setdefault(self._server, _LeftoverCopies()).add_uncertain(ticket)
@@ -562,16 +589,16 @@ class Forwarder:
 
     # -- taking spans back for receivers before version 0.8 ------------------------------------------------------------
 
-    async def _recall_for_earlier_nodes(self) -> None:
+    async def _recall_for_pre_0_8_nodes(self) -> None:
         """Recall the spans that a node before version 0.8 could now receive, and put them at the head of the queue."""
-        if not (self._may_have_new_receivers and self._rules.has_earlier_nodes and self._link is not None):
+        if not (self._may_have_new_receivers and self._rules.has_pre_0_8_nodes and self._link is not None):
             return
         self._may_have_new_receivers = False
         await self._wait_for_answers()
-        if not self._may_leave_evicted_spans():
+        if not self._may_server_deliver_evicted_spans():
             await self._fetch_copies(self._link)
 
-        spans = self._spans_to_take_back()
+        spans = self._spans_to_recall()
         tickets: dict[str, list[ForwardedSpan]] = {}
         for span in spans:
             tickets.setdefault(span.ticket, []).append(span)  # A copy may be only a part of its original.
@@ -584,17 +611,17 @@ class Forwarder:
         # The fetched copies may have filled the memory beyond its limit.
         self._evict()
 
-    def _may_leave_evicted_spans(self) -> bool:
+    def _may_server_deliver_evicted_spans(self) -> bool:
         """Whether the server is known to be allowed to deliver all spans that are not in memory."""
         return self._evicted_samples is not None and all(
             self._rules.can_forward(sample, self._server) for sample in self._evicted_samples.values()
         )
 
-    def _spans_to_take_back(self) -> list[ForwardedSpan]:
+    def _spans_to_recall(self) -> list[ForwardedSpan]:
         """Return the undelivered spans that the server may no longer deliver."""
         # Spans with the same receivers get the same decision, so only one of them is checked.
         samples = {_receivers_key(span.stored): span for span in self._undelivered.values()}
-        wanted = {receivers for receivers, span in samples.items() if self._stays_here(span)}
+        wanted = {receivers for receivers, span in samples.items() if self._must_store_here(span)}
         return [span for span in self._undelivered.values() if _receivers_key(span.stored) in wanted]
 
     async def _fetch_copies(self, link: Outbox) -> None:
@@ -602,10 +629,9 @@ class Forwarder:
         known = {span.ticket for span in self._undelivered.values()}
         if self._server in self._leftovers:
             known.update(self._leftovers[self._server].tickets())
-        # ``receive_copies`` fills this list while the request is open.
-        copies: list[ForwardedSpan] = []
-        await self._ask(link, {ServerRequest.SEND_COPIES.with_ticket(self._new_ticket()): copies})
-        copies = [span for span in copies if span.ticket not in known]
+        ticket = ServerRequest.SEND_COPIES.with_ticket(self._new_ticket())
+        answers = await self._ask(link, {ticket: []})
+        copies = [span for span in answers.spans_by_ticket[ticket] if span.ticket not in known]
         for span in copies:
             # Give the messages the next numbers of their sequence, on which ``span.key`` depends.
             self._outbox.number(span.stored)
@@ -615,15 +641,17 @@ class Forwarder:
 
     # -- requests to the server, and their answers ---------------------------------------------------------------------
 
-    async def _ask(self, link: Outbox, tickets: dict[str, list[ForwardedSpan]]) -> None:
-        """Send a ``ServerRequest``, and wait until all its tickets are answered. Raises ``PeerLost``.
+    async def _ask(self, link: Outbox, spans_by_ticket: dict[str, list[ForwardedSpan]]) -> _RequestProgress:
+        """Send a ``ServerRequest``, and return the answers once all have arrived. Raises ``PeerLost``.
 
         A plain ticket recalls that copy. ``with_ticket`` adds a prefix that makes it another kind of request.
         """
-        self._open_requests = tickets
+        request = self._request = _RequestProgress(spans_by_ticket)
         self._renew_deadline()
-        await self._send_request(link, list(tickets))
+        await self._send_request(link, list(spans_by_ticket))
         await self._wait_for_answers()
+        self._request = _RequestProgress({})
+        return request
 
     async def _send_request(self, link: Outbox, tickets: list[str]) -> None:
         for start in range(0, len(tickets), MAX_DURABLE_BATCH):
@@ -633,42 +661,33 @@ class Forwarder:
     def receive_copies(self, node_id: str, batch: ForwardedBatch) -> None:
         """Process a part of the answer to ``_fetch_copies``. The last part has no spans."""
         # In this answer, ``recalled`` has only one entry: the ticket of the request.
-        request = "".join(batch.recalled or ())
-        if node_id != self._server or request not in self._open_requests:
+        ticket = "".join(batch.recalled or ())
+        if node_id != self._server or ticket not in self._request.unanswered:
             return
         for span, options in zip(batch.spans, batch.options, strict=True):
             stored = stored_span(batch, span, options, node_id, self._runtime.wall_ms(), is_own=False)
             # Without this check, the server could make this node send anything.
             if stored.origin == self._runtime.node_id and check_origin(stored, self._signer, is_from_server=True):
                 own = structs.replace(stored, origin="", trace=headers_for_handler(stored))
-                self._open_requests[request].append(
+                self._request.spans_by_ticket[ticket].append(
                     ForwardedSpan(own, holder=_SpanHolder.SERVER, ticket=ticket_of(stored))
                 )
         self._renew_deadline()
         if not batch.spans:
-            del self._open_requests[request]
+            self._request.unanswered.remove(ticket)
             self._wakeup.set()
 
-    def _request_answered(self, report: DurableOutcome) -> None:
-        if report.outcome == PAUSED:
-            self._is_paused = True
-        ticket = report.error  # The answer to a request has its ticket in this field.
-        for span in self._open_requests.pop(ticket, ()):
-            if report.outcome == RETURNED:
-                span.ticket = ""
-        self._renew_deadline()
-        self._wakeup.set()
-
     def _new_ticket(self) -> str:
-        return f"{self._outbox.producer_id:x}:{next(self._tickets):x}"
+        return f"{self._outbox.producer_id:x}:{next(self._ticket_numbers):x}"
 
     async def _wait_for_answers(self) -> None:
         """Wait until the server has confirmed all spans, and answered all requests. Raises ``PeerLost``."""
-        while self._unconfirmed or self._open_requests:
+        while self._unconfirmed or self._request.unanswered:
             self._wakeup.clear()
-            await self._wait(has_deadline=True)
+            await self._wait_for_wakeup(polls=True)
             self._check_server()
-        if self._has_mesh_changed or self._queue:
+        # The loop above may have consumed a wakeup that was meant for ``_run``.
+        if self._must_choose_server or self._queue:
             self._wakeup.set()
 
 
@@ -676,14 +695,14 @@ class _ForwardingRules:
     """Decides which spans a server may deliver: normally, only those whose receiver will learn the real sender.
 
     A receiver takes the server for the sender in two cases: if this node has taken the span over from another node
-    (the span's ``origin``), or if the receiver is on an earlier node, whose record has ``is_revision_8`` false.
+    (the span's ``origin``), or if the receiver is on a pre-0.8 node, whose record has ``is_revision_8`` false.
     """
 
     def __init__(self, runtime: NodeRuntime, registry: Registry, locator: AgentLocator) -> None:
         self._runtime = runtime
         self._registry = registry
         self._locator = locator
-        self.has_earlier_nodes = False
+        self.has_pre_0_8_nodes = False
         self.is_leaving = False
 
     def can_forward(self, stored: StoredSpan, server: str) -> bool:
@@ -691,7 +710,7 @@ class _ForwardingRules:
         if len(stored.target) > MAX_TARGET_CHARS:
             return False
         would_hide_sender = bool(stored.origin) or self._locator.is_for_pre_0_8_group(stored)
-        if not (would_hide_sender or self.has_earlier_nodes):
+        if not (would_hide_sender or self.has_pre_0_8_nodes):
             return True
         # A message that stays on a leaving node may be lost, which is worse than showing the wrong sender.
         if self.is_leaving and self._is_deliverable_in_servers_name(stored, server):
