@@ -51,7 +51,7 @@ AWAITED_TASKS = {
     "zmesh/functions/backends/calls.py": 1,
     "zmesh/functions/jobs/queries/index.py": 1,
     "zmesh/functions/jobs/output/reader.py": 2,
-    "zmesh/functions/jobs/store.py": 1,
+    "zmesh/functions/jobs/queries/status_watch.py": 1,
     "zmesh/functions/jobs/retry.py": 1,
     "zmesh/functions/jobs/wrappers/http.py": 1,
     "zmesh/gateway/http/sse.py": 3,

@@ -264,5 +264,5 @@ def test_no_departure_leaves_room_unallotted(seed: int) -> None:
             pressure.departed(1, 1)
             if pressure.held and 0 < pressure.queued <= 20:
                 assert all(
-                    2 * held.granted > (40 - pressure.queued) // len(pressure.held) for held in pressure.held.values()
+                    2 * held.allowance > (40 - pressure.queued) // len(pressure.held) for held in pressure.held.values()
                 )
