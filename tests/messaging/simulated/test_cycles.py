@@ -476,3 +476,24 @@ async def test_deadlocked_task_raises_although_another_agent_awaits_it_too(mesh)
     await asyncio.sleep(2)
     assert tasks[0].done()
     assert isinstance(tasks[0].exception(), zmesh.MailboxFull)
+
+
+@simulated
+async def test_background_task_of_a_slow_handler_waits_although_another_agent_awaits_it(mesh):
+    tasks = []
+
+    async def await_task(_):
+        with suppress(zmesh.MailboxFull):
+            await tasks[0]
+
+    async def visit(send, page):
+        if not page:
+            tasks.append(asyncio.create_task(send_many(send)))
+            await observer.send(observer.agent_id)
+            await asyncio.sleep(5)
+
+    send = await start_members(mesh, "id", "a", visit)
+    observer = await mesh.nodes[0].register_agent(handler=await_task)
+    await send(b"")
+    await until(lambda: tasks and tasks[0].done(), "the task has ended")
+    assert tasks[0].exception() is None

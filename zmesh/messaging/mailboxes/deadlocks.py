@@ -115,15 +115,15 @@ class WaitGraph:
         # With fewer waiting calls than running handlers, at least one handler can continue.
         if not 0 < mailbox.running <= len(calls):
             return []
-        blocking = self._blocking(calls)
+        blocking = self._blocking(calls, agent_id)
         return blocking if len(blocking) >= mailbox.running else []
 
-    def _blocking(self, calls: Iterable[_WaitingCall]) -> list[_WaitingCall]:
-        """Return the calls that block handlers: one of ``calls`` for each handler that is known to await any."""
+    def _blocking(self, calls: Iterable[_WaitingCall], agent_id: int | None = None) -> list[_WaitingCall]:
+        """Return one of ``calls`` for each handler that is known to await any. ``agent_id`` selects the handlers."""
         # A handler may await the caller directly, or through the exit of the ``TaskGroup`` that the caller belongs to.
         by_future = {future: call for call in calls for future in (call.caller, task_group_exit(call.caller))}
         blocking = []
-        for task in self._mailboxes.handlers.tasks():
+        for task in self._mailboxes.handlers.tasks(agent_id):
             for future in awaited_futures(task):
                 if future in by_future:
                     blocking.append(by_future[future])

@@ -428,6 +428,7 @@ class RunningHandler(msgspec.Struct, eq=False):
     initial_context: contextvars.Context | None = None  # The handler began with these context variables.
     # A handler has set a context variable or cancelled its task, so the rest of the batch needs another task.
     has_changed_task: bool = False
+    agent_id: int = 0  # This is set when the handler suspends.
 
 
 class DeferredReply(Protocol):

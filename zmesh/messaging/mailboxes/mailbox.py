@@ -350,6 +350,7 @@ class Mailbox:
         Otherwise, the credit is released when the handler ends, and the agent stops starting handlers once it holds its
         share of the link's credit.
         """
+        call.agent_id = self.agent_id
         handlers = self._handlers
         if call.message._stream_state is None:
             handlers.unindexed[call] = None  # The first lookup will index it.

@@ -90,9 +90,10 @@ class RunningHandlers:
         self._index_all()
         return [call for call in self._by_message.values() if call.reply_to is outbox]
 
-    def tasks(self) -> list[asyncio.Task[Any] | DeferredReply]:
-        """Return the tasks of the suspended handlers."""
-        return [call.task for call in (*self.unindexed, *self._indexed) if call.task is not None]
+    def tasks(self, agent_id: int | None = None) -> list[asyncio.Task[Any] | DeferredReply]:
+        """Return the tasks of the suspended handlers, or only of those of one agent."""
+        suspended = (*self.unindexed, *self._indexed)
+        return [call.task for call in suspended if call.task is not None and agent_id in (None, call.agent_id)]
 
     def open_among(self, origin: Origin, numbers: range) -> set[int]:
         """Return the record numbers in ``numbers`` whose messages are still queued or being handled.
