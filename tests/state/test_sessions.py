@@ -9,8 +9,9 @@ from typing import Self
 import pytest
 
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
-from zmesh.errors import PeerLost
+from zmesh.errors import MinorityPartition, PeerLost
 from zmesh.state.protocol.kv_codec import (
+    DEFERRED,
     CommandResults,
     LeasesRenewed,
     RenewLeases,
@@ -162,6 +163,20 @@ async def test_a_lock_whose_release_nobody_hears_is_lost() -> None:
         async with asyncio.timeout(PATIENCE_S):
             await releasing
             await lock.lost()
+
+
+@in_loop
+async def test_a_write_whose_deferred_result_cannot_be_fetched_has_an_unknown_outcome() -> None:
+    async with Group() as group:
+        await group.client.transact(put(), PATIENCE_S)
+        group.is_slow = True
+        writing = asyncio.create_task(group.client.transact(put(b"applied"), PATIENCE_S))
+        await until(lambda: group.late, "it was applied")
+        group.requests.receive("a", CommandResults(group.late.pop().ticket, [DEFERRED + b"1000000"]))
+        group.requests.is_leaderless = True
+        with pytest.raises(MinorityPartition, match="may or may not"):
+            await writing
+        assert group.store.revision == 2
 
 
 async def _answered_late(group: Group, after_s: float) -> None:

@@ -59,6 +59,7 @@ from zmesh.state.protocol.lease_clocks import HeldLease
 from zmesh.state.strong.availability import QuorumMonitor
 from zmesh.state.strong.client.requests import (
     ELECTION_S,
+    OUTCOME_UNKNOWN,
     GroupRequest,
     GroupRequests,
     MemberRequest,
@@ -341,9 +342,15 @@ class StrongClient(StrongStore):
         size_digits = deferred.removeprefix(DEFERRED)
         if not size_digits.isdigit():
             return deferred  # The caller cannot decode this, and reports the violation.
-        async with self._reserve(self._downloads, int(size_digits), deadline):
-            fetch = self._requests.submit(kind, request.data, deadline, has_large_result=True)
-            data = await fetch.future
+        try:
+            async with self._reserve(self._downloads, int(size_digits), deadline):
+                fetch = self._requests.submit(kind, request.data, deadline, has_large_result=True)
+                data = await fetch.future
+        except MinorityPartition as error:
+            if kind is SubmitReads or OUTCOME_UNKNOWN in str(error):
+                raise
+            # The error says that nothing was changed, which is true only of the repetition.
+            raise self._requests.timeout_error(may_have_arrived=True) from None
         request.times_sent += fetch.times_sent
         return data
 
