@@ -13,6 +13,7 @@ import zmesh
 from tests.support.directed import directed, ephemeral
 from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.forwarding.proofs import check_origin, signed_headers
+from zmesh.messaging.durable.forwarding.wire import WINDOW_BYTES
 from zmesh.messaging.durable.groups.directory import signed_part
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.control_codec import DurableGroup, GroupState
@@ -218,6 +219,27 @@ async def test_backlog_stays_on_the_fallback_while_the_voter_is_full(mesh):
     await asyncio.sleep(1)
     await web.call(sender.send, 8, b"", durable=True)
     assert waiting(server) == 1
+
+
+@directed
+async def test_backlog_that_outgrows_the_memory_just_before_a_move_stays_in_order(mesh):
+    await mesh.node("laptop", voter=False)
+    web = await ephemeral(mesh)
+    sender = await web.agent()
+
+    def send(number, size):
+        return web.call(sender.send, 7, bytes([number]) * size, durable=True)
+
+    for number in range(32):
+        await send(number, WINDOW_BYTES // 32 - 2000)
+    # The voter appears while the confirmation that evicts the first message is on its way.
+    with mesh.rules(Rule(("laptop",), ("web",), delay=Delay.fixed(0.4))):
+        _, server = await asyncio.gather(send(32, 40_000), mesh.node("server", voter=True))
+    await asyncio.sleep(3)
+    with mesh.rules(Rule(("laptop",), ("server",), delay=Delay.fixed(0.1))):
+        await server.agent(7, handler=(got := []).append)
+        await mesh.until(lambda: len(got) == 33, 30)
+    assert [message.payload[0] for message in got] == list(range(33))
 
 
 @directed

@@ -310,7 +310,8 @@ class Forwarder:
         returned_servers = list(filter(self._locator.is_up, self._leftovers))
         for server in returned_servers:
             await self._recall_leftovers(server)
-        if may_move:
+        # Check again, because the confirmations may have evicted spans.
+        if may_move and self._may_move_to_better_server():
             await self._move_to_better_server(self._link)
 
     async def _adapt_to_mesh(self) -> None:
