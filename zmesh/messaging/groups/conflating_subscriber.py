@@ -231,7 +231,9 @@ class ConflatingSubscriber:
             for lost, cause in pending.waiting.put(message):
                 pending.fresh_at.pop(subject_of(lost), None)
                 self._record_loss(feed, lost, cause, detail_of(cause, f"agent {self.agent_id}"))
-            pending.fresh_at[subject] = fresh_at
+            # A replacement keeps its predecessor's place in the queue, so a larger one may have evicted itself.
+            if subject in pending.waiting.by_subject:
+                pending.fresh_at[subject] = fresh_at
         self.wake()
 
     def request_round_when_ready(self, feed: ConflatedFeed) -> None:

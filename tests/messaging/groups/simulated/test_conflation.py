@@ -12,6 +12,7 @@ from tests.support.directed import directed
 from tests.support.meshes import simulated
 from tests.support.real_meshes import give_up_peer, link_of, near_size, node_of
 from zmesh import MessagePriority
+from zmesh.messaging.groups.conflating_publisher import MAX_WAITING_BYTES
 
 HEAD = struct.Struct("<qd")
 FILLING = bytes(20_000)  # too large to share a frame
@@ -279,3 +280,20 @@ async def test_own_messages_are_still_skipped_while_the_node_shuts_down(mesh):
     await a.call(burst)
     await asyncio.sleep(0.1)
     assert (eye.numbers, superseded(a)) == ([], 0)
+
+
+@directed
+async def test_delivery_continues_after_a_larger_replacement_has_evicted_itself(mesh):
+    a, _, camera = await studio(mesh)
+    # The fast member keeps requesting rounds, which pile up for the slow one.
+    await subscriber(a, Eye(mesh))
+    await subscriber(a, slow := Eye(mesh, 1.0))
+    small = HEAD.pack(0, 0)
+    large = bytes(MAX_WAITING_BYTES // 8 + 1)
+    for key, payload in zip("0123456781", [small] * 2 + [large] * 8, strict=True):
+        await a.call(camera.publish, "camera", payload, key=key)
+        await asyncio.sleep(0.01)
+    await asyncio.sleep(10)
+    await a.call(camera.publish, "camera", small, key="9")
+    await asyncio.sleep(1)
+    assert [message.key for message in slow.messages] == list("023456789")
