@@ -304,7 +304,8 @@ class SelfState:
         """State a new life after the wait, or wait again if contact with the mesh was lost in the meantime."""
         state = self.state
         if state.now - self._removal_reported_at > CONTACT_GAP_S:
-            absence.return_at = state.now + absence.wait_s
+            # Without a wait, the timer would be due again at once. The next contact restores the real wait.
+            absence.return_at = state.now + (absence.wait_s or CONTACT_GAP_S)
             return
         absence.return_at = FOREVER
         self._recent_returns += 1

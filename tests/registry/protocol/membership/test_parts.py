@@ -28,10 +28,11 @@ from zmesh.registry.protocol.messages import (
     ViewNotice,
     ViewRequest,
     ViewUpdate,
+    departure_notice,
     outlives,
     signed,
 )
-from zmesh.registry.protocol.self_state import SelfState
+from zmesh.registry.protocol.self_state import CONTACT_GAP_S, SelfState
 from zmesh.registry.protocol.view import View, ViewStore
 from zmesh.registry.protocol.view_change import Proposals, ViewLeader
 from zmesh.testing.environment.control_plane import SimulatedSignatures, SimulatedSigner
@@ -525,3 +526,17 @@ def test_members_that_are_removed_one_after_the_other_show_a_cut_too() -> None:
     for gone in lost[3:]:
         state.install([], [gone])
     assert own.has_seen_partition
+
+
+def test_a_node_that_stalls_after_learning_of_its_removal_waits_for_contact_without_spinning() -> None:
+    machine = machine_in(view_of(3), ViewStore(SETTINGS.near_size))
+    notice = departure_notice(Removal("n0", 1, 0, (accusation("n1", machine.own), accusation("n2", machine.own))))
+    machine.receive(0.0, "n1", notice)
+    now = CONTACT_GAP_S + 1
+    machine.handle_timeout(now)
+    assert machine.own.life == 0
+    assert machine.next_deadline() > now
+
+    machine.receive(now, "n1", notice)
+    machine.handle_timeout(now)
+    assert machine.own.life == 1
