@@ -31,7 +31,7 @@ aging = partial(directed, longest_s=1000)
 
 # What holds each residue. The first three have limits that so few operations do not reach.
 RESIDUES = {
-    "recent writes": "Log EventHistory KeyValue FrameHistory _Segment HeldFrame",
+    "recent writes": "Log EventHistory KeyValue FrameHistory _DroppedFrames _Segment HeldFrame",
     "recent names": (
         "Groups Publisher PublishedTopic TopicPublisher TopicMeter LocalMembers ConflatingPublisher ObserverFeeds"
         " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
