@@ -9,8 +9,9 @@ resumes it. ``Driver._advance`` is the main loop's body, and the best place to s
 2. Record. Let new operations run, store their outcomes, and then deliver them.
 
 For example, a job gathers the steps A and B, and then runs C. Its worker died after A and B were stored, B first. In
-the next attempt, A and B park. The driver resumes B and then A with their recorded results, which ends the replay. C
-has no recorded outcome, so it runs, and parks until its result is stored.
+the next attempt, the events are ``AWAIT_BEGIN A, AWAIT_BEGIN B, DELIVER B, DELIVER A``. So the driver waits until A and
+B park, and resumes B and then A with their recorded results, which ends the replay. C has no recorded outcome, so it
+runs, and parks until its result is stored.
 
 After a deploy, the code may no longer do what the history says. ``_wait_or_skip`` then relaxes the replay in stages.
 If that does not help, ``_handle_divergence`` *blocks* the job, which then waits for other code or for an operator.
@@ -91,7 +92,8 @@ class Driver:
 
     A waiting operation is in one of three states:
 
-    - *matched*: The job's history has its outcome, which the replay will deliver.
+    - *matched*: The job's history has its outcome, which the replay will deliver. The exception is an operation that
+      the original run *abandoned*, for example after a timeout. It stays matched until the code abandons it again.
     - *postponed*: The history has no outcome for it. It will run after the replay. If it is also *unnamed*, the history
       has calls that it may yet turn out to repeat, such as the same step with other arguments.
     - *finished*: It has just run. Its outcome will be part of the next turn.
@@ -134,11 +136,10 @@ class Driver:
         self._task: asyncio.Task[None] | None = None
         # This event is set when an operation starts or finishes, or when the job's code stops awaiting one.
         self._activity = asyncio.Event()
-        # This is true once the job's code has had enough loop iterations to react to the last outcome.
-        self._has_code_reacted = False
-        # This is the deadline for the job's code to reproduce the next recorded event, on the event loop's clock.
-        # It is None until the driver has to wait.
-        self._event_deadline: float | None = None
+        # The code is *settled* once it has had enough loop iterations to react to the last outcome, wakeup or activity.
+        self._is_code_settled = False
+        # The first wait for the current event times out at this time of the event loop. It is None before that wait.
+        self._first_wait_ends_at: float | None = None
         # This is the position of the first recorded event that the job's code has failed to reproduce.
         self._diverged_at = NEVER
 
@@ -193,18 +194,19 @@ class Driver:
 
         In the second case, ``operation.entry`` is None afterwards.
         """
-        known = entry or operation.opened
-        if known is not None:
-            self._note_begin(known)
         if entry is not None:
+            self._note_begin(entry)
             self._expect_outcome(operation, entry)
-        else:
-            if operation.opened is not None:
-                self.consume(operation.opened)
-            if not self.must_postpone(operation):
-                return
+            await self.park(operation)
+            return
+
+        if operation.opened is not None:
+            # An earlier attempt began the operation but did not finish it, so only its start is replayed.
+            self._note_begin(operation.opened)
+            self.consume(operation.opened)
+        if self.must_postpone(operation):
             self.postpone(operation)
-        await self.park(operation)
+            await self.park(operation)
 
     def replay_key(self, request: JobOperation) -> None:
         """Replay a request for an idempotency key, or record a new one. The caller waits for neither."""
@@ -269,7 +271,7 @@ class Driver:
             return False
         self._slot.add_runnable()
         operation.future.set_result(None)
-        self._has_code_reacted = False
+        self._is_code_settled = False
         return True
 
     def forget(self, operation: JobOperation) -> bool:
@@ -349,6 +351,8 @@ class Driver:
         if self._unnamed:
             await self._match_unnamed()
             return True
+        # A cancelled job first catches up with its earlier attempts, so that it can clean up what they did. It gets
+        # ``CancelledError`` once it has moved on to new operations, or has nothing left to replay.
         is_cancel_pending = self._lifecycle.state is AttemptState.CANCEL_PENDING
         has_new_operations = bool(self.running or self.finished)
         if is_cancel_pending and (has_new_operations or not self.unreplayed()):
@@ -365,6 +369,7 @@ class Driver:
             await self._record_turn()
             return True
 
+        # Operations may still wait because the code has not asked for a required entry, or has not abandoned them.
         is_stalled = bool(self._postponed or self._matched) and not self.running
         if not is_stalled or self._clock.is_closed:
             return False
@@ -422,8 +427,8 @@ class Driver:
         Say that the code races A against B, and A won. A's outcome needs several iterations to pass through its task
         and ``asyncio.wait``. If B were delivered before that, the code would see both as done.
         """
-        if again or not self._has_code_reacted:
-            self._has_code_reacted = True
+        if again or not self._is_code_settled:
+            self._is_code_settled = True
             for _ in range(SETTLE_TICKS):
                 await asyncio.sleep(0)
 
@@ -457,19 +462,19 @@ class Driver:
         # If the event loop was blocked, the job's code had no chance to run before the timeout. Let it run now.
         if not self._activity.is_set():
             await self._let_code_react(again=True)
-        self._has_code_reacted = not self._activity.is_set()
-        return self._activity.is_set()
+        has_progressed = self._activity.is_set()
+        self._is_code_settled = not has_progressed
+        return has_progressed
 
     def _end_exact_replay_if_overdue(self, timeout_s: float) -> None:
-        """Switch to an approximate replay once the current event has been awaited for about twice ``timeout_s``.
+        """Switch to an approximate replay if the current event has outlasted its first wait by another ``timeout_s``.
 
         Each new timer counts as progress, so without this limit, a task that polls could stall the replay forever.
         """
         now = self._lifecycle.loop.time()
-        if not self._event_deadline:
-            self._event_deadline = now + timeout_s
-        overdue_at = self._event_deadline + timeout_s
-        if now > overdue_at:
+        if not self._first_wait_ends_at:
+            self._first_wait_ends_at = now + timeout_s
+        if now > self._first_wait_ends_at + timeout_s:
             self._clock.switch_to_approximate()
 
     async def _wait_for_activity(self) -> None:
@@ -514,8 +519,8 @@ class Driver:
                 operation.entry = replace(entry, ended=(turn, self._clock.now()))
                 outcomes[operation] = operation.entry
                 writes += [self._recorder.prepare_write(operation.entry), *operation.writes]
-                is_repeatable = is_result and operation.kind not in (OperationKind.STEP, OperationKind.INPUT)
-                may_store_later = may_store_later and is_repeatable and operation.is_alone
+                is_safe_to_lose = is_result and operation.kind not in (OperationKind.STEP, OperationKind.INPUT)
+                may_store_later = may_store_later and is_safe_to_lose and operation.is_alone
 
         if may_store_later and not (self._journal.must_flush or self._attempt.is_replay_test):
             self._journal.add(*writes)
@@ -570,22 +575,24 @@ class Driver:
 
         On success, the event leaves the queue. Otherwise it stays at the front, and ``_advance`` tries it again.
         """
+        if event.action is Action.DELIVER:
+            await self._replay_turn(event)  # It removes all events of the turn from the queue.
+            return
+
         events = self._history.events
         turn, time_us = event.position
         is_done = True
         if event.action is Action.RESTART:
+            # A retry or ``Job.unblock`` happened here. The time that passed before it must not make timers expire.
             await self._let_code_react()
             self._clock.restart_timers_at(time_us)
         elif event.action is Action.CANCEL:
+            # An earlier attempt got ``CancelledError`` here.
             await self._let_code_react()
             await self._fire_timers(time_us)
             await self._cancel()
         elif event.wakeups is not None:
             is_done = await self._replay_wakeups(event.wakeups)
-        elif event.action is Action.DELIVER:
-            # This removes all events of the turn from the queue.
-            await self._replay_turn(event)
-            return
         else:
             # The code must start an operation, or stop awaiting one. If it already has, the event is done.
             must_begin = event.action is Action.AWAIT_BEGIN and event.entry.try_id not in self._begun
@@ -599,7 +606,7 @@ class Driver:
         # ``end_replay`` may have emptied the queue in the meantime.
         if is_done and events and events[0] is event:
             events.popleft()
-            self._event_deadline = None
+            self._first_wait_ends_at = None
             self._recorder.turn = max(self._recorder.turn, turn)
             self._clock.move_to(time_us)
 
@@ -632,17 +639,17 @@ class Driver:
         """
         for _ in range(MAX_TIMERS):
             # Let the code react, as ``_let_code_react`` does, but stop at its first activity.
-            if not self._has_code_reacted:
+            if not self._is_code_settled:
                 self._activity.clear()
                 for _tick in range(SETTLE_TICKS):
                     await asyncio.sleep(0)
                     if self._activity.is_set():
                         return True
-                self._has_code_reacted = True
+                self._is_code_settled = True
             has_fired = self._clock.fire_next(time_us + TIMER_SLACK_US)
             if not has_fired:
                 return False
-            self._has_code_reacted = False
+            self._is_code_settled = False
 
         # The code keeps setting timers, as a polling loop does. Jump to the event's time instead of firing them all.
         self._clock.move_to(time_us)
@@ -701,7 +708,7 @@ class Driver:
         await self._slot.wait_until_held()
         for wakeup in wakeups:
             clock.fire(wakeup)
-        self._event_deadline = None
+        self._first_wait_ends_at = None
         is_complete = not group.counts
         reached_us = group.time_us if is_complete else min(wakeups[0].due_us, group.time_us)
         clock.move_to(reached_us)
@@ -712,12 +719,12 @@ class Driver:
         """Help the code to reach the timers and threads of ``group``. If it does not, give up their recorded order."""
         has_fired = self._clock.fire_next(group.time_us)
         if has_fired:
-            self._has_code_reacted = False
+            self._is_code_settled = False
             return
         has_progressed = await self._wait_for_code(expected_wait_s(self._clock, self._tasks, group.time_us))
         if not has_progressed:
             self._clock.switch_to_approximate()
-            self._has_code_reacted = False
+            self._is_code_settled = False
 
     # -- code that has diverged from its history -----------------------------------------------------------------------
 
@@ -767,7 +774,7 @@ class Driver:
         # Next, stop enforcing the recorded order of timers.
         has_freed_wakeups = self._clock.switch_to_approximate()
         if has_freed_wakeups:
-            self._has_code_reacted = False
+            self._is_code_settled = False
             return True
 
         # Finally, if no operation has a recorded outcome yet, accept a match with any recorded call.
@@ -793,8 +800,9 @@ class Driver:
 
     async def _handle_stall(self) -> None:
         """Handle waiting operations that nothing running can release. Unless the code acts soon, it has diverged."""
-        longest_pending_sleep_s = self._clock.seconds_until(0)
-        has_progressed = await self._wait_for_code(longest_pending_sleep_s)
+        # No recorded time is left to reach, so the clock's estimate covers only the code's longest pending sleep.
+        expected_s = self._clock.seconds_until(time_us=0)
+        has_progressed = await self._wait_for_code(expected_s)
         if not has_progressed:
             await self._handle_divergence()
 
@@ -931,18 +939,21 @@ def _explain_divergence(new: JobOperation | None, unreplayed: list[Entry]) -> st
     same_title = [entry for entry in unreplayed if new is not None and entry.step.name == new.title]
     recorded = min(same_title or unreplayed, key=lambda entry: (entry.began, entry.ended))
     expected = describe(recorded.step.kind, recorded.label)
-    found = "nothing" if new is None else describe(new.kind, new.label[:MAX_LABEL_CHARS])
-    if new is None or recorded.label not in (new.label, new.title) or new.kind is OperationKind.INPUT:
+    if new is None:
+        return _divergence_message("nothing", expected)
+    found = describe(new.kind, new.label[:MAX_LABEL_CHARS])
+    is_same_function = recorded.label in (new.label, new.title) and new.kind is not OperationKind.INPUT
+    if not is_same_function:
         return _divergence_message(found, expected)
 
-    # Both are calls of the same function, so name the arguments that differ.
     expected += " with other arguments"
     paths = [path for path, checksum in new.call.checksums.items() if checksum not in recorded.checksums]
     if not paths or not recorded.checksums:
         return _divergence_message(found, expected)
 
     difference = f"The calls differ in {', '.join(paths):.150}. "
-    if new.call.strict_checksum_count > 0:
+    must_arguments_match = new.call.strict_checksum_count > 0
+    if must_arguments_match:
         advice = "Get what differs from a step, or unblock the job to run the new call"
         return f"the job's history has {expected}. {difference}{advice}"
     has_step_id = new.call.encoded_arguments != b""
