@@ -267,13 +267,62 @@ OUTAGE_AFTER_S: Final = 0.5
 ASK_AGAIN: Final = Backoff(1.0)
 
 
+class QuorumRoundTrip:
+    """Collects the answers of a shard's replicas to one request, in one epoch. The request may be sent repeatedly."""
+
+    def __init__(self, tally: QuorumTally, epoch: int) -> None:
+        self.tally = tally
+        self.epoch = epoch
+        self.answers: list[ReadAnswer] = []
+        self.was_refused = False  # A replica's answer to the last request did not count.
+        self.interruptions_at_request = 0  # ``Replicator.interruptions`` had this value at the last request.
+        # A replica has named this newer epoch when it refused the request.
+        self.newer_epoch = 0
+        # This event is set once a majority has answered, or there is a newer epoch.
+        self.changed = asyncio.Event()
+
+    def begin_request(self, interruptions: int) -> None:
+        """Forget what went wrong with the previous request. The answers to it still count."""
+        self.was_refused = False
+        self.interruptions_at_request = interruptions
+
+    def take(self, answer: QuorumAnswer) -> None:
+        """Handle a replica's answer, which names the latest epoch that the replica knows."""
+        replica_epoch = answer.answer.epoch if isinstance(answer, ReadAnswered) else answer.epoch
+        if replica_epoch > self.epoch:
+            # The shard may have other replicas now, so the round trip must start again.
+            self.newer_epoch = max(self.newer_epoch, replica_epoch)
+            self.changed.set()
+            return
+
+        # A replica refuses if it has lost data, for example. Older zmesh versions answer even before they know an
+        # epoch, and such an answer does not count either.
+        knows_no_epoch = replica_epoch == 0
+        if knows_no_epoch or isinstance(answer, QuorumRefused):
+            self.was_refused = True
+            return
+
+        if isinstance(answer, ReadAnswered):
+            self.answers.append(answer.answer)
+        self.add(answer.node)
+
+    def add(self, node: str) -> None:
+        """Count a replica that has done what was asked."""
+        if self.tally.add(node):
+            self.changed.set()
+
+
 class Quorum(Eventual):
     """Reads and writes the value that a majority of the replicas have on their disks.
 
     A read merges the replicas' copies. If they differ, it writes the result back before it returns, so that no later
     read returns an older value. Attiya, Bar-Noy, Dolev, "Sharing memory robustly in message-passing systems", 1995.
 
-    Each operation first waits in a queue (``_queued``), and then makes its round trips (``_ask_majority``).
+    An operation (``put``, ``get`` or ``delete``) waits in a queue, and then makes its round trips. Up to three nested
+    ``_time_limit`` blocks apply ``timeout_s`` to it, and the first to expire ends it:
+    - ``_queued`` limits the wait and all round trips together, but only if the user has chosen the timeout.
+    - ``get`` limits its read and its write-back together.
+    - ``_ask_majority`` limits each round trip. No other limit applies to the round trips of a write by default.
     """
 
     def __init__(self, store: WeakStore, versioned: Versioned, own: str, incarnation: int) -> None:
@@ -346,12 +395,12 @@ class Quorum(Eventual):
     async def _read(self, use: ShardUse, key: str, timeout_s: float, known: tuple[Dot, ...] | None) -> list[ReadAnswer]:
         """Make one round trip. ``known`` has the dots of the local items, or is None to ask for full answers."""
 
-        async def ask(ticket: int, operation: QuorumOperation) -> None:
+        async def ask(ticket: int, trip: QuorumRoundTrip) -> None:
             # This creates the node's copy if there is none, since the answers are merged into it.
             self._store.shard(use)
-            for node in operation.tally.awaited:
+            for node in trip.tally.awaited:
                 if node != self._own:
-                    self._store.replicator.send(node, ReadRequest(ticket, operation.epoch, use.number, key, known))
+                    self._store.replicator.send(node, ReadRequest(ticket, trip.epoch, use.number, key, known))
 
         return await self._ask_majority(use, timeout_s, ask)
 
@@ -359,20 +408,20 @@ class Quorum(Eventual):
         """Wait until most replicas have this node's copy of a key. They may get it even after ``MinorityPartition``."""
         dots = tuple(removed)
 
-        async def ask(ticket: int, _operation: QuorumOperation) -> None:
+        async def ask(ticket: int, _trip: QuorumRoundTrip) -> None:
             await self._store.request_acks(ticket, use, key, dots)
 
         await self._ask_majority(use, timeout_s, ask)
 
     async def _ask_majority(
-        self, use: ShardUse, timeout_s: float, ask: Callable[[int, QuorumOperation], Awaitable[None]]
+        self, use: ShardUse, timeout_s: float, ask: Callable[[int, QuorumRoundTrip], Awaitable[None]]
     ) -> list[ReadAnswer]:
         """Ask the replicas until a majority has answered. If an answer may be missing, ask again with a new ticket.
 
         Answers to all tickets of an epoch count, so the work of a slow replica is not wasted.
         """
         store = self._store
-        operation = None
+        trip = None
         backoff_s = ASK_AGAIN.first_s
         # Epochs are agreed in the Raft store, which may not exist yet. Creating it does not use up a default timeout.
         if isinstance(timeout_s, DefaultTimeout):
@@ -381,68 +430,70 @@ class Quorum(Eventual):
             while True:
                 await store.open()
                 epoch = await store.epochs.wait_for_first(timeout_s)
-                if operation is None or operation.epoch != epoch:
+                if trip is None or trip.epoch != epoch:
                     # A new epoch may have other replicas, so the earlier answers no longer count.
                     await tickets.aclose()
-                    operation = QuorumOperation(QuorumTally(store.shard_map.quorum_groups(use.number)), epoch)
+                    trip = QuorumRoundTrip(QuorumTally(store.shard_map.quorum_groups(use.number)), epoch)
 
                 ticket = next(self._tickets)
-                store.replicator.expect_answers(ticket, operation.take)
+                store.replicator.expect_answers(ticket, trip.take)
                 tickets.callback(store.replicator.forget, ticket)
-                operation.was_refused = False
-                operation.interruptions_at_request = store.replicator.interruptions
-                await ask(ticket, operation)
+                trip.begin_request(store.replicator.interruptions)
+                await ask(ticket, trip)
                 if store.counts_own_copy(use.number, epoch):
-                    operation.add(self._own)
+                    trip.add(self._own)
 
-                has_majority = await self._wait_for_majority(use, operation, backoff_s)
+                has_majority = await self._wait_for_majority(use, trip, backoff_s)
                 if has_majority:
-                    return operation.answers
+                    return trip.answers
                 backoff_s = ASK_AGAIN.longer(backoff_s)
 
-    async def _wait_for_majority(self, use: ShardUse, operation: QuorumOperation, backoff_s: float) -> bool:
-        """Wait until a majority has answered. Returns False to ask again, or raises ``MinorityPartition``."""
+    async def _wait_for_majority(self, use: ShardUse, trip: QuorumRoundTrip, backoff_s: float) -> bool:
+        """Wait until a majority has answered, and return True.
+
+        Returns False if the caller must ask again, because the answers are overdue or a new epoch has begun. Raises
+        ``MinorityPartition`` if too few replicas have been up for ``OUTAGE_AFTER_S``.
+        """
         without_majority_s = 0.0
         polls = 0
         epochs = self._store.epochs
-        while not operation.tally.is_done:
+        while not trip.tally.is_done:
             try:
                 async with asyncio.timeout(POLL_S):
-                    await operation.changed.wait()
+                    await trip.changed.wait()
             except TimeoutError:
-                is_possible = operation.tally.can_be_done(self._store.shard_map.may_answer)
-                without_majority_s = 0.0 if is_possible else without_majority_s + POLL_S
                 polls += 1
-                # Asking again would only add to the load of a replica that is merely slow, so it gets much longer.
-                ask_again_after_s = backoff_s if self._may_need_resending(operation) else LOST_AFTER_S
-                if polls * POLL_S >= ask_again_after_s:
+                if polls * POLL_S >= self._ask_again_after_s(trip, backoff_s):
                     return False
+
+                are_enough_up = trip.tally.can_be_done(self._store.shard_map.may_answer)
+                without_majority_s = 0.0 if are_enough_up else without_majority_s + POLL_S
                 if without_majority_s > OUTAGE_AFTER_S:
                     self._outages.record_replicas_down()
                     raise self._outages.no_majority_error(use.number) from None
             # A refusal can arrive before this node knows the epoch that it names.
-            if max(operation.newer_epoch, epochs.number) > operation.epoch:
-                await epochs.wait_for(operation.newer_epoch)
+            if max(trip.newer_epoch, epochs.number) > trip.epoch:
+                await epochs.wait_for(trip.newer_epoch)
                 return False
         return True
 
-    def _may_need_resending(self, operation: QuorumOperation) -> bool:
-        """Whether waiting longer may be in vain.
+    def _ask_again_after_s(self, trip: QuorumRoundTrip, backoff_s: float) -> float:
+        """How long to wait for answers: only ``backoff_s`` if waiting longer may be in vain.
 
         That is so if a replica has refused the request, if a connection was interrupted since it was sent, or if the
         mesh has an access policy, under which a replica may drop a request silently.
         """
-        is_interrupted = operation.interruptions_at_request != self._store.replicator.interruptions
-        return operation.was_refused or is_interrupted or not self._store.access_check.allows_everything
+        is_interrupted = trip.interruptions_at_request != self._store.replicator.interruptions
+        if trip.was_refused or is_interrupted or not self._store.access_check.allows_everything:
+            return backoff_s
+        # Asking again would only add to the load of a replica that is merely slow, so it gets much longer.
+        return LOST_AFTER_S
 
     # -- queueing and timeouts -----------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def _queued(self, use: ShardUse, timeout_s: float, size: int) -> AsyncGenerator[None, None]:
-        """Run an operation when it is its turn. Raises ``MinorityPartition`` if its replicas have failed meanwhile.
-
-        A timeout that the user has chosen covers the wait and all round trips. The default applies to each round trip.
-        """
+        """Run an operation when it is its turn. Raises ``MinorityPartition`` if its replicas have failed meanwhile."""
         queued_at = self._clock()
         use.watchers += 1  # This keeps the copy, however long the wait is.
         try:
@@ -459,7 +510,7 @@ class Quorum(Eventual):
                 async with self._time_limit(use, timeout_s), self._user_timeout_queue.turn(size):
                     self._outages.raise_if_replicas_down(use.number, queued_at)
                     yield
-            self._outages.succeeded_at[use.number] = self._clock()
+            self._outages.record_success(use.number)
         finally:
             use.watchers -= 1
 
@@ -495,7 +546,7 @@ class _QuorumOutages:
     def __init__(self, store: WeakStore, clock: Callable[[], float]) -> None:
         self._store = store
         self._clock = clock
-        self.succeeded_at = [-inf] * SHARDS  # Each successful operation sets the entry of its shard.
+        self._succeeded_at = [-inf] * SHARDS
         self._replicas_down_at = -inf
         self._last_by_shard: dict[int, _QuorumOutage] = {}
 
@@ -509,8 +560,11 @@ class _QuorumOutages:
     def raise_if_shard_failed(self, number: int, queued_at: float) -> None:
         """Raise ``MinorityPartition`` if the shard had an outage during an operation's wait, and no success since."""
         outage = self._last_by_shard.get(number)
-        if outage is not None and outage.noticed_at > max(queued_at, self.succeeded_at[number]):
+        if outage is not None and outage.noticed_at > max(queued_at, self._succeeded_at[number]):
             raise MinorityPartition(outage.reason)
+
+    def record_success(self, number: int) -> None:
+        self._succeeded_at[number] = self._clock()
 
     def record_failure(self, number: int, reason: str) -> None:
         """Record a failure for all shards with the same replicas, so that their queued operations fail at once.
@@ -520,7 +574,7 @@ class _QuorumOutages:
         replicas = [list(map(sorted, groups)) for groups in self._store.shard_map.all_quorum_groups()]
         affected = [other for other in range(SHARDS) if replicas[other] == replicas[number]]
         now = self._clock()
-        if all(now - self.succeeded_at[other] > OUTAGE_AFTER_S for other in affected):
+        if all(now - self._succeeded_at[other] > OUTAGE_AFTER_S for other in affected):
             self._last_by_shard |= dict.fromkeys(affected, _QuorumOutage(now, reason))
 
     def record_replicas_down(self) -> None:
@@ -544,46 +598,6 @@ def _obsolete_dots(dots_by_replica: Iterable[set[Dot]], merged_dots: Container[D
 def _stored_bytes(shard: Shard, key: str) -> int:
     """The size of a key's values in this node's copy. A replica's answer to a read is about as large."""
     return sum(len(item.value) for item in shard.items(key).values() if isinstance(item.value, bytes))
-
-
-class QuorumOperation:
-    """One request to the replicas of a shard, in one epoch."""
-
-    def __init__(self, tally: QuorumTally, epoch: int) -> None:
-        self.tally = tally
-        self.epoch = epoch
-        self.answers: list[ReadAnswer] = []
-        self.was_refused = False  # A replica's answer to the last request did not count.
-        self.interruptions_at_request = 0  # ``Replicator.interruptions`` had this value at the last request.
-        # A replica has named this newer epoch when it refused the request.
-        self.newer_epoch = 0
-        # This event is set once a majority has answered, or there is a newer epoch.
-        self.changed = asyncio.Event()
-
-    def take(self, answer: QuorumAnswer) -> None:
-        """Handle a replica's answer, which names the latest epoch that the replica knows."""
-        replica_epoch = answer.answer.epoch if isinstance(answer, ReadAnswered) else answer.epoch
-        if replica_epoch > self.epoch:
-            # The shard may have other replicas now, so the operation must start again.
-            self.newer_epoch = max(self.newer_epoch, replica_epoch)
-            self.changed.set()
-            return
-
-        # A replica refuses if it has lost data, for example. Older zmesh versions answer even before they know an
-        # epoch, and such an answer does not count either.
-        knows_no_epoch = replica_epoch == 0
-        if knows_no_epoch or isinstance(answer, QuorumRefused):
-            self.was_refused = True
-            return
-
-        if isinstance(answer, ReadAnswered):
-            self.answers.append(answer.answer)
-        self.add(answer.node)
-
-    def add(self, node: str) -> None:
-        """Count a replica that has done what was asked."""
-        if self.tally.add(node):
-            self.changed.set()
 
 
 # -- STRONG ------------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import pycrdt
 import pytest
 
 import zmesh
-from zmesh.state.consistency import Quorum, QuorumOperation
+from zmesh.state.consistency import Quorum, QuorumRoundTrip
 from zmesh.state.protocol.anti_entropy.copies import ShardCopy
 from zmesh.state.protocol.anti_entropy.effects import QuorumRefused, ReadAnswered
 from zmesh.state.protocol.anti_entropy.quorums import QuorumExchange
@@ -345,12 +345,12 @@ def answer_as_released(monkeypatch: pytest.MonkeyPatch) -> None:
 def count_as_released(monkeypatch: pytest.MonkeyPatch) -> None:
     """Callers count every answer."""
 
-    def take(self: QuorumOperation, answer: QuorumAnswer) -> None:
+    def take(self: QuorumRoundTrip, answer: QuorumAnswer) -> None:
         if not isinstance(answer, QuorumRefused):
             self.answers += [answer.answer] if isinstance(answer, ReadAnswered) else []
             self.add(answer.node)
 
-    monkeypatch.setattr(QuorumOperation, "take", take)
+    monkeypatch.setattr(QuorumRoundTrip, "take", take)
 
 
 @pytest.mark.slow

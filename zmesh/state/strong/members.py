@@ -17,7 +17,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Final, Protocol, Unpack
+from typing import Final, NamedTuple, Protocol, Unpack
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import is_worker_node
@@ -101,6 +101,10 @@ class GroupFounder:
     Only the nodes of the machine that created the mesh may *found*, or bootstrap, the group. They announce the role
     ``FOUNDER``, and have the function ``settings.founder``. It returns the group's id and the name of *the* founder:
     the first node that called it. So two nodes cannot found two groups. A founder that is gone is reported as absent.
+
+    For example, a and a/2 run on that machine, and b needs the store. b calls ``request_bootstrap``, and the request
+    reaches ``receive_bootstrap_request`` on a, which becomes the founder and creates the group. If a/2 is asked as
+    well, it reads a's name, and leaves the work to a.
     """
 
     def __init__(
@@ -132,6 +136,8 @@ class GroupFounder:
         # This has the founder's name while its absence is reported.
         self._absent_founder = ""
 
+    # -- on the node that needs the store ------------------------------------------------------------------------------
+
     def request_bootstrap(self) -> None:
         """Ask the node that is likeliest to stay to create the store. If it does not, ask the next one."""
         now = self._clock()
@@ -158,18 +164,20 @@ class GroupFounder:
         # No node can create the store, but any other may know members that this node cannot reach.
         return [record for record in nodes if record.node_id != self._settings.own]
 
-    def bootstrap(self, node_id: str) -> None:
+    # -- on the node that is asked -------------------------------------------------------------------------------------
+
+    def receive_bootstrap_request(self, asked_by: str) -> None:
         """Create the group if this node can. Otherwise answer with the known members, if there are any."""
         if self._settings.founder is not None:
             is_busy = self._founding is not None and not self._founding.done()
             # This node must meet the others first, because they may already have the store.
             if self._has_met_peers() and not is_busy and not self._host.is_leaving:
-                founding = self._bootstrap_group(self._settings.founder, node_id)
+                founding = self._create_if_founder(self._settings.founder, asked_by)
                 self._founding = self._tasks.spawn(founding, "creating the Raft store")
         elif known := self._quorum_monitor.voters_or_members:
-            self._send(node_id, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
+            self._redirect(asked_by, list(known))
 
-    async def _bootstrap_group(self, read_founder: Callable[[], tuple[bytes, str]], asked_by: str) -> None:
+    async def _create_if_founder(self, read_founder: Callable[[], tuple[bytes, str]], asked_by: str) -> None:
         """Create the group if this node is its founder. If the founder is gone, answer with its name.
 
         A node that has just started needs up to ``MEETING_S`` to meet the others, and reports no absence until then.
@@ -183,9 +191,19 @@ class GroupFounder:
             self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._settings.storage), reason=reason)
             return
         if hosted is not None:
-            hosted.lifecycle.open_in_background(self._bootstrap_member(hosted, group_id, asked_by))
+            hosted.lifecycle.open_in_background(self._create_or_open_replica(hosted, group_id, asked_by))
         elif not self._may_return(name) and self._clock() - self._began_at > MEETING_S:
             self._report_absent_founder(name, asked_by)
+
+    async def _create_or_open_replica(self, hosted: HostedReplica, group_id: bytes, asked_by: str) -> None:
+        has_lost_replica = not await hosted.lifecycle.bootstrap(group_id)
+        known = self._quorum_monitor.voters_or_members
+        if has_lost_replica and known:
+            self._redirect(asked_by, list(known))
+
+    def _redirect(self, asked_by: str, members: list[str]) -> None:
+        """Tell the asking node to look for the store at ``members``, of which none is known to be the leader."""
+        self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, leader="", voters=members))
 
     def _report_absent_founder(self, name: str, asked_by: str) -> None:
         # If voters are known, the store's absence is reported with their names instead.
@@ -196,16 +214,10 @@ class GroupFounder:
             )
             self._incidents.begin(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
             self._absent_founder = name
-        self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(self._quorum_monitor.voters_or_members or [name])))
+        self._redirect(asked_by, list(self._quorum_monitor.voters_or_members or [name]))
 
     def _may_return(self, founder: str) -> bool:
         return self._quorum_monitor.is_up(founder) or self._host.rules.is_stored(founder)
-
-    async def _bootstrap_member(self, hosted: HostedReplica, group_id: bytes, asked_by: str) -> None:
-        is_member = await hosted.lifecycle.bootstrap(group_id)
-        known = self._quorum_monitor.voters_or_members
-        if not is_member and known:
-            self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
 
     def reconcile(self) -> None:
         """End the report of an absent founder once it is back, or the store exists."""
@@ -214,14 +226,12 @@ class GroupFounder:
             self._absent_founder = ""
 
 
-class _CachedShortlist:
-    """The last result of ``MemberSelector.available``, and what it was computed from."""
+class _ShortlistBasis(NamedTuple):
+    """From what, and when, the cached result of ``MemberSelector.available`` was computed."""
 
-    def __init__(self) -> None:
-        self.nodes: list[AvailableNode] = []
-        self.group_state: object = None
-        self.placement_version = -1
-        self.computed_at = -inf
+    group_state: object = None
+    placement_version: int = -1
+    computed_at: float = -inf
 
 
 class MemberSelector:
@@ -260,7 +270,8 @@ class MemberSelector:
         self._incidents = incidents
         # The past voters and the operators' choices were last read from the store as follows.
         self._voter_records = VoterRecords()
-        self._shortlist = _CachedShortlist()
+        self._shortlist: list[AvailableNode] = []
+        self._shortlist_basis = _ShortlistBasis()
 
     def eligible_nodes(self) -> list[AvailableNode]:
         """The members and nodes that are up, and to which an operator may give a vote."""
@@ -280,18 +291,20 @@ class MemberSelector:
         group_state = list(placement.involved.values()), voters, members, self._voter_records
 
         # A change of the group refreshes the cache at once. Any other change of the mesh waits until a refresh is due.
-        cache = self._shortlist
-        is_due = len(placement.nodes) <= SHORTLIST_SIZE or self._clock() >= cache.computed_at + SHORTLIST_REFRESH_S
-        has_mesh_changed = self._placement.version != cache.placement_version
-        has_group_changed = group_state != cache.group_state
+        basis = self._shortlist_basis
+        is_due = len(placement.nodes) <= SHORTLIST_SIZE or self._clock() >= basis.computed_at + SHORTLIST_REFRESH_S
+        has_mesh_changed = self._placement.version != basis.placement_version
+        has_group_changed = group_state != basis.group_state
         if has_group_changed or (is_due and has_mesh_changed):
-            cache.group_state = group_state
-            cache.placement_version = self._placement.version
-            cache.computed_at = self._clock()
-            records = placement.candidates(voters, members, self._voter_records, self._access.may_replicate_state)
-            pinned = {*voters, *members, *placement.hosts}
-            cache.nodes = shortlist(self._available_of(records), pinned, self._voter_records, self._may_hold)
-        return cache.nodes
+            self._shortlist_basis = _ShortlistBasis(group_state, self._placement.version, self._clock())
+            self._shortlist = self._compute_shortlist(voters, members)
+        return self._shortlist
+
+    def _compute_shortlist(self, voters: Sequence[str], members: Sequence[str]) -> list[AvailableNode]:
+        placement = self._placement.current
+        records = placement.candidates(voters, members, self._voter_records, self._access.may_replicate_state)
+        pinned = {*voters, *members, *placement.hosts}
+        return shortlist(self._available_of(records), pinned, self._voter_records, self._may_hold)
 
     def _available_of(self, records: Sequence[NodeRecord]) -> list[AvailableNode]:
         return available_nodes(records, self._quorum_monitor.voters, self._is_direct)
@@ -314,25 +327,31 @@ class MemberSelector:
         """Return the nodes to which this one may leave its vote at shutdown."""
         available = self.available()
         successors = self.successors()
-        own = next((node for node in available if node.name == self._host.primary_name), None)
-        if own is None:
-            own = AvailableNode.of(self._placement.current.up[self._own])._replace(name=self._host.primary_name)
+        own_member = self._own_member(available)
         others = [node for node in available if node.name in successors]
-        return self._planner.trusted_successors(self._clock(), own, others, voters, _voter_records_in(replica))
+        return self._planner.trusted_successors(self._clock(), own_member, others, voters, _voter_records_in(replica))
+
+    def _own_member(self, available: Sequence[AvailableNode]) -> AvailableNode:
+        """Describe the member that this node runs. If ``available`` omits it, this node's record stands in for it."""
+        member = self._host.primary_name
+        for node in available:
+            if node.name == member:
+                return node
+        return AvailableNode.of(self._placement.current.up[self._own])._replace(name=member)
 
     def observe(self, now: float, available: Sequence[AvailableNode], status: RaftStatus | None) -> None:
         """Tell the planner which nodes are up, and report if this node is configured for another number of voters."""
         self._planner.update_nodes(now, available, status.configuration.voters if status is not None else ())
-        count, name = self._planner.requested_counts.largest
+        count, requested_by = self._planner.requested_counts.largest
         record = self._placement.current.nodes.get(self._own)
         own_count = record.voter_count if record is not None else 0
         # A count of 0 means that this node has no such setting.
-        if own_count in (0, count) or not self._quorum_monitor.is_up(name):
+        if own_count in (0, count) or not self._quorum_monitor.is_up(requested_by):
             self._incidents.end(IncidentKind.STRONG_VOTERS_DIFFER, source="")
         else:
             reason = (
-                f"this node is configured for {own_count} Raft voters, but {name} for {count}, and that setting takes "
-                "precedence: give all nodes the same voter count"
+                f"this node is configured for {own_count} Raft voters, but {requested_by} for {count}, and that "
+                "setting takes precedence: give all nodes the same voter count"
             )
             self._incidents.begin(IncidentKind.STRONG_VOTERS_DIFFER, source="", reason=reason)
 
@@ -496,29 +515,30 @@ class GroupDeparture:
         promote_at = self._clock() + OTHER_SHUTDOWNS_WAIT_S
         while member in voters:
             leaving = [member, *await self._leaving_members(wait_s)]
-            staying = [name for name in self._selector.trusted_successors(replica, voters) if name not in leaving]
+            trusted = self._selector.trusted_successors(replica, voters)
+            successors = [name for name in trusted if name not in leaving]
             # Stop if no node can take the vote, or if the voters that stay are a majority anyway.
-            staying_voters = [name for name in staying if name in voters]
-            if not staying or len(staying_voters) > len(voters) // 2:
+            staying_voters = [name for name in successors if name in voters]
+            if not successors or len(staying_voters) > len(voters) // 2:
                 return
 
-            may_promote_node = len(staying_voters) < len(staying)
+            may_promote_node = any(name not in voters for name in successors)
             if may_promote_node and self._clock() < promote_at:
                 # The node that would get the vote may be shutting down too, and needs time to decline it.
                 await asyncio.sleep(promote_at - self._clock())
             else:
-                self._request_removal(replica, member, leaving, staying)
+                self._request_removal(replica, member, leaving, successors)
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self._client.status(wait_s)).voters]
 
-    def _request_removal(self, replica: RaftReplica, member: str, leaving: list[str], staying: list[str]) -> None:
+    def _request_removal(self, replica: RaftReplica, member: str, leaving: list[str], successors: list[str]) -> None:
         """Report leaving members as damaged, because the protocol has no request to leave.
 
         The leader removes a damaged member as soon as the others can vote.
         """
         if replica.is_leader:
             self._host.members_to_remove.update(dict.fromkeys(leaving))
-            self._selector.change_members(self._clock(), replica, staying)
+            self._selector.change_members(self._clock(), replica, successors)
         elif leader := replica.status().leader:
             self._host.send(member, leader, Service.STRONG, encode_strong(MemberDamaged(self._host.group_id)))
 
