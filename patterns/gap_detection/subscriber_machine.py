@@ -229,8 +229,9 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         if header is None:
             self.refused += 1
             return []
-        is_joined = header.run == self._run and self.state is not NumberedSubscriberState.ABSENT
-        if is_joined or header.kind is HeaderKind.HELLO:
+        # Without a HELLO from this run, other traffic must not postpone the timeout, which subscribes again.
+        is_confirmed = header.run == self._run and self.state is not NumberedSubscriberState.ABSENT
+        if is_confirmed or header.kind is HeaderKind.HELLO:
             self._publisher_lost_at = now + self._pulse.silence_s
         topic = frames[0]
         if topic[:1] == PRIVATE:
@@ -273,7 +274,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         if now >= self._publisher_lost_at:
             return self._resubscribe(now)
         effects = self._ask_for_topics(now) if now >= self._listing.repeat_at else []
-        if now >= max(self._earliest_tracker_deadline, self._no_repair_before):
+        repairs_due = max(self._earliest_tracker_deadline, self._no_repair_before)
+        if now >= repairs_due:
             effects += self._request_repairs(now)
         return effects
 
@@ -298,11 +300,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return effects
 
     def next_deadline(self) -> float:
-        return min(
-            self._publisher_lost_at,
-            max(self._earliest_tracker_deadline, self._no_repair_before),
-            self._listing.repeat_at,
-        )
+        repairs_due = max(self._earliest_tracker_deadline, self._no_repair_before)
+        return min(self._publisher_lost_at, repairs_due, self._listing.repeat_at)
 
     # -- items that the user reads or discards -------------------------------------------------------------------------
 
@@ -316,11 +315,12 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         if item.topic not in self._topics_awaiting_room:
             return False
         # With the freed space, the tracker may want to request repairs again, so recompute its deadline.
-        self._apply_tracker_effects(item.topic, effects=())
-        return item.topic not in self._topics_awaiting_room
+        self._schedule_tracker(item.topic)
+        still_awaits_room = item.topic in self._topics_awaiting_room
+        return not still_awaits_room
 
     def take_newest(self, item: Published | Missed) -> Published | Missed:
-        """Return ``item`` unchanged. ``NewestSubscriberMachine`` overrides this to return the newest message."""
+        """Return the item to show the user. With ``newest=True``, the reader calls this instead of ``take``."""
         return item
 
     def abandon(self, now: float, item: Published | Missed) -> SubscriberEffects:
@@ -393,19 +393,25 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     def _receive_topic(self, now: float, topic: bytes, header: PublisherHeader, frames: Frames) -> SubscriberEffects:
         """Pass a message, or news about a topic's sequence numbers, to that topic's tracker.
 
-        A tracker's ``expected`` is None until ``receive_subscribed`` tells it at which number to start.
+        A tracker's ``expected`` is None until it is *started*, by the first call of its ``receive_subscribed``. Until
+        the join ends, only a MESSAGE or a BEGIN starts it. ``_finish_joining`` starts the remaining trackers, and later
+        ones start when they are created.
         """
+        is_new_topic = topic not in self._trackers
+        if is_new_topic:
+            self._trackers[topic] = TopicSubscriber(self._window_bytes)
+        tracker = self._trackers[topic]
+
         start_number = 1 if self._reads_new_topics_from_start else header.number
-        tracker = self._trackers.get(topic)
-        if tracker is None:
-            tracker = self._trackers[topic] = TopicSubscriber(self._window_bytes)
-            if self.state is NumberedSubscriberState.LISTENING:
-                tracker.receive_subscribed(now, 1)
+        is_created_after_join = is_new_topic and self.state is NumberedSubscriberState.LISTENING
+        # A message does not wait for its topic's BEGIN. That may never come, because a blocking publisher answers only
+        # during ``publish`` and ``run``.
+        is_message_before_begin = header.kind is HeaderKind.MESSAGE and tracker.expected is None
+        if is_created_after_join or is_message_before_begin:
+            # The tracker has no messages yet, so this returns nothing to deliver.
+            tracker.receive_subscribed(now, start_number)
+
         if header.kind is HeaderKind.MESSAGE:
-            if tracker.expected is None:
-                # Start reading this topic now, instead of waiting for the publisher's topic list. That list may never
-                # come, because a blocking publisher answers only during ``publish`` and ``run``.
-                tracker.receive_subscribed(now, start_number)
             message = Published(topic, frames)
             size = message.size_bytes + MESSAGE_OVERHEAD_BYTES
             return self._apply_tracker_effects(
@@ -433,16 +439,19 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
                 translated.append(DeliverItem(Missed(topic, effect.count)))
             elif isinstance(effect, ReportPosition) and effect.repair:
                 translated.append(self._query(REPAIR, effect.position, topic))
+        self._schedule_tracker(topic)
+        return translated
 
+    def _schedule_tracker(self, topic: bytes) -> None:
+        """Record when a topic's tracker needs attention again: at its deadline, or when the user reads a message."""
+        tracker = self._trackers[topic]
         deadline = tracker.next_deadline()
         self._topics_awaiting_room.pop(topic, None)
-        # A tracker with unread messages and no timer may be waiting for room, so ``take`` must check it again.
-        if deadline is None and tracker.held_bytes:
-            self._topics_awaiting_room[topic] = None
-        elif deadline is not None:
+        if deadline is not None:
             self._topics_with_deadline[topic] = None
             self._earliest_tracker_deadline = min(self._earliest_tracker_deadline, deadline)
-        return translated
+        elif tracker.held_bytes:
+            self._topics_awaiting_room[topic] = None
 
     def _query(self, kind: bytes, number: int, name: bytes) -> SendMessage:
         return SendMessage(PUBLISHER, [encode_query(SubscriberQuery(kind, self._identity, number, name))])

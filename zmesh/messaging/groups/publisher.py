@@ -149,7 +149,7 @@ class Publisher:
         self.announcement = PublisherAnnouncement(record.set_publishing, self._hears_broadcasts)
         # The history keeps recent frames, so that a subscription that arrives late can catch up.
         self.history = FrameHistory(runtime, record.set_publications)
-        self._policy = runtime.access.enforced
+        self._policy_of_history = runtime.access.enforced  # The frames were published under this policy.
         self._incidents_check_at = 0.0
         # Slow subscribers can ask this node to limit how much it publishes.
         self._throttles = Throttles(runtime, unicast, self, away)
@@ -231,35 +231,38 @@ class Publisher:
 
     def subscribed(self, node_id: str, topic: bytes) -> bool:
         """Handle a peer's subscription on the publish socket. Returns False if it is refused."""
-        try:
-            group = group_of(topic)
-        except UnicodeDecodeError:
+        if not _is_valid_topic_name(topic):
             self.refuse_subscription()
             return False
-        is_well_formed = topic in (topic_of(group), conflated_topic_of(group or ""))
-        if not is_well_formed or (group is not None and name_error(group)):
-            self.refuse_subscription()
-            return False
+        group = group_of(topic)
+        if group is None:
+            return self._subscribe_topic(node_id, BROADCAST_TOPIC, None)
         if not self._may_subscribe(node_id, group):
             return False
-        if group is not None:
-            self._granted.add(node_id, group)
-            if self._granted.is_over_limit:
-                self.disconnect(self._granted.oldest_node)
-            # A node before version 0.7 cannot ask to catch up. If it joined before it could know of this publisher,
-            # ``late`` has the time of its joining, and its subscription starts from that time.
-            self.invitations.rewind_older(node_id, topic, self.announcement.late.get(node_id))
+        self._record_grant(node_id, group)
+        # A node before version 0.7 cannot ask to catch up. If it joined before it could know of this publisher, its
+        # subscription starts from the time of its joining.
+        joined_at = self.announcement.late.get(node_id)
+        self.invitations.rewind_older(node_id, topic, joined_at)
 
-        if topic[0] == PATTERN:
-            was_added = self._subscribe_pattern(node_id, group or "")
-        elif topic[0] == CONFLATED:
-            was_added = self._subscribe_conflated(node_id, topic)
-        else:
+        kind = topic[0]
+        if kind not in (PATTERN, CONFLATED):
             return self._subscribe_topic(node_id, topic, group)
+
         # Beyond their limits, these two kinds are still accepted on the socket, but are not confirmed.
+        if kind == PATTERN:
+            was_added = self._subscribe_pattern(node_id, group)
+        else:
+            was_added = self._subscribe_conflated(node_id, topic)
         if was_added:
             self._send_without_position(node_id, TopicControlKind.SUBSCRIBED, topic)
         return True
+
+    def _record_grant(self, node_id: str, group: str) -> None:
+        """Remember an authorized subscription. If that overfills the table, disconnect the oldest subscriber."""
+        self._granted.add(node_id, group)
+        if self._granted.is_over_limit:
+            self.disconnect(self._granted.oldest_node)
 
     def _subscribe_topic(self, node_id: str, name: bytes, group: str | None) -> bool:
         """Add and confirm a subscription to one group, or to broadcasts. Returns False if there are too many topics."""
@@ -285,7 +288,10 @@ class Publisher:
         return was_added
 
     def _subscribe_pattern(self, node_id: str, pattern: str) -> bool:
-        """Add a wildcard subscription. Returns False if the node has too many."""
+        """Add a wildcard subscription. Returns False if the node has too many.
+
+        The node cannot know which topics match, so each of them *enlists* it: subscribes it, and tells it so.
+        """
         was_added = self._patterns.add(node_id, pattern)
         if not was_added:
             self.refuse_subscription()  # The subscriber reports this limit itself.
@@ -321,6 +327,7 @@ class Publisher:
         topics = self._topics
         now = runtime.clock()
         has_policy = runtime.access.enforced_or_observed is not None
+        # Even without a policy, access can be refused for the moment, so ask once for the whole batch.
         may_skip_authorization = not has_policy and self._may_subscribe(node_id, ALL_GROUPS)
         for control in controls:
             topic = topics.get(control.topic) if may_skip_authorization and control.kind is POSITION else None
@@ -357,6 +364,7 @@ class Publisher:
             topic.receive_position(now, node_id, control.position)
         elif control.kind is TopicControlKind.REPAIR:
             topic.notify_subscribers(topic.repair(now, node_id, control.position))
+            # No repair can help if the missing message exceeds the subscriber's size limit.
             topic.skip_too_large(node_id, control.position)
         elif control.kind is TopicControlKind.UNSUBSCRIBED:
             topic.machine.remove(node_id)
@@ -366,7 +374,7 @@ class Publisher:
                 # The peer also has a wildcard subscription that matches this topic. Send SUBSCRIBED to find out whether
                 # the peer still wants that subscription. If not, the peer replies with UNSUBSCRIBED.
                 self._send_without_position(node_id, TopicControlKind.SUBSCRIBED, topic_of(pattern))
-        else:
+        else:  # REPLAY or REPLAY_MORE
             topic.send_retained(node_id, control)
         topic.update_room()
 
@@ -394,6 +402,7 @@ class Publisher:
         if not may_return:
             self._throttles.forget_peer(node_id)
         for topic in self._awaiting_acks:
+            # Free the frames that need no longer be held for retransmission.
             topic.machine.release()
             topic.update_room()
 
@@ -446,15 +455,19 @@ class Publisher:
         If the new policy allows a subscription that an earlier policy ended, disconnect that peer too, so that it
         reconnects and resubscribes.
         """
-        affected_peers = dict.fromkeys(self._take_allowed_again())
+        changed_peers = self._take_allowed_again()
         for node_id, group in self._end_forbidden():
-            affected_peers[node_id] = None
+            changed_peers.append(node_id)
             self._ended_by_policy.setdefault(node_id, {})[group] = None
-        for node_id in affected_peers | dict.fromkeys(self._granted.peers_with_forbidden_groups()):
+
+        # The socket may also still be sending a forbidden group to a peer that has unsubscribed from it.
+        to_disconnect = dict.fromkeys(changed_peers) | dict.fromkeys(self._granted.peers_with_forbidden_groups())
+        for node_id in to_disconnect:
             self.disconnect(node_id)
-        if affected_peers or self._runtime.access.enforced is not self._policy:
-            # A node must not catch up on messages that an earlier policy kept from it.
-            self._policy = self._runtime.access.enforced
+
+        # A node must not catch up on messages that an earlier policy kept from it.
+        if changed_peers or self._runtime.access.enforced is not self._policy_of_history:
+            self._policy_of_history = self._runtime.access.enforced
             self.history.drop_frames()
         self.invitations.invite_all_matching()
 
@@ -513,10 +526,11 @@ class Publisher:
         self._retaining_count = sum(1 for topic in self.published.values() if topic.retained)
 
     def _forget(self, topic: PublishedTopic) -> None:
-        del self._topics[topic.topic]
+        name = topic.topic
+        del self._topics[name]
         self.published.pop(topic.origin.group, None)
         self._awaiting_acks.pop(topic, None)
-        self._evicted.add(topic.topic, topic.machine.past())
+        self._evicted.add(name, topic.machine.past())
 
     def _make_room_for_topic(self) -> bool:
         """Evict idle topics if the limit is reached. Returns whether a peer's subscription may create a topic now."""
@@ -565,12 +579,16 @@ class Publisher:
     def is_sending(self) -> bool:
         """Whether any reachable subscriber has yet to receive a published message."""
         busy = self._large.busy_nodes() + self.conflating_publisher.busy_nodes()
-        nodes = [node_id for node_id in busy if node_id not in self._away]
-        nodes += {node_id: None for topic in self._awaiting_acks for node_id in topic.machine.awaited()}
-        links = [self._links.get(node_id) for node_id in nodes]
+        receiving = [node_id for node_id in busy if node_id not in self._away]
+        awaited = {node_id: None for topic in self._awaiting_acks for node_id in topic.machine.awaited()}
+        links = [self._links.get(node_id) for node_id in (*receiving, *awaited)]
         # A subscriber is unreachable if its connection was lost, or has not come up within ``SUBSCRIBE_TIMEOUT_S``.
         opened_before = self._runtime.clock() - SUBSCRIBE_TIMEOUT_S
-        return any(link is None or not link.connection.has_failed_to_connect(opened_before) for link in links)
+        for link in links:
+            is_unreachable = link is not None and link.connection.has_failed_to_connect(opened_before)
+            if not is_unreachable:
+                return True
+        return False
 
     def unconfirmed(self) -> Iterator[tuple[str, str, range]]:
         """Yield each subscriber that has not confirmed all messages of a topic, their id prefix and their numbers."""
@@ -584,18 +602,18 @@ class Publisher:
         """Whether a node that was invited a moment ago has yet to catch up."""
         return self.invitations.has_unanswered(self._runtime.clock() - SUBSCRIBE_TIMEOUT_S)
 
-    def report_of(self, topic: bytes, prefix: str, number: int) -> MessageReport | None:
+    def report_of(self, name: bytes, prefix: str, number: int) -> MessageReport | None:
         """Return the delivery status of a message, or None if this node did not publish the message."""
-        found = self._topics.get(topic)
-        end = found.machine.next_record if found is not None else self._evicted.known_end(topic)
-        if number >= end or (found is not None and found.receipt_prefix != prefix):
+        topic = self._topics.get(name)
+        end = topic.machine.next_record if topic is not None else self._evicted.known_end(name)
+        if number >= end or (topic is not None and topic.receipt_prefix != prefix):
             return None
-        node_id = self.conflating_publisher.waits_for(group_of(topic) or "", number)
+        node_id = self.conflating_publisher.waits_for(group_of(name) or "", number)
         if node_id is not None:
             return report_with(
                 MessageState.QUEUED, f"this is the newest message, and is waiting for node {node_id} to fetch it"
             )
-        if found is None or found.is_acknowledged(number):
+        if topic is None or topic.is_acknowledged(number):
             return report_with(MessageState.DELIVERED, "published, and received by all subscribed nodes")
         return report_with(MessageState.SENT, "published, but not yet acknowledged by every subscribed node")
 
@@ -614,7 +632,8 @@ class Publisher:
     def receiving_nodes(self, group: str | None) -> list[str]:
         """Return this node, and the peers that publishing to a group or pattern waits for."""
         if group is None and self._trees.is_on:
-            peers = [node_id for node_id in self._parts.unicast.limits if node_id not in self._away]
+            all_peers = self._parts.unicast.limits  # Each known peer has an entry.
+            peers = [node_id for node_id in all_peers if node_id not in self._away]
         else:
             topics = [topic for topic in self._matching(group) if topic.machine.was_published_to]
             peers = [node_id for topic in topics for node_id in topic.machine.active()]
@@ -638,10 +657,9 @@ class Publisher:
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> float:
-        """Ask subscribers for overdue acknowledgements, and stop waiting for subscribers that lag for too long.
-
-        Returns the time at which to call this method again.
-        """
+        """Run the timers of the topics, incidents, history and throttles. Returns when to call this method again."""
+        # Topics ask for overdue acknowledgements, and stop waiting for subscribers that lag for too long. A subscriber
+        # does not lag while a large message to it is making progress.
         for node_id, name in self._large.poll_progress():
             if name in self._topics:
                 self._topics[name].machine.keep_waiting(now, node_id)
@@ -655,6 +673,7 @@ class Publisher:
                 # from now on could time out before ``due``, and publishing does not schedule a check.
                 self._awaiting_acks[topic] = min(due, now + TAIL_WAIT.first_s)
 
+        # Incidents are checked at most once per ``LAG_CHECK_S``. Only refusals and lagging keep this timer running.
         is_refusing = "subscriptions" in self._runtime.incidents.sources(IncidentKind.TOO_MANY_GROUPS)
         if now >= self._incidents_check_at:
             self._incidents_check_at = now + LAG_CHECK_S
@@ -663,7 +682,9 @@ class Publisher:
             if is_refusing:
                 self._check_subscription_limits()
         has_incident = is_refusing or self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER)
+        incidents_due = self._incidents_check_at if has_incident else inf
 
+        # Senders may be waiting for room in the history.
         was_full = self.history.is_full
         history_due = self.history.tick(now)
         if was_full and not self.history.is_full:
@@ -671,8 +692,8 @@ class Publisher:
                 topic.update_room()
 
         throttles_due = self._throttles.tick(now) if self._throttles.groups else inf
-        incidents_due = self._incidents_check_at if has_incident else inf
-        return min(min(self._awaiting_acks.values(), default=inf), history_due, throttles_due, incidents_due)
+        topics_due = min(self._awaiting_acks.values(), default=inf)
+        return min(topics_due, history_due, throttles_due, incidents_due)
 
     def _check_subscription_limits(self) -> None:
         """End the incident about refused subscriptions once there is room for both kinds again."""
@@ -699,6 +720,17 @@ class Publisher:
             lagging = (subscriber.lagging for subscriber in subscribers if subscriber is not None)
             if node_id in self._away or not any(lagging):
                 incidents.end(kind, source=node_id)
+
+
+def _is_valid_topic_name(name: bytes) -> bool:
+    """Whether ``name`` stands for broadcasts, or for a valid group or pattern with a kind that fits it."""
+    try:
+        group = group_of(name)
+    except UnicodeDecodeError:
+        return False
+    if group is None:
+        return True
+    return name in (topic_of(group), conflated_topic_of(group)) and not name_error(group)
 
 
 class EvictedTopics:
