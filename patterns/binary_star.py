@@ -295,16 +295,23 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     A server starts as WAITING. The two exchange a ``ServerStatus`` as their heartbeat, and agree that one becomes
     ACTIVE and the other PASSIVE. A server whose peer is silent becomes active when a client's request arrives.
 
-    Each state change takes a new *status number*, which is even on the primary and odd on the backup. The number with
-    which a server becomes active is its fencing token. Numbers derive from the Unix time ``started_at_ms``, so they
-    increase across restarts. For example, the primary sends WAITING with number 100, and the backup echoes 100 in its
-    own WAITING. That heartbeat cannot be stale, so the primary becomes ACTIVE, with 102 as its number and its token.
+    A server keeps two numbers. It takes new values for both from ``_next_number``, which derives them from the Unix
+    time ``started_at_ms``, so that they increase across restarts. The primary issues even ones, and the backup odd.
+
+    - The *status number* changes with each state change. The peer echoes it, which proves that its heartbeat is fresh.
+    - ``highest_token`` is the fencing token. It is set to the status number when the server starts or becomes active,
+      and rises further if the peer reports a higher token.
+
+    For example, the primary sends WAITING with number 100, and the backup echoes 100 in its own WAITING. The primary
+    becomes ACTIVE, with 102 as its number and its token. If the backup restarts and reports token 901, the primary
+    raises its token to 902. Its status number stays 102, so requests with either token belong to this active period.
 
     An active server that has sent no heartbeat for too long was *suspended*, and its peer may have taken over. It steps
     down to WAITING, but *claims* the role back in two cases:
 
     - It has unanswered requests, since a slow handler looks like a suspension. It holds its requests and replies
-      meanwhile, and drops them if the peer has taken over.
+      meanwhile, and drops them if the peer has taken over. A silent peer may have taken over behind a network
+      partition, so silence lets the work continue only if it began before the suspension (``was_peer_silent``).
     - ``holds_data`` is set, which means that it has data that its peer may lack, as in the Clone pattern.
 
     A claim succeeds unless the peer has taken over. If both servers claim the role, the one that was active last gets
@@ -359,7 +366,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._work.drop_held()
         self._started_at = self.peer_heard_at = self._status_sent_at = now
         # This status number is higher than any from before a restart, which lets the peer notice the restart.
-        self.highest_token = self._status_number = self._next_status_number(now)
+        self.highest_token = self._status_number = self._next_number(now)
         return self._send_status(now)
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[BinaryStarRequest]]:
@@ -414,15 +421,10 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     def reply(self, now: float, request: BinaryStarRequest, body: Frames) -> list[Effect[BinaryStarRequest]]:
         """Answer the client, unless the other server may have taken over while the request was handled."""
         effects = self.recover_if_suspended(now)
-        if self._work.held is not None and request.token >= self._work.held.lowest_valid_token:
-            # Copy the frames, because the handler may reuse its buffers.
-            held_body = body if type(body) is ErrorReply else list(map(bytes, body))
-            self._work.held.replies.append((request, held_body))
-            return effects
         if self.may_serve(request):
             # The server is still active, so it was not suspended, and ``effects`` is empty.
             return self._work.answer(request, body)
-        self._work.hold_or_drop(request)
+        self._work.hold_or_drop_reply(request, body)
         return effects
 
     def abandon(self, now: float, item: BinaryStarRequest) -> list[Effect[BinaryStarRequest]]:
@@ -456,14 +458,17 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
             if was_peer_active_last:
                 return self._withdraw_claim(now, highest_token)
 
+        # ``_event_for`` compares the two servers' tokens, so it must run before the peer's token is adopted.
         event = self._event_for(status)
-        if status.token > self.highest_token:
+        is_peer_token_higher = status.token > self.highest_token
+        if is_peer_token_higher:
             self.highest_token = status.token
-            stays_active = self.state is BinaryStarState.ACTIVE and event is None
-            if stays_active:
-                # Shared resources may have seen the peer's token, so this server needs a higher one.
-                self.highest_token = self._next_status_number(now)
-        return self._change_state(now, event) if event is not None else []
+        if event is not None:
+            return self._change_state(now, event)
+        if is_peer_token_higher and self.state is BinaryStarState.ACTIVE:
+            # Shared resources may have seen the peer's token, so this server needs a higher one to stay active.
+            self.highest_token = self._next_number(now)
+        return []
 
     def _event_for(self, peer: ServerStatus) -> BinaryStarEvent | None:
         """Return the state transition event that the peer's status causes on this server, if any."""
@@ -494,7 +499,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         """Become active or passive. That settles any claim, and the work that was held for it."""
         self.state = STATES.after(self.state, event)
         self._is_claiming = False
-        self._status_number = self._next_status_number(now)
+        self._status_number = self._next_number(now)
+        # ``highest_token`` shows whether the peer has issued a token meanwhile, so pass it before it is replaced.
         resumed = self._work.resume_or_drop_held(event, self.highest_token, new_token=self._status_number)
         if self.state is BinaryStarState.ACTIVE:
             self.highest_token = self._status_number
@@ -510,7 +516,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         claim = SendMessage(OWN_STATUS, [_CLAIM.pack(_CLAIM_LETTER, self._status_number)])
         return [claim, heartbeat]
 
-    def _next_status_number(self, now: float) -> int:
+    def _next_number(self, now: float) -> int:
         """Return a number above all numbers seen so far: even on the primary, and odd on the backup."""
         elapsed_ms = int((now - self._started_at) * 1000)
         number = max(self._started_at_unix_ms + elapsed_ms, self._status_number + 1, self.highest_token + 1)
@@ -537,16 +543,20 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         """
         if now < self._status_sent_at + self._pulse.silence_s:
             return []
-        was_peer_silent = self._status_sent_at >= self.peer_heard_at + self._pulse.silence_s
+        suspended_at = self._status_sent_at
+        was_peer_silent = suspended_at >= self.peer_heard_at + self._pulse.silence_s
+        # This server was not listening, so the peer gets a full ``silence_s`` from now on.
         self.peer_heard_at = now
         self._must_reconnect = True
         if self.state is BinaryStarState.ACTIVE:
-            self._work.begin_holding(self.highest_token, self._status_number, was_peer_silent=was_peer_silent)
+            self._work.begin_holding(
+                self.highest_token, lowest_valid_token=self._status_number, was_peer_silent=was_peer_silent
+            )
             self.state = STATES.after(self.state, BinaryStarEvent.SUSPENDED)
             self._is_claiming = self._holds_data or self._work.held is not None
         # Change the status number, so that heartbeats that were queued during the suspension cannot trigger a takeover.
         # They echo the old number, which marks them as stale.
-        self._status_number = self._next_status_number(now)
+        self._status_number = self._next_number(now)
         return self._send_status(now)
 
     def _is_peer_claiming(self, peer: ServerStatus) -> bool:
@@ -556,7 +566,7 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     def _withdraw_claim(self, now: float, highest_token: int) -> list[Effect[BinaryStarRequest]]:
         """Leave the active role to the peer. A new status number makes the claims that were already sent invalid."""
         self._is_claiming = False
-        self._status_number = self._next_status_number(now)
+        self._status_number = self._next_number(now)
         self.highest_token = highest_token
         return self._send_status(now)
 
@@ -596,6 +606,9 @@ class _HeldWork(NamedTuple):
     was_peer_silent: bool
     requests: list[BinaryStarRequest]
     replies: list[tuple[BinaryStarRequest, Frames]]
+
+    def accepts(self, request: BinaryStarRequest) -> bool:
+        return request.token >= self.lowest_valid_token
 
 
 class _ClientWork:
@@ -638,11 +651,18 @@ class _ClientWork:
             self.held = _HeldWork(highest_token, lowest_valid_token, was_peer_silent, requests=[], replies=[])
 
     def hold_or_drop(self, request: BinaryStarRequest) -> None:
-        if self.held is not None and request.token >= self.held.lowest_valid_token:
+        if self.held is not None and self.held.accepts(request):
             self.held.requests.append(request)
         else:
-            self.unanswered -= 1
-            self.dropped += 1
+            self._drop(1)
+
+    def hold_or_drop_reply(self, request: BinaryStarRequest, body: Frames) -> None:
+        if self.held is not None and self.held.accepts(request):
+            # Copy the frames, because the handler may reuse its buffers.
+            held_body = body if type(body) is ErrorReply else list(map(bytes, body))
+            self.held.replies.append((request, held_body))
+        else:
+            self._drop(1)
 
     def resume_or_drop_held(
         self, event: BinaryStarEvent, highest_token: int, new_token: int
@@ -666,7 +686,9 @@ class _ClientWork:
 
     def drop_held(self) -> None:
         if self.held is not None:
-            count = len(self.held.requests) + len(self.held.replies)
-            self.unanswered -= count
-            self.dropped += count
+            self._drop(len(self.held.requests) + len(self.held.replies))
             self.held = None
+
+    def _drop(self, count: int) -> None:
+        self.unanswered -= count
+        self.dropped += count

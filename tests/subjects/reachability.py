@@ -37,7 +37,7 @@ from zmesh.registry.protocol.path_search import (
 )
 from zmesh.registry.protocol.relay_selection import (
     AnnounceRelays,
-    AskDialBack,
+    AskPeer,
     CloseTunnel,
     OpenTunnel,
     PeerCannotDial,
@@ -289,7 +289,7 @@ class RelayingProcess(MembershipProcess):
     def _do(self, effects: list[RelayEffect]) -> None:
         for effect in effects:
             match effect:
-                case AskDialBack(contact, question):
+                case AskPeer(contact, question):
                     self._dial(contact)
                     wait_s = HANDSHAKE_S if self.reaches(contact.node_id) else UNANSWERED_S
                     self.host.after(wait_s, self._ask, contact.node_id, question)

@@ -11,7 +11,7 @@ from zmesh.registry.protocol.relay_selection import (
     MAX_QUESTIONS,
     STALE_S,
     TUNNEL_TIMEOUT_S,
-    AskDialBack,
+    AskPeer,
     CloseTunnel,
     OpenTunnel,
     PeerCannotDial,
@@ -52,9 +52,9 @@ class Laptop:
         self.effects += effects
         for effect in effects:
             match effect:
-                case AskDialBack(peer, _) if peer.node_id in self.dead:
+                case AskPeer(peer, _) if peer.node_id in self.dead:
                     self.selector.unanswered(peer.node_id)
-                case AskDialBack(peer, question):
+                case AskPeer(peer, question):
                     self.do(
                         self.selector.answered(self.now, peer, self._answer(peer.node_id, question), is_direct=True)
                     )
@@ -98,8 +98,8 @@ def test_a_peer_that_can_dial_back_is_asked_more_and_more_rarely_and_never_to_re
     for _ in range(120):
         laptop.suspect_unreachable("server")
         laptop.wait(1)
-    assert {ask.question for ask in laptop.told(AskDialBack)} == {RelayQuestion.DIAL_BACK}
-    assert len(laptop.effects) == len(laptop.told(AskDialBack)) < 10
+    assert {ask.question for ask in laptop.told(AskPeer)} == {RelayQuestion.DIAL_BACK}
+    assert len(laptop.effects) == len(laptop.told(AskPeer)) < 10
 
 
 def test_few_questions_are_open_at_a_time():
@@ -114,7 +114,7 @@ def test_a_report_gets_a_relay_although_questions_to_unreachable_peers_are_open(
     effects = choice.path_report_received(
         0.0, contact("n0"), DialBack("no response", (contact("server"),), offers_relay=True)
     )
-    assert effects == [AskDialBack(contact("server"), RelayQuestion.RELAY)]
+    assert effects == [AskPeer(contact("server"), RelayQuestion.RELAY)]
 
 
 def test_a_presumed_failure_takes_a_relay_and_does_not_replace_a_known_one():
@@ -143,7 +143,7 @@ def test_the_search_for_a_reserve_ends_if_all_others_can_dial_this_node():
     laptop.suspect_unreachable("server")
     laptop.wait(300)
     assert laptop.relays == ["server"]
-    assert len(laptop.told(AskDialBack)) == 2 + 32
+    assert len(laptop.told(AskPeer)) == 2 + 32
 
 
 def test_a_new_first_tunnel_replaces_all_connections_and_makes_a_new_contact():

@@ -36,7 +36,7 @@ from zmesh.registry.protocol.handshake import DialBack, PathReport, RelayQuestio
 from zmesh.registry.protocol.messages import MAX_PAUSE
 from zmesh.registry.protocol.relay_selection import (
     AnnounceRelays,
-    AskDialBack,
+    AskPeer,
     CloseTunnel,
     OpenTunnel,
     PeerCannotDial,
@@ -363,7 +363,7 @@ class NatTraversal:
     def _perform(self, effects: list[RelayEffect]) -> None:
         for effect in effects:
             match effect:
-                case AskDialBack(contact, kind):
+                case AskPeer(contact, kind):
                     self.questions.ask(contact, kind, partial(self._forward_answer, contact.node_id))
                 case OpenTunnel(relay, offset):
                     self._relay_thread.open_tunnel(relay, offset, self._membership.record.incarnation)

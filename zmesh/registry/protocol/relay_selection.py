@@ -50,7 +50,7 @@ IDLE_S: Final = 5.0
 STALE_S: Final = 60.0
 
 
-class AskDialBack(Struct, frozen=True):
+class AskPeer(Struct, frozen=True):
     """Send a handshake with either of the two questions. The driver must then call ``answered`` or ``unanswered``."""
 
     contact: Contact
@@ -94,7 +94,7 @@ class PeerCannotDial(Struct, frozen=True):
     relay: RelayAddress | None = None
 
 
-RelayEffect = AskDialBack | OpenTunnel | CloseTunnel | Reconnect | AnnounceRelays | PeerCannotDial
+RelayEffect = AskPeer | OpenTunnel | CloseTunnel | Reconnect | AnnounceRelays | PeerCannotDial
 
 
 class _Relay(Struct):
@@ -170,7 +170,7 @@ class RelaySelector:
 
     1. Each peer with a recent entry in ``_failures`` is served by one of ``_relays`` (``_find_relays_for_peers``).
     2. If there is any relay, tunnels to two machines are up (``_retry_broken_tunnels`` and ``_seek_reserve``).
-    3. Once all tunnels are idle and no failure remains, there is no relay (``_drop_unused``).
+    3. Once all tunnels are idle and no failure remains, there is no relay (``_wind_down_if_idle``).
     """
 
     def __init__(self, node_id: str, timeout_scale: float = 1.0) -> None:
@@ -181,9 +181,9 @@ class RelaySelector:
         self._relays: dict[str, _Relay] = {}
         self._failures: dict[str, _FailedDialBack] = {}
         # At most one question is open to each peer.
-        self._open_questions: dict[str, AskDialBack] = {}
+        self._open_questions: dict[str, AskPeer] = {}
         self._backoffs = _QuestionBackoffs(timeout_scale)
-        # These peers have dialled back successfully, so they are not candidates for a reserve relay.
+        # These peers have dialled back successfully. They may be behind this node's NAT, so they are no reserve relays.
         self._dialled_back: set[str] = set()
         # This counts how often a tunnel has come up.
         self._serial = 0
@@ -236,15 +236,14 @@ class RelaySelector:
         """
         has_had_tunnel = self._serial > 0
         if not has_had_tunnel and relay.node_id not in self._relays:
-            if offset:
-                self._open_tunnel(now, relay, offset)
+            self._open_tunnel(now, relay, offset)
             if not self._has_reconnected_early:
                 self._has_reconnected_early = True
                 self._effects.append(Reconnect(restarts_handshakes=False))
         return self._take_effects()
 
     def answered(self, now: float, contact: Contact, answer: DialBack | None, *, is_direct: bool) -> list[RelayEffect]:
-        """Process the answer to an ``AskDialBack``.
+        """Process the answer to an ``AskPeer``.
 
         ``is_direct`` is false if it came through a relay. Such a peer cannot be a relay itself, whatever it offers.
         """
@@ -341,7 +340,7 @@ class RelaySelector:
         if self.wants_reserve:
             self._seek_reserve(now, candidates, has_tunnel=has_tunnel)
         if members:
-            self._drop_unused(now, members)
+            self._wind_down_if_idle(now, members)
         self._find_relays_for_peers(now)
         return self._take_effects()
 
@@ -359,31 +358,41 @@ class RelaySelector:
                 self._find_relay_for(now, failed)
 
     def _find_relay_for(self, now: float, failed: _FailedDialBack) -> None:
-        """Take the next step for one peer: wait for an attempt in progress, ask another relay, or tell the driver.
-
-        For ``TUNNEL_TIMEOUT_S`` after the failure, an open question is reason enough to wait. Later, relays are still
-        asked, but only a tunnel that is opening holds back ``PeerCannotDial``.
-        """
+        """Take the next step for one peer: wait for an attempt in progress, ask another relay, or tell the driver."""
         timeout_s = TUNNEL_TIMEOUT_S * self._timeout_scale
-        is_failure_fresh = now - failed.at < timeout_s
         agreed = [self._relays[contact.node_id] for contact in failed.relays if contact.node_id in self._relays]
         is_tunnel_opening = any(now - relay.since < timeout_s for relay in agreed)
-        if is_tunnel_opening or (is_failure_fresh and self._awaits_answer_for(failed)):
+        if is_tunnel_opening:
             return
 
+        is_overdue = now - failed.at >= timeout_s
+        if is_overdue:
+            # Keep trying, but do not let the driver wait for the outcome any longer.
+            self._ask_one_to_relay(now, failed.relays)
+            self._tell_driver_unserved(failed, agreed)
+            return
+
+        if self._awaits_answer_for(failed):
+            return
         has_asked = self._ask_one_to_relay(now, failed.relays)
-        if has_asked and is_failure_fresh:
+        if has_asked:
             return
+        # Nobody can be asked now. Wait until the failure is overdue, unless its reason is known already.
+        has_broken_tunnel = bool(agreed)
+        if has_broken_tunnel or not failed.relays:
+            self._tell_driver_unserved(failed, agreed)
 
+    def _tell_driver_unserved(self, failed: _FailedDialBack, broken: Sequence[_Relay]) -> None:
+        """Emit ``PeerCannotDial``. ``broken`` has the relays that could serve the peer, but whose tunnels are down."""
         if failed.is_report:
             # The peer that sent the report decides when its failure counts as lasting.
             return
         peer = failed.contact.node_id
-        if agreed:
-            address = RelayAddress(agreed[0].contact.node_id, agreed[0].offset, 0)
-            self._effects.append(PeerCannotDial(peer, failed.answer, agreed[0].failure, address))
-        elif not failed.relays or not is_failure_fresh:
-            # The peer has named no relay, or none of them has agreed in time.
+        if broken:
+            relay = broken[0]
+            address = RelayAddress(relay.contact.node_id, relay.offset, 0)
+            self._effects.append(PeerCannotDial(peer, failed.answer, relay.failure, address))
+        else:
             self._effects.append(PeerCannotDial(peer, failed.answer))
 
     def _awaits_answer_for(self, failed: _FailedDialBack) -> bool:
@@ -446,8 +455,8 @@ class RelaySelector:
         is_elsewhere = contact.machine not in self._machines_up()
         return self.wants_reserve and (is_elsewhere or len(self._relays_up()) < TARGET_TUNNELS)
 
-    def _drop_unused(self, now: float, members: Collection[str]) -> None:
-        """Drop the relays once all are idle, and no peer still fails to dial back.
+    def _wind_down_if_idle(self, now: float, members: Collection[str]) -> None:
+        """Unless a relay was recently in use, recheck the failed dial-backs. Drop all relays if no failure is left.
 
         Callers stop using a relay by themselves when they find a direct path.
         """
@@ -455,11 +464,15 @@ class RelaySelector:
         wait_s = (IDLE_S if self._relays_up() else STALE_S) * self._timeout_scale
         if any(relay.is_busy or now - relay.since < wait_s for relay in relays):
             return
+
         for node_id, failed in list(self._failures.items()):
-            if node_id not in members and now - failed.at > wait_s:
+            has_left = node_id not in members and now - failed.at > wait_s
+            if has_left:
                 del self._failures[node_id]
             elif relays:
+                # The relays are kept for this peer. If it can dial back by now, its answer removes the failure.
                 self._ask(now, failed.contact, RelayQuestion.DIAL_BACK)
+
         if not self._failures:
             for relay in relays:
                 self._drop(relay.contact.node_id)
@@ -485,13 +498,14 @@ class RelaySelector:
         return True
 
     def _send_question(self, contact: Contact, question: RelayQuestion) -> None:
-        ask = AskDialBack(contact, question)
+        ask = AskPeer(contact, question)
         self._open_questions[contact.node_id] = ask
         self._effects.append(ask)
 
     def _ask_to_relay(self, now: float, contact: Contact) -> bool:
-        has_room = len(self._relays_up()) < MAX_RELAYS and contact.node_id not in (self._node_id, *self._relays)
-        return has_room and self._ask(now, contact, RelayQuestion.RELAY)
+        has_room = len(self._relays_up()) < MAX_RELAYS
+        is_candidate = contact.node_id != self._node_id and contact.node_id not in self._relays
+        return has_room and is_candidate and self._ask(now, contact, RelayQuestion.RELAY)
 
     def _ask_one_to_relay(self, now: float, contacts: Iterable[Contact]) -> bool:
         """Ask the first of these members that can be asked now. Returns whether there was one."""

@@ -74,7 +74,7 @@ class ClaimRequest:
         self.was_already_ours = record.worker == worker
         self.has_slot = True  # This is ignored once an execution owns the slot.
         # The claim has failed although the job is unchanged, usually because another worker holds the job or a limit.
-        self.is_held_elsewhere = False
+        self.has_failed_with_job_unchanged = False
         self._context = context
         self._store = context.store
         self._strong = context.store.strong
@@ -124,7 +124,7 @@ class ClaimRequest:
             done = await self._transact((*attempt_writes, data_read, *record_writes))
         except LeaseGone:
             # The worker's lease has expired, so the hold on the concurrency key cannot be written.
-            self.is_held_elsewhere = True
+            self.has_failed_with_job_unchanged = True
             return None
 
         if done.succeeded:
@@ -138,7 +138,7 @@ class ClaimRequest:
             self.revision = stored.mod_revision
             self.may_be_written = True
             return record
-        self.is_held_elsewhere = stored is not None and stored.mod_revision == self.revision
+        self.has_failed_with_job_unchanged = stored is not None and stored.mod_revision == self.revision
         return None
 
     async def _transact(self, operations: Sequence[Operation]) -> TxnDone:

@@ -221,18 +221,22 @@ class Worker:
         """Claim and run a job in a task of its own, or give the offer back."""
         job_id = offer.job_id
         record = read_record(offer.record)
+        # An earlier attempt may have computed the concurrency key that the dispatcher lacks.
+        lacks_key = self._context.settings.key_limit is not None and not offer.concurrency_key
+        missing_key = record.computed_key if record is not None and lacks_key else ""
+
         has_earlier_attempt = (self._store.function, job_id) in self._shared.attempts
         if has_earlier_attempt:
             self._defer(job_id)
-
-        # If an earlier attempt has computed the concurrency key that the dispatcher lacks, return the offer with that
-        # key. The dispatcher then offers the job again once the key is below its limit.
-        lacks_key = self._context.settings.key_limit is not None and not offer.concurrency_key
-        key_for_dispatcher = record.computed_key if record is not None and lacks_key else ""
-        if record is None or key_for_dispatcher or has_earlier_attempt:
-            self._dispatch_client.give_back(job_id, key_for_dispatcher)
+            self._dispatch_client.give_back(job_id, missing_key)
             return
-
+        if record is None:  # The record is malformed.
+            self._dispatch_client.give_back(job_id)
+            return
+        if missing_key:
+            # The dispatcher offers the job again once this key is below its limit.
+            self._dispatch_client.give_back(job_id, missing_key)
+            return
         has_slot = self._may_claim() and self._dispatch_client.take_slot()
         if not has_slot:
             self._dispatch_client.give_back(job_id)
@@ -277,6 +281,7 @@ class Worker:
                 return
             execution = Execution(self._context, job_id, record, request.revision, request.release_isolation)
             self._executions[job_id] = execution
+            # A dispatcher that never reaches this revision is cut off from the store, and will be replaced.
             self._dispatch_client.known_revision = execution.claim.revision
             if job_id in self._early_ownership_updates:
                 self._apply_ownership(job_id, self._early_ownership_updates[job_id])
@@ -295,9 +300,11 @@ class Worker:
             links = children_in(execution.without_handled_children(data), self._keys.data(record) + JOB_CHILD)
             await retry_children(self._shared.store_of, execution, list(links))
 
+        # During a slow claim, the worker's lease may have ended, which frees its limits for other jobs.
         holds_limits = await request.holds_limits()
         if not holds_limits or execution.is_stopped:
             return
+        # A permit covers only the start, whereas the hold stays until the attempt ends.
         self._limits.release_permit(execution.job_id)
         await execution.run(data)
         if not (execution.job_id in self._interrupted or self._is_leaving):
@@ -316,13 +323,13 @@ class Worker:
         # A claim that has certainly not reached the store has acquired no limits, so there are none to release.
         if not request.may_be_written:
             self._limits.forget(job_id)
-        self._limits.release_permit(job_id)
+        self._limits.release_permit(job_id)  # Only a job that has not started still has one.
 
         if execution is None:
             self._clean_up_failed_claim(job_id, request)
             return
 
-        execution.close()
+        execution.close()  # The execution owns the slot, and frees it once the job's threads have finished.
         # Threads and interrupted tasks can outlive the job's main task. The attempt then ends only when they have.
         has_threads = execution.slot.has_busy_threads
         was_interrupted = job_id in self._interrupted or self._is_leaving
@@ -347,7 +354,8 @@ class Worker:
         may_still_own_job = request.was_already_ours or request.may_be_written
         if may_still_own_job and not self._is_leaving:
             self._report_dropped(job_id, request.revision)
-        if request.is_held_elsewhere:
+        # The dispatcher watches the queue, so it notices a changed job by itself.
+        if request.has_failed_with_job_unchanged:
             self._loop.call_later(WATCH_LAG_S, self._dispatch_client.give_back, job_id)
 
     def _allow_next_attempt(self, job_id: str, *, keeps_hold: bool = False) -> None:
