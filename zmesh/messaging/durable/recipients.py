@@ -5,7 +5,8 @@ one gets each message. For example, if agents 1 and 2 are in a group, and agents
 durable message is stored as three *copies*: one for agent 1, one for agent 2, and one for either 3 or 4.
 
 Absent receivers need their copies too (docs/design/04-durable-messages.md). ``KnownMembers`` remembers the absent
-agents. ``GroupDirectory`` lists the *durable groups*: queues that get copies even while they have no member.
+agents. ``GroupDirectory`` lists the *durable groups*. Despite their name, these are queues ("queue groups"): those that
+get copies even while they have no member. In this module, a variable named ``group`` always holds a topic or a pattern.
 
 A *work item* is a message that any of several agents may handle, such as a queue's copy. The journal stores a run of
 consecutive messages as one ``StoredSpan``.
@@ -164,58 +165,58 @@ class Recipients:
         if plan is None or not self._is_current(plan, nodes):
             plan = await self._make_plan(from_agent, group, nodes)
 
-        copies: dict[MemberCopy, bytes] = {}
+        chosen: dict[MemberCopy, bytes] = {}
         for candidates in plan.choices:
             least_busy = candidates[0] if len(candidates) == 1 else min(candidates, key=self._work_of)
-            copies[least_busy] = data
-        older_nodes = plan.older_nodes
-        if options.is_sealed:
-            running_older_nodes = list(filter(self._registry.incarnation_of, older_nodes))
-            check_sealable(group, has_queues=any(copy.target for copy in copies), older=running_older_nodes)
-            copies = dict(self._seal_copies(from_agent, group, copies, data))
-            older_nodes = []
-
-        refused = {copy: content for copy, content in copies.items() if copy in plan.forbidden}
-        copies = {copy: content for copy, content in copies.items() if copy not in refused}
-        if not (copies or older_nodes):
+            chosen[least_busy] = data
+        contents = self._seal_copies(from_agent, group, chosen, plan.older_nodes) if options.is_sealed else chosen
+        refused = {copy: content for copy, content in contents.items() if copy in plan.forbidden}
+        copies = {copy: content for copy, content in contents.items() if copy not in refused}
+        goes_to_older_nodes = bool(plan.older_nodes) and not options.is_sealed
+        if not (copies or goes_to_older_nodes):
             raise UnknownAgent(
                 f"cannot publish a durable message to group {group!r}: it has no other subscriber that the policy "
                 "allows, and no durable queue group that this node knows of. Subscribe an agent first"
             )
 
-        # Either all copies are stored, or none. The allowed copies come first in ``commits``, and yield the receipts.
+        # Check the room first, so that either all copies are stored, or none.
         self._durable.check_room(sum(map(len, copies.values())))
         store = partial(self._durable.publish, from_agent, group, options)
-        commits: list[Awaitable[Any]] = list(starmap(store, copies.items()))
+        commits_with_receipt = list(starmap(store, copies.items()))
+        other_commits: list[Awaitable[Any]] = []
+        # Durable groups receive typed events, and no queue can receive a sealed message.
         may_have_durable_groups = options.encoding is not Encoding.BYTES and not options.is_sealed
         if may_have_durable_groups:
             copy_for_unknown_groups = self._held.copy_for_later(from_agent, group, (*copies, *refused), len(data))
             if copy_for_unknown_groups:
-                commits.append(store(copy_for_unknown_groups, data))
-        if refused:
-            store_as_dead_letter = partial(self._durable.dead_letter_unsent, from_agent, group, options)
-            commits += starmap(store_as_dead_letter, refused.items())
+                other_commits.append(store(copy_for_unknown_groups, data))
+        for copy, content in refused.items():
+            other_commits.append(self._durable.dead_letter_unsent(from_agent, group, options, copy, content))
 
-        # ``gather`` would cost two more iterations of the event loop.
+        commits = commits_with_receipt + other_commits
+        # For a single commit, ``gather`` would cost two more iterations of the event loop.
         results = [await commits[0]] if len(commits) == 1 else await asyncio.gather(*commits)
-        receipts: list[Receipt] = results[: len(copies)]
+        receipts: list[Receipt] = results[: len(commits_with_receipt)]
         # There are no receipts if all subscribers are on older nodes.
         message_id = receipts[0].message_id if receipts else f"{group}:earlier"
-        receipt = Receipt(GroupDelivery(receipts), 0, message_id)
-        if older_nodes:
+        receipt = Receipt(GroupDelivery(receipts), 0, message_id)  # ``GroupDelivery`` ignores the number.
+        if goes_to_older_nodes:
             await self._groups.publish_to_older_nodes(from_agent, group, data, receipt.message_id)
         else:
             self._groups.publisher.count_durable(from_agent, group, len(data))
         return receipt
 
     def _seal_copies(
-        self, from_agent: int, group: str, copies: Iterable[MemberCopy], data: bytes
-    ) -> Iterator[tuple[MemberCopy, bytes]]:
-        """Yield each copy, sealed for its member's node. A copy for a forgotten or revoked node is recorded as lost."""
+        self, from_agent: int, group: str, copies: Mapping[MemberCopy, bytes], older_nodes: list[str]
+    ) -> dict[MemberCopy, bytes]:
+        """Seal each copy for its member's node. A copy for a forgotten or revoked node is recorded as lost instead."""
+        running_older_nodes = list(filter(self._registry.incarnation_of, older_nodes))
+        check_sealable(group, has_queues=any(copy.target for copy in copies), older=running_older_nodes)
         sealer = self._runtime.sealer
         if sealer is None:
             raise UsageError("cannot seal the message: this node has no keys for end-to-end encryption")
-        for copy in copies:
+        sealed_copies = {}
+        for copy, data in copies.items():
             to_agent = copy.to_agent
             try:
                 node_id = self._known_members.node_of(to_agent) or self._registry.table.last_home_of(to_agent)
@@ -229,7 +230,8 @@ class Recipients:
                 lose = self._runtime.losses.record_durable
                 lose(LossCause.UNKNOWN_AGENT, group, from_agent=from_agent, to_agent=to_agent, detail=str(error))
             else:
-                yield copy, checked_payload(sealed, ATTACHMENT_BYTES, "the limit for durable messages")
+                sealed_copies[copy] = checked_payload(sealed, ATTACHMENT_BYTES, "the limit for durable messages")
+        return sealed_copies
 
     def _work_of(self, copy: MemberCopy) -> int:
         return self._durable.work_of(copy.to_agent)
@@ -346,29 +348,48 @@ class Recipients:
         return None
 
     def eligible_groups(self, queue: GroupQueue) -> list[EligibleGroup]:
-        """Return the groups whose members can take a queue's events now, best first.
+        """Return the queues whose members can take the events that wait for ``queue`` now, best first.
 
-        A deploy may change a queue's pattern while events wait. So besides the queue's own group, these are the groups
+        A deploy may change a queue's pattern while events wait. So besides the queue itself, these are the queues
         that have replaced it, and then those that have split off from it. For example, if "orders.*" has replaced
         "orders.new" as the pattern of the queue "billing", the new members can take the events that wait for the old.
         """
         keys = list(self._directory.table.with_successors(queue))
         if len(keys) > 1:
-            keys.sort(key=self._lacks_healthy_member)  # Groups with a healthy member come first.
-        own_and_successors = [EligibleGroup(pattern) for pattern, _ in keys]
+            keys.sort(key=self._lacks_healthy_member)  # Queues with a healthy member come first.
+        candidates = [EligibleGroup(pattern) for pattern, _ in keys]
+        candidates += self._directory.table.split_off(queue)
         eligible = []
-        for group in (*own_and_successors, *self._directory.table.split_off(queue)):
-            key = group.pattern, queue.name
-            # Prefer the members that are ready, and fall back to any that is present.
-            for members in (self._ready_members(key), self._known_members.current(key)):
-                present = (member for member in members if self.reachability(member) is Reachability.PRESENT)
-                allowed = tuple(
-                    member for member in present if self.may_receive_from_group(member, group.pattern, queue.name)
-                )
-                if allowed:
-                    eligible.append(group._replace(members=allowed))
-                    break
+        for candidate in candidates:
+            key = candidate.pattern, queue.name
+            preferred = self._preferred_members(key)
+            known = self._known_members.current(key)
+            members = self._present_and_allowed(preferred, key) or self._present_and_allowed(known, key)
+            if members:
+                eligible.append(candidate._replace(members=members))
         return eligible
+
+    def _preferred_members(self, key: PatternAndQueue) -> list[int]:
+        """The members to which the registry would route a queue's messages, as far as the policy allows them.
+
+        The registry lists those that are healthy and not in maintenance. If there are none, it lists all members.
+        """
+        may = self._runtime.access.may
+        pattern, _ = key
+        return [
+            agent_id
+            for agent_id, node_id, _ in self._registry.members(key)
+            if may(node_id, Act.SUBSCRIBE, pattern, agent_id)
+        ]
+
+    def _present_and_allowed(self, members: Iterable[int], key: PatternAndQueue) -> tuple[int, ...]:
+        pattern, queue_name = key
+        return tuple(
+            member
+            for member in members
+            if self.reachability(member) is Reachability.PRESENT
+            and self.may_receive_from_group(member, pattern, queue_name)
+        )
 
     def _lacks_healthy_member(self, key: PatternAndQueue) -> bool:
         agents_of = self._registry.agents_of
@@ -376,8 +397,8 @@ class Recipients:
 
     def _available_members(self, queue: GroupQueue, topic: str, published_ms: int, from_agent: int) -> list[int]:
         """The members that can take an event of a queue now."""
-        group = group_for_event(self.eligible_groups(queue), topic, published_ms)
-        return [member for member in group.members if member != from_agent] if group else []
+        eligible = group_for_event(self.eligible_groups(queue), topic, published_ms)
+        return [member for member in eligible.members if member != from_agent] if eligible else []
 
     def is_pattern_mismatch(self, received: StoredSpan) -> bool:
         """Whether these are a queue's events for a local typed subscriber whose pattern does not match their topic."""
@@ -396,28 +417,28 @@ class Recipients:
         """Return the present agents that can take these work items: a queue's members, or those with a capability."""
         target = decode_target(work.target)
         if isinstance(target, GroupQueue):
-            members = self._available_members(target, work.group, work.timestamp_ms, work.senders[0])
-            # Leave out the queue's own members that are not ready: a member in maintenance gets events only from their
-            # sender. The members of a group that has replaced this queue, or has split off from it, all stay.
-            key = target.pattern, target.name
-            own_members = self._known_members.by_key.get(key, ())
-            return [member for member in members if member not in own_members or member in self._ready_members(key)]
+            return self._workers_of_queue(target, work)
+        return self._workers_with_capability(target.name)
+
+    def _workers_of_queue(self, queue: GroupQueue, work: StoredSpan) -> list[int]:
+        key = queue.pattern, queue.name
+        available = self._available_members(queue, work.group, work.timestamp_ms, work.senders[0])
+        own_members = self._known_members.by_key.get(key, ())
+        workers = []
+        for member in available:
+            is_of_later_queue = member not in own_members  # Its queue has replaced this one, or has split off from it.
+            # The remaining members, such as those in maintenance, get events only from their sender.
+            if is_of_later_queue or member in self._preferred_members(key):
+                workers.append(member)
+        return workers
+
+    def _workers_with_capability(self, capability: str) -> list[int]:
         found: list[int] = []
         with suppress(UnknownAgent):
-            capable = self._registry.capable(target.name)
+            capable = self._registry.capable(capability)
             may_offer = self._runtime.access.may_offer
-            found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, target.name)]
+            found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, capability)]
         return [agent_id for agent_id in found if self.reachability(agent_id) is Reachability.PRESENT]
-
-    def _ready_members(self, key: PatternAndQueue) -> list[int]:
-        """The members of a queue that take work now: they are healthy, and their nodes are not in maintenance."""
-        may = self._runtime.access.may
-        pattern, _ = key
-        return [
-            agent_id
-            for agent_id, node_id, _ in self._registry.members(key)
-            if may(node_id, Act.SUBSCRIBE, pattern, agent_id)
-        ]
 
     # -- ``AgentLocator``: what the policy allows ----------------------------------------------------------------------
 
@@ -446,10 +467,11 @@ class Recipients:
         if certificate and self._runtime.access.revocation_of(certificate):
             return False
         admits = partial(self._runtime.access.would_admit, to_node=node_id, to_agent=to_agent, group=work.group)
-        senders = dict.fromkeys(work.senders)
-        return admits(own, NOBODY) and all(
-            admits(work.sender_node, sender, certificate=certificate) for sender in senders
-        )
+        admits_this_node = admits(own, from_agent=NOBODY)
+        if not admits_this_node:
+            return False
+        original_senders = dict.fromkeys(work.senders)
+        return all(admits(work.sender_node, sender, certificate=certificate) for sender in original_senders)
 
     def allowed_members(self, work: StoredSpan, members: Iterable[int]) -> list[int]:
         """Return those members of a queue that may get these events. The sender never gets its own."""
@@ -523,8 +545,8 @@ class Recipients:
         if not isinstance(target, GroupQueue):
             return False
         table = self._directory.table
-        groups = (table.records[key] for key in table.with_successors(target) if key in table.records)
-        return not all(group.is_revision_8 or group.has_ended for group in groups)
+        records = (table.records[key] for key in table.with_successors(target) if key in table.records)
+        return not all(record.is_revision_8 or record.has_ended for record in records)
 
 
 class GroupDelivery:
