@@ -321,7 +321,7 @@ class Signature:
     def record_arguments(self, arguments: Mapping[str, Any]) -> bytes:
         """Encode checked arguments for a job's history, with the values of default factories. Raises ``Mismatch``."""
         given = {name: value for name, value in arguments.items() if value is not self._defaults.get(name, _EMPTY)}
-        return self._job_arguments_reader.record_checked(given)
+        return self._job_arguments_reader.record_without_validation(given)
 
     def restore_arguments(self, data: Payload) -> dict[str, Any]:
         """The arguments from ``record_arguments``, or from the payload of a call. Raises ``InvalidArguments``."""

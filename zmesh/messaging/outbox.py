@@ -112,7 +112,7 @@ class Route(Struct, eq=False):
         return self.to_agent if self.kind in MAILBOX_KINDS else None
 
 
-class _UnblockedRoute(Route):
+class _RouteWithoutMailbox(Route):
     """A route that names no mailbox, so that its messages wait only for credit, and never for a full mailbox."""
 
     @property
@@ -173,6 +173,9 @@ class Outbox(SendQueue):
       appends to it directly. Every other route has None there, and its sender calls ``open_record_group`` first.
     - Requests are being *gathered* (``_gathered``) into one record group per receiver. See ``add_request``.
 
+    An open group can also pass from one route to the next, if it lists for each message what differs between them:
+    either the *address* (receiver, sender, message type), which makes the group INTERLEAVED, or an unsampled trace.
+
     ``budget``, which comes from ``SendQueue``, is the number of bytes that senders may append without waiting.
     ``budget_base`` is the budget of an empty outbox, so their difference is the size of the unflushed records. They are
     flushed when they exceed ``frame_bytes``. In a burst, a link *enlarges* that limit beyond ``FRAME_BYTES``.
@@ -231,7 +234,14 @@ class Outbox(SendQueue):
         self._control_route: Route | None = None
         self._correlated_route: Route | None = None
 
-        # These describe the open record group if it is INTERLEAVED. See ``_interleave``.
+        # An INTERLEAVED group lists its addresses here. A sender on the open route appends only a payload, so the list
+        # can be too short. On the wire, that means that the last address repeats. The next change of route fills it up:
+        #
+        #     record  to  _addresses  _first_unaddressed
+        #     1       A   (still an ordinary record group)
+        #     2       B   A B         3
+        #     3       B   A B         3
+        #     4       A   A B B A     5
         self._addresses: list[int] = []
         self._first_unaddressed = 0  # The records from this number on have no entry in ``_addresses``.
         self._interleaved_routes: dict[Route, tuple[int, int, int]] = {}  # Each accepted route maps to its address.
@@ -249,7 +259,7 @@ class Outbox(SendQueue):
         self.loads: dict[int, int] = {}  # Agents of the other side have reported these loads with their last answers.
         # The other side has dropped its session, and the answers it owed, this many times.
         self.peer_session_resets = 0
-        # This is the number of the last record that arrived alone in its frame. A reply to it is flushed at once.
+        # ``Link`` sets this to the number of a record that arrived alone in its frame. Its reply is flushed at once.
         self._lone_request = 0
 
     # -- messages ------------------------------------------------------------------------------------------------------
@@ -292,7 +302,8 @@ class Outbox(SendQueue):
     async def append_with_credit(self, route: Route, payload: bytes) -> int:
         """Add a message of any size once there is credit, even if its mailbox is full. Returns its number."""
         if len(payload) > INLINE_BYTES:
-            return await self.send_large(_UnblockedRoute(*astuple(route.copy())), payload)
+            route_fields = astuple(route.copy())
+            return await self.send_large(_RouteWithoutMailbox(*route_fields), payload)
         await self.wait_for_room(len(payload), route.priority)
         return self.append(route, payload)
 
@@ -326,9 +337,11 @@ class Outbox(SendQueue):
     def add_request(self, request: OpenRequest, payload: bytes) -> None:
         """Add a request of at most ``INLINE_BYTES``. The caller has checked that there is budget.
 
-        It is sent at once if no other request waits for an answer. Otherwise more are likely to follow in this tick of
-        the loop, and a frame of its own would cost more than the delay. (Requests that are sent one by one are also
-        answered one by one, so they would never share a frame again.)
+        There are two cases, both inlined because they run for each request:
+
+        - No other request waits for an answer. This one is numbered and sent at once.
+        - Otherwise it is gathered. More are likely to follow in this tick of the loop, and a frame of its own would
+          cost more than the delay. (Requests sent one by one are answered one by one, and never share a frame again.)
         """
         if self.preamble is not None:
             self.send_preamble()
@@ -365,11 +378,11 @@ class Outbox(SendQueue):
         record_group.payloads.append(payload)
         gathering.requests.append(request)
         self.next_record += 1
-        if request.options:  # Every stream has options.
+        if request.options:  # Count the WATCH and CREDIT records that ``_number_gathered`` will add.
             self.next_record += len(request.options)
             # Charge each option's overhead, and as much again as an estimate of its small payload.
             self.budget -= len(request.options) * 2 * RECORD_OVERHEAD_BYTES
-            if record_group.correlations is not None:
+            if record_group.correlations is not None:  # The request opens a stream, and every stream has options.
                 record_group.correlations.append(request.offset or 0)
 
     def add_numbered_request(self, request: OpenRequest, number: int) -> None:
@@ -498,8 +511,8 @@ class Outbox(SendQueue):
         if previous is not None:
             previous.payloads = None
             if route in self._interleaved_routes and self.next_record == self._first_unaddressed:
-                # This shortcut has the effect of ``_interleave(route)``. That method has already accepted the route
-                # for this group, and every record so far has its address, so only its last step is left.
+                # The route returns to an INTERLEAVED group in which no address is missing. It has passed the checks of
+                # ``_interleave`` before, so just address the record that the caller is about to append.
                 self._addresses += self._interleaved_routes[route]
                 self._first_unaddressed = self.next_record + 1
                 self._open_route = route
@@ -563,6 +576,7 @@ class Outbox(SendQueue):
 
     def take_record_groups(self) -> list[RecordGroup]:
         """Return the record groups that were appended since the last call."""
+        # ``end_record_group`` is inlined here, to save a call for each frame.
         if self._open_route is not None:
             self._open_route.payloads = None
             self._open_route = None
@@ -580,17 +594,7 @@ class Outbox(SendQueue):
     def _interleave(self, route: Route) -> list[bytes] | None:
         """Continue the open record group with the address of ``route``, if possible. Returns its payloads if so.
 
-        Unlike requests, messages keep their order even across agents. If their routes alternate, they share an
-        INTERLEAVED record group, which lists an *address* (receiver, sender, message type) for each message.
-
-        A sender on the open route appends only a payload, so the list can be too short. On the wire, that means that
-        the last address repeats. The next change of route writes out the missing addresses:
-
-            record  to  ``_addresses``  ``_first_unaddressed``
-            1       A   (still an ordinary record group)
-            2       B   A B             3
-            3       B   A B             3
-            4       A   A B B A         5
+        Messages cannot be gathered by receiver like requests, because they keep their order even across agents.
         """
         record_group = self.record_groups[-1]
         needs_own_header = route.ttl_ms or route.trace is not None or route.message_type >= SEALED
@@ -614,18 +618,18 @@ class Outbox(SendQueue):
         return record_group.payloads
 
     def _make_interleaved(self, record_group: RecordGroup) -> bool:
-        """Turn a short record group of messages without options into an INTERLEAVED one. Returns whether it did."""
+        """Turn a short record group of plain messages into an INTERLEAVED one. Returns whether it did."""
         # The receiver charges credit by a group's average record size. In a large frame, an average across several
         # agents would be too inaccurate.
         if self.frame_bytes > FRAME_BYTES:
             return False
-        if not (
-            trace_of(record_group) is None
-            and record_group.message_type < SEALED
-            and record_group.ids is None
-            and not record_group.ttl_ms
-            and len(record_group.payloads) <= MAX_INTERLEAVED_RUN
-        ):
+        needs_own_header = (
+            trace_of(record_group) is not None
+            or record_group.message_type >= SEALED
+            or record_group.ids is not None
+            or record_group.ttl_ms
+        )
+        if needs_own_header or len(record_group.payloads) > MAX_INTERLEAVED_RUN:
             return False
         # The group's header becomes the address of its first record.
         first_record = self.next_record - len(record_group.payloads)
@@ -642,17 +646,19 @@ class Outbox(SendQueue):
         Returns the group's list of payloads, or None if ``route`` needs a new group.
         """
         record_group = self.record_groups[-1]
-        if not (
-            isinstance(record_group, MultiTraceRecordGroup)
-            and type(before.trace) is UnsampledTrace
-            and before.encoding is route.encoding
-            and route.trace is not None
+        if not isinstance(record_group, MultiTraceRecordGroup):
+            return None
+        if type(before.trace) is not UnsampledTrace or route.trace is None:
+            return None
+        has_same_header = (
+            before.encoding is route.encoding
             and before.to_agent == route.to_agent
             and before.from_agent == route.from_agent
             and before.message_type == route.message_type
             and before.priority == route.priority
             and before.ttl_ms == route.ttl_ms
-        ):
+        )
+        if not has_same_header:
             return None
         if record_group.parents is None:
             record_group.parents = [before.trace["traceparent"]]

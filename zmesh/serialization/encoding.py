@@ -79,8 +79,8 @@ T = TypeVar("T")
 # A payload above this size is not decoded a second time just to show its wrong value in the error.
 EXPLAINED_BYTES: Final = 1024 * 1024
 UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError)
-# Shared state has no label for its encoding, so a packed value is stored with this prefix. It is a map that wraps a
-# value, cut off before that value (None takes one byte). So ``zmesh.unpack`` reads prefixed values too.
+# Shared state has no label for its encoding, so a packed value is stored with this prefix. ``PACKED_MARK + pack(5)`` is
+# the valid map ``{CLASS_KEY: [], VALUE_KEY: 5}``, which ``unpack`` reads as 5. The slice removes the placeholder None.
 PACKED_MARK: Final = wire.write({wire.CLASS_KEY: [], wire.VALUE_KEY: None})[:-1]
 
 _JSON: Final = Encoding.JSON  # An attribute of an enumeration is slow to look up.
@@ -169,6 +169,7 @@ def decode_payload(payload: Payload, encoding: int, reader: Reader) -> Any:
     if annotation in (Any, object, bytes):
         return reader.read(wire.write(payload))
     has_json = annotation is not str and len(payload) > 1 and is_json(payload)
+    # A sender asks for "declared only" by giving its map or array MessagePack's widest header, which is otherwise rare.
     has_declared_only_header = len(payload) > 0 and payload[0] in (wire.DECLARED_ONLY, wire.DECLARED_ONLY_ARRAY)
     try:
         return reader.read(payload, as_json=has_json, declared_only=has_declared_only_header)
@@ -182,7 +183,10 @@ def message_writer(reader: Reader, *, as_json: bool) -> Callable[[Any], bytes]:
     """Return the encoder for ``zmesh.patterns``, whose peers need not use zmesh. The encoder raises ``Mismatch``."""
     if as_json:
         return reader.writer.write_declared
-    return reader.writer.write if graph.RECORDS in reader.type.traits else sending.write_with_likely_names
+    if graph.RECORDS in reader.type.traits:
+        return reader.writer.write
+    # A type such as ``Any`` does not say which classes the receiver expects, so name those that it could mistake.
+    return sending.write_with_likely_names
 
 
 def warn_of_guesses(reader: Reader, value: object, advice: str) -> None:
@@ -227,9 +231,11 @@ class Writer:
         self._has_typed_dicts = any(
             isinstance(part, Record) and part.flavor is Flavor.TYPED_DICT and part.cls is not dict for part in types
         )
+        # pydantic must write some types itself, such as those with a ``PlainSerializer``.
         self._has_serializers = any(map(declared.has_own_serializer, _outside_models(node)))
-        has_times = bool(node.traits & {graph.TIMES, graph.UNTYPED})
-        self._write_as_it_is = wire.write_msgpack if has_times else wire.write_in_utc
+        # Keeping UTC offsets costs a search of each payload, which a type without times can skip.
+        must_keep_offsets = bool(node.traits & {graph.TIMES, graph.UNTYPED})
+        self._write_without_names = wire.write_msgpack if must_keep_offsets else wire.write_in_utc
         # This is true if the type has a union in which two members can be encoded alike.
         self._has_ambiguous_union = graph.OVERLAPS in node.traits
         # A time of day is written as a string, which would round a UTC offset with seconds. ``write`` refuses those.
@@ -243,10 +249,10 @@ class Writer:
         elif graph.RECORDS in node.traits or self._has_ambiguous_union:
             self.quickly = self._write_with_class_names
         else:
-            self.quickly = self._write_as_it_is
+            self.quickly = self._write_without_names
 
     def write(self, value: object, as_json: bool = False, *, declared_only: bool = False, warns: bool = True) -> bytes:
-        """Encode a value. Raises ``Mismatch``. Pass ``warns=False`` for JSON that is discarded if it lacks a field."""
+        """Encode a value. Raises ``Mismatch``. With ``warns=False``, JSON drops undeclared fields silently."""
         try:
             if as_json:
                 data = self.write_declared(value, warns=warns)
@@ -274,13 +280,16 @@ class Writer:
     def _write_with_class_names(self, value: object) -> bytes:
         """Encode a value as MessagePack, with class names only where the receiver needs them."""
         if not (self._has_ambiguous_union or self._has_subclasses()):
-            data = self._write_as_it_is(value)
+            data = self._write_without_names(value)
             # No class needs a name. But the extra keys of a ``TypedDict`` arrive only if the payload lists them.
             if not self._has_typed_dicts or declared.has_only_declared_fields(self._type, value):
                 return data
         named = sending.with_class_names(self._type, value)
+        has_added_names = named is not value
+        if not has_added_names:
+            return self._write_without_names(value)
         # A subclass may have datetimes, even if the declared type has none.
-        return self._write_as_it_is(value) if named is value else wire.write_msgpack(named)
+        return wire.write_msgpack(named)
 
     def _without_undeclared(self, value: object, whole: bytes) -> bytes:
         """Encode only the declared fields as MessagePack.
@@ -337,6 +346,9 @@ class Reader:
     - The payload has the mark of a class name or of a UTC offset, which msgspec would drop.
     - msgspec meets an array that it cannot build, or may have rounded an integer to a float.
     - msgspec refuses the value. Only ``read`` handles this case: ``quickly`` raises.
+
+    A reader also stores values in a job's history, with ``record`` and ``restore``. Recording belongs here because it
+    reads an encoding back, to see whether the value survives. (``Record``, a type with fields, is unrelated.)
     """
 
     def __init__(self, node: Type, members: classes.Members = (), *, keeps_classes: bool = False) -> None:
@@ -393,20 +405,15 @@ class Reader:
         With ``declared_only``, class names in MessagePack select no subclass, just as in JSON.
         """
         try:
-            # The usual paths would build the subclasses that the payload names, so tell the loader not to.
             if declared_only and wire.CLASS_MARK in bytes(payload):
-                decoded = wire.Decoded(payload, is_json=False)
-                decoded.names_classes = True
-                decoded.is_declared_only = True
+                decoded = _decode_declared_only(payload)
                 return Loader(decoded).load_whole(self.type, decoded.value)
             if as_json:
                 payload = wire.as_utf_8(payload)
             try:
                 return self._read_json_checked(payload) if as_json else self.quickly(payload)
             except msgspec.ValidationError as error:
-                # JSON Schema counts 5.0 as an integer. msgspec refuses it, but the loader accepts it.
-                may_be_whole = as_json and "got `float`" in str(error)
-                if len(payload) > EXPLAINED_BYTES and not may_be_whole:
+                if not _is_worth_loading(payload, error, as_json=as_json):
                     raise _mismatch_from_msgspec(str(error)) from None
             # msgspec has refused the value. The loader either accepts it, or raises a more helpful error.
             return self._read_with_loader(payload, as_json=as_json)
@@ -491,7 +498,7 @@ class Reader:
             return wire.write(value)
 
         if self._skips_validation(value):
-            return self.record_checked(value)
+            return self.record_without_validation(value)
 
         # A snapshot is restored without validation, so only a valid instance may become one.
         try:
@@ -501,7 +508,7 @@ class Reader:
         except RecursionError:
             # The value is too deep to check. ``wire.write`` either copes with it, or raises a helpful error.
             return wire.write(value)
-        return self.record_checked(value)
+        return self.record_without_validation(value)
 
     def _skips_validation(self, value: Any) -> bool:
         """Whether a library's instance is recorded as it is, even if its fields do not match their annotations.
@@ -521,8 +528,8 @@ class Reader:
                 return True
         return False
 
-    def record_checked(self, value: object) -> bytes:
-        """Like ``record``, but without validation, for a value that ``read`` has returned.
+    def record_without_validation(self, value: object) -> bytes:
+        """Like ``record``, for a value that ``read`` has returned.
 
         Such a value could fail a second validation, because defaults and validators may produce other types.
         """
@@ -570,6 +577,21 @@ class Reader:
     def keeping_classes(self) -> Reader:
         """A reader of the same type, with ``keeps_classes``."""
         return Reader(self.type, keeps_classes=True)
+
+
+def _decode_declared_only(payload: Payload) -> wire.Decoded:
+    """Decode MessagePack that has class names, and tell the loader to build no subclasses from them."""
+    decoded = wire.Decoded(payload, is_json=False)
+    decoded.names_classes = True
+    decoded.is_declared_only = True
+    return decoded
+
+
+def _is_worth_loading(payload: Payload, error: msgspec.ValidationError, *, as_json: bool) -> bool:
+    """Whether the loader should try a payload that msgspec has refused, to accept it or to explain the error."""
+    # JSON Schema counts 5.0 as an integer. msgspec refuses it, but the loader accepts it.
+    may_be_accepted = as_json and "got `float`" in str(error)
+    return may_be_accepted or len(payload) <= EXPLAINED_BYTES
 
 
 def _has_maps(node: Type) -> bool:
@@ -655,7 +677,8 @@ def write_in_order(value: object) -> bytes:
         return _encode_sorted(value)
     except UNWRITABLE:
         # msgspec sorts only keys that are strings, and members that can be compared. The rest is sorted below.
-        written = _write_unsorted(value)
+        # Writing the whole value first raises ``Mismatch`` if the cause is instead that it cannot be serialized.
+        unsorted = _write_unsorted(value)
     if isinstance(value, Mapping):
         return wire.write(sorted(map(write_in_order, value.items())))
     if isinstance(value, set | frozenset):
@@ -668,7 +691,7 @@ def write_in_order(value: object) -> bytes:
         return write_in_order({field.name: getattr(value, field.name) for field in dataclasses.fields(value)})
     if wire.is_model(type(value)):
         return write_in_order(wire.dump_model(value))
-    return written
+    return unsorted
 
 
 def _write_unsorted(value: object) -> bytes:

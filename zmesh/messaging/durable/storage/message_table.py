@@ -8,8 +8,10 @@ those values as bytes, and its *id* is a small integer. The schema and the error
     inbox_streams         stream, key, last, checksum   a sequence's id, key and last message number
     inbox_streams_copy    the same                      a second copy, from which a damaged row is restored
 
-The outbox has the same three tables. ``MessageTable`` manages the first, and ``SequenceNumbers`` the other two. The
-column ``row`` is the row id: ``sequence_id << NUMBER_BITS | message number``.
+The column ``row`` is the row id: ``sequence_id << NUMBER_BITS | number of the span's last message``.
+
+The outbox has the same three tables. ``MessageTable`` manages the first, and ``SequenceNumbers`` the other two.
+``SequenceIdAllocator`` assigns the ids. ``ProducerTable`` adds to a write which process has numbered its messages.
 
 A sequence's last number outlives its messages. If a number were used twice, the receiver would drop the second message
 as a duplicate.
@@ -112,6 +114,7 @@ class MessageTable:
         """Store rows, and the last numbers of their sequences.
 
         Outside a transaction, there must be exactly one row. It is written atomically, through a view with a trigger.
+        Only such a row is committed on return, so only its id is cached, to spare ``insert_next`` a query.
         """
         self.sequences.newest_row_id = None
         if connection.in_transaction:
@@ -271,7 +274,8 @@ class SequenceIdAllocator:
         """Return an id that was never used, or else a recycled one."""
         if self._sequences.next_id <= self._max_id:
             return self._sequences.next_id
-        # Refilling early lets late deletions of old rows finish before their id is used again.
+        # A late request to delete a row of an id's previous sequence could hit a row of its next one. So the queue is
+        # refilled before it is empty: a freed id then waits behind the others, while such requests finish.
         if len(self._free_ids) < RECYCLED_IDS:
             self._free_more_ids(set(needed_keys))
         return self._free_ids.popleft()
@@ -327,10 +331,12 @@ class SequenceState(Struct, array_like=True, frozen=True):
 
     # The id forms the upper bits of the sequence's row ids. It is 0 until there is a row.
     id: int = 0
-    # The outbox raises this number with each write, even before the commit. The inbox sets it only on opening.
+    # The last number that the file had on opening. The outbox also raises it for each span that it submits for writing,
+    # because the span's producer is recorded as starting after this number.
     last_in_file: int = 0
-    # The last message number in memory, which may be ahead of the file.
+    # The last message number in memory, which may be ahead of the file. ``LastNumbers`` reads and writes it.
     last: int = 0
+    # ``ProducerTable`` keeps the sequence's ``ProducerHistory`` here.
     encoded_producers: bytes = msgpack.encode([])
 
 
@@ -423,24 +429,24 @@ class SequenceNumbers:
 
         A sequence's first id is only recorded in memory. Replacing an id blocks until the change is committed.
         """
-        moved: dict[int, bytes] = {}
+        old_ids: dict[bytes, int] = {}
         for key in new_ids:
-            old = self.get(key).id
-            if old:
-                moved[old] = key
+            old_id = self.get(key).id
+            if old_id:
+                old_ids[key] = old_id
 
         def write(connection: sqlite3.Connection) -> None:
-            for old, key in moved.items():
-                last = self.last(connection, old)
+            for key, old_id in old_ids.items():
+                last = self.last(connection, old_id)
                 if last:
                     self._put(connection, new_ids[key], key, last)
                 for table in self._tables:
-                    connection.execute(f"DELETE FROM {table} WHERE stream = ?", (old,))  # noqa: S608  # as below
+                    connection.execute(f"DELETE FROM {table} WHERE stream = ?", (old_id,))  # noqa: S608  # as below
 
-        if moved:
+        if old_ids:
             journal.run(write)
-        for old in moved:
-            self._keys[old] = None
+        for old_id in old_ids.values():
+            self._keys[old_id] = None
         for key, sequence_id in new_ids.items():
             self._set_id(key, sequence_id)
 
@@ -502,6 +508,11 @@ class ProducerTable:
     A ``ProducerHistory`` is stored as a list. For example, ``[(7, 0), (9, 40)]`` means that producer 7 numbered the
     messages 1 to 40, and producer 9 all later ones. ``SequenceNumbers`` keeps the encoded list in memory.
 
+    Invariant: no span is committed without its producer. New spans are therefore written through this class: call
+    ``record`` for each, and then ``store``. In the example, message 41 changes the history, so both are written in one
+    transaction. That may still fail when message 42 is stored, so the history is written with 42 too. Once either
+    transaction has succeeded, later messages are written alone.
+
     Each sequence has a row in the table ``meta``, named ``epochs:<table>:<key in hexadecimal>``. The constructor blocks
     while it reads those rows.
     """
@@ -558,11 +569,7 @@ class ProducerTable:
             self._store_with_histories(sink, rows, done)
 
     def _store_with_histories(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
-        """Write rows and the histories of ``_in_next_write`` in one transaction.
-
-        Invariant: no span is committed without its producer. A changed history is therefore written with every span of
-        its sequence until one of those transactions has succeeded, because the earlier ones may still fail.
-        """
+        """Write rows and the histories of ``_in_next_write`` in one transaction."""
         written = {key: self._sequences.get(key).encoded_producers for key in self._in_next_write}
         self._in_next_write.clear()
 
@@ -574,9 +581,11 @@ class ProducerTable:
                 connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
 
         def finish(_: None, error: Exception | None) -> None:
-            for key, starts in written.items():
-                if error is None and starts == self._sequences.get(key).encoded_producers:
-                    self._uncommitted.pop(key, None)
+            if error is None:
+                for key, committed in written.items():
+                    has_changed_again = committed != self._sequences.get(key).encoded_producers
+                    if not has_changed_again:
+                        self._uncommitted.pop(key, None)
             if done is not None:
                 done(None, error)
 
