@@ -70,7 +70,7 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.waiters import AckWaiters, WaitingSender
 from zmesh.transport.interfaces import PeerAddress
 
-# A released connection stays open for this long, so that it can send its last acknowledgement.
+# After ``Link.release``, an idle connection stays open for this long, to send its last acknowledgement.
 RELEASED_IDLE_S: Final = 0.05
 LEAVE_LINGER_MS: Final = 500
 # No record has this number. To get an acknowledgement from the peer, a link sends the no-op ``AskOutcome(NO_RECORD)``.
@@ -103,7 +103,7 @@ class LinkOwner(Protocol):
     idle_link_s: float
     by_node: dict[str, Link]
     pacer: SendPacer
-    sharing_acks: dict[str, None]
+    sharing_acks: dict[str, None]  # With these peers, one acknowledgement may cover several frames.
     on_connected: list[Callable[[str], None]]
 
     def link_connected(self, node_id: str) -> None: ...
@@ -120,6 +120,15 @@ class Link(FrameOutbox):
     A link collects outgoing records, and ``flush`` sends them as one frame. Where possible, that frame also carries
     acknowledgements and credit for the peer. After a reconnect, unacknowledged frames are sent again. The protocol's
     state machines are in ``protocol/session.py``; this class does their I/O.
+
+    Outgoing records are numbered from 1. Four positions follow them, each the first number that has not got that far::
+
+        next_record          9   records 1-8 were appended; 7-8 wait in ``record_groups`` for the next flush
+        sending.next_record  7   records 1-6 are in frames; 5-6 wait for a connection
+        sent_below           5   records 1-4 have left this node at least once
+        sending.acked        3   records 1-2 are acknowledged; ``sending.held`` has the frames of 3-6
+
+    ``Outbox`` provides ``record_groups``, ``waiters`` (senders without room) and ``closed`` (an error, or None).
 
     Frames also carry publish/subscribe data that has no record numbers. ``controls`` are control messages about
     subscriptions. ``repairs`` are published frames that the peer has missed.
@@ -198,8 +207,7 @@ class Link(FrameOutbox):
         self._wall_ns = runtime.wall_ns
         self.node_id = node_id
         self.remote_incarnation = remote_incarnation
-        # ``session`` is the number of the outgoing session, and ``sending`` is its state machine. ``sending.held`` has
-        # the unacknowledged frames.
+        # ``session`` is the number of the outgoing session, and ``sending`` is its state machine.
         self.session = session
         self.sending = SendSession(INITIAL_CREDIT_BYTES)
         self._congestion = self.sending.congestion
@@ -212,8 +220,8 @@ class Link(FrameOutbox):
         self._normal_frame_bytes = FRAME_BYTES
         # This counts the bytes of resent publish/subscribe frames that congestion control has not been told about yet.
         self._uncounted_repair_bytes = 0
-        # Every record below this number was sent over a connection at least once.
         self.sent_below = 1
+        # ``release`` notes both sessions' positions here. While neither moves, an idle connection is closed early.
         self._next_record_at_release = NO_RECORD
         self._received_below_at_release = NO_RECORD
         # This counts the records that ``NodeRpc`` has caused on this link: its requests, and their replies.
@@ -252,12 +260,12 @@ class Link(FrameOutbox):
         self._flush_scheduled = False
         if self.closed is not None:
             return
-        # First send what cannot share the frame of the records: repairs, and control messages if there are too many.
+        # Control messages get their own frames if they are too many, or if there are no records. Repairs always do.
         if self.controls and len(self.controls) > MAX_FRAME_CONTROLS:
             self._send_bare()
         if not self.record_groups or self.repairs:
             self._send_repairs_and_controls()
-        if not self.record_groups:
+        if not self.record_groups:  # There were none, or sending the repairs has flushed them.
             return
 
         record_groups = self.take_record_groups()
@@ -593,13 +601,15 @@ class Link(FrameOutbox):
     def receive(self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None) -> bool:
         """Process a frame, which must belong to the peer's current session. Send the handlers' immediate replies.
 
-        A frame brings the peer's records, and also acknowledges this node's records. The order of the work varies:
+        There are three steps, normally in this order:
 
-        - Normally: deliver the records, send the handlers' replies (``settle``), then process the acknowledgement.
-        - If the peer asks for a rewind: resend first, then continue normally.
-        - If the frame only has replies, and acknowledges all that was sent: deliver them, and defer the rest.
+        1. Deliver the peer's records.
+        2. *Settle*: send the handlers' replies, and this node's acknowledgement if it is due.
+        3. Process the peer's acknowledgement of this node's records.
 
-        Returns False if an acknowledgement must still be sent. Raises ``ProtocolViolation``.
+        A rewind moves step 3 to the front. A frame of replies that acknowledges all records defers steps 2 and 3.
+
+        Returns False if the caller must call ``settle`` later, to acknowledge the frame. Raises ``ProtocolViolation``.
         """
         # The frame's acknowledgement and credit limit count only if they refer to this link's outgoing session.
         acks_this_session = frame.receiver_session == self.session
@@ -641,7 +651,7 @@ class Link(FrameOutbox):
         # ``settle`` has now sent the handlers' replies. The bookkeeping comes last, to avoid delaying those replies.
         had_one_record = frame.first + 1 == self.inbound.state.expected
         if had_one_record and not is_settled:
-            # The record has no answer yet. When the answer is appended, the outbox flushes it at once.
+            # A reply would have carried the acknowledgement, so there is none yet. Let ``Outbox`` flush it at once.
             self._lone_request = frame.first
         has_new_ack_or_credit = frame.ack != self.sending.acked or frame.limit != self.sending.limit
         if acks_this_session and has_new_ack_or_credit and self.closed is None:
@@ -914,8 +924,6 @@ class Link(FrameOutbox):
             if isinstance(effect, Resend):
                 self._resend(effect.frames)
         self.connection.mark_connected()
-        if self.is_released:
-            self._timers.wake()
         for callback in self._table.on_connected:
             callback(self.node_id)
         self._send_bare()

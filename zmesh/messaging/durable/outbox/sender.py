@@ -9,9 +9,9 @@ and then ``shipping.py``. The receiver's answers come back through ``DurableOutb
   call ``stored`` even before its commit. ``SubmittedSpan`` adds the senders' futures. ``SentSpan`` is only the numbers.
 - A *work item* is a message that any of several agents may handle. Its *target* is a capability or a queue group. To
   *reserve* work items is to count them against an agent's prefetch limit before they are committed.
-- An *event* is a work item for a queue group. While no *member* (an agent of that group) has room for it, it waits in
-  the queue's *backlog*, under a made-up agent id, the queue's *address*. ``HELD`` is the address of events for groups
-  that are not known yet.
+- An *event* is a published message. For a queue group, it is a work item. While no *member* (an agent of that group)
+  has room for it, it waits in the queue's *backlog*, under a made-up agent id, the queue's *address*. ``HELD`` is the
+  address of events for groups that are not known yet.
 - An *ephemeral* machine may vanish with its disk, so it forwards its messages to a permanent one (``forwarding/``).
 """
 
@@ -79,6 +79,10 @@ class DurableOutbox:
       which grows until the tick ends.
     - ``submit_span`` takes a whole span of existing messages: replayed dead letters, messages that are forwarded
       between nodes, or work items that the ``Assigner`` moves.
+
+    Existing messages get new numbers. If they have receipts, ``SubmittedSpan.former_numbers`` has the old ones. For
+    example, agent A has the span 1-10, and 6-10 are *reassigned* to agent B. The new span's ``former_numbers`` are A's
+    6-10, and its ``replaces`` is A's 1-10. Only reassigned spans have ``replaces``.
     """
 
     def __init__(
@@ -126,7 +130,7 @@ class DurableOutbox:
         self._submitted: list[SubmittedSpan] = []
         # These submitted events go to their queue's backlog if their member has no room at the commit. All other spans
         # must go to the agent that was chosen for them.
-        self._new_events: list[SubmittedSpan] = []
+        self._queue_events: list[SubmittedSpan] = []
         self._open_spans: dict[OutboxKey, SubmittedSpan] = {}  # Maps a sequence to its last span in ``_submitted``.
         self._extendable: dict[int, SubmittedSpan] = {}  # Maps an agent to the span that ``append`` may extend.
         self._published_ms = 0  # All publications in ``_submitted`` have this timestamp.
@@ -188,14 +192,14 @@ class DurableOutbox:
         spans.held_bytes += size
 
         # 1. Decide whether the message can join the open span of its sequence.
-        event_id = options.event_id
+        event_id = options.event_id  # This is None unless a publisher has chosen its event's id.
         span = self._open_spans.get((to_agent, priority))
         shares_row = False
         if span is not None:
             stored = span.stored
             has_same_header = span.options == options and stored.target == target and stored.group == group
-            is_event = group and target
-            is_full = span.room_bytes < size or (is_event and len(span.futures) >= MAX_QUEUE_SPAN)
+            is_queue_event = group and target
+            is_full = span.room_bytes < size or (is_queue_event and len(span.futures) >= MAX_QUEUE_SPAN)
             # A traced message has a span of its own. A sealed span has one sender, whose id is needed to decrypt it.
             is_traced = trace is not None or stored.trace is not None
             mixes_sealed_senders = options.is_sealed and stored.senders[0] != from_agent
@@ -235,7 +239,7 @@ class DurableOutbox:
             span = self._open_spans[to_agent, priority] = SubmittedSpan(stored, options)
             self._add_to_next_commit(span)
             if is_queue(target):
-                self._new_events.append(span)
+                self._queue_events.append(span)
             rules_out_append = target or group or trace is not None or options.is_sealed
             if rules_out_append:
                 self._extendable.pop(to_agent, None)
@@ -311,7 +315,12 @@ class DurableOutbox:
     def adopt(
         self, span: StoredSpan, *, has_receipts: bool = False, on_outcome: OnSpanOutcome | None = None
     ) -> asyncio.Future[Receipt]:
-        """Store messages that were numbered earlier, or elsewhere (``forwarding/``). They keep their ids."""
+        """Store messages that were numbered earlier, or elsewhere (``forwarding/``). They keep their ids.
+
+        Events for a queue group go to its least busy member, whichever agent they were for. With ``has_receipts``, the
+        messages are this process's own, and their senders' receipts move to the new numbers. Otherwise ``on_outcome``
+        is called when they are stored, and with each later outcome.
+        """
         stored = msgspec.structs.replace(span, from_node="", is_reassignable=False)
         if is_queue(stored.target) and stored.to_agent != HELD:
             members = self._locator.allowed_members(stored, self._locator.workers(stored))
@@ -322,7 +331,7 @@ class DurableOutbox:
         submitted.former_numbers = sent_span(span) if has_receipts else None
         future = self.submit_and_reserve(submitted)
         if is_queue(stored.target):
-            self._new_events.append(submitted)
+            self._queue_events.append(submitted)
         return future
 
     def submit_and_reserve(self, span: SubmittedSpan) -> asyncio.Future[Receipt]:
@@ -361,37 +370,31 @@ class DurableOutbox:
             self._renumberer.call_when_done(partial(self.store, may_wait=False))
             return
         submitted = self._submitted
-        new_events = {span: span.stored for span in self._new_events}
-        if may_wait and any(map(self.backlogs.is_catching_up, new_events.values())):
+        queue_events = self._queue_events
+        if may_wait and any(map(self.backlogs.is_catching_up, [span.stored for span in queue_events])):
             self._runtime.loop.call_later(CATCH_UP_S, partial(self.store, may_wait=False))
             return
         self._submitted = []
-        self._new_events = []
+        self._queue_events = []
         self._open_spans.clear()
         self._extendable.clear()
         self._published_ms = 0
 
-        # An ephemeral machine stores its messages on a permanent one if it can (``forwarding/``).
         if self.divert is not None:
-            staying = []
-            for span in submitted:
-                must_stay = span.is_adopted or span.replaces
-                was_diverted = not must_stay and self.divert(span)
-                if was_diverted:
-                    new_events.pop(span, None)
-                else:
-                    staying.append(span)
-            submitted = staying
+            diverted = _offer_for_forwarding(submitted, self.divert)
+            submitted = [span for span in submitted if span not in diverted]
+            queue_events = [span for span in queue_events if span not in diverted]
         if submitted:
-            self._commit(submitted, new_events.values())
+            self._commit(submitted, queue_events)
 
-    def _commit(self, submitted: list[SubmittedSpan], new_events: Collection[StoredSpan]) -> None:
+    def _commit(self, submitted: list[SubmittedSpan], queue_events: list[SubmittedSpan]) -> None:
         """Number the spans, and begin their transaction. Events whose member cannot take them go to the backlog."""
         # Release all reservations first, so that each span is checked only against the spans before it. If a member
         # has room for 10 and two spans of 10 are reserved, the first goes to the member, and the second to the backlog.
-        for stored in new_events:
-            self._workload.unreserve(stored.to_agent, len(stored.senders))
-        for stored in new_events:
+        for span in queue_events:
+            self._workload.unreserve(span.stored.to_agent, len(span.stored.senders))
+        for span in queue_events:
+            stored = span.stored
             if stored.to_agent != HELD and self.backlogs.must_wait(stored):
                 stored.to_agent = address_of(stored.target)
             self._workload.reserve(stored.to_agent, len(stored.senders))
@@ -473,6 +476,7 @@ class DurableOutbox:
                     progress.on_outcome = submission.on_outcome
                     submission.on_outcome(progress, span.first, span.last, STORED, "")
             elif submission.replaces is None:
+                # They have receipts, but no earlier row here: they were to be forwarded, and ``adopt`` took them back.
                 self._track_back_from_forwarding(submission, submission.former_numbers, span)
             else:
                 # The messages were reassigned, so nobody waits for a new receipt.
@@ -564,7 +568,13 @@ class DurableOutbox:
 
     def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process the answers and questions of a receiving node. Raises ``ProtocolViolation``."""
-        self._receive_positions(node_id, ack)
+        now = self._runtime.clock()
+        # With an assignee, acknowledged work items stay in the outbox, so that they can still move to another agent.
+        assignee = node_id if self._locator.supports_reassignment(node_id) else ""
+        self._receive_stored(now, node_id, ack, assignee)
+        if ack.conflicts or ack.gaps:
+            self._receive_conflicts_and_gaps(now, node_id, ack, assignee)
+
         # Only messages of this process have receipts. Others under the same numbers are from before a rollback.
         # ``UNKNOWN`` is the producer id in the reports of older nodes, which do not record one.
         for span, outcome, error in _outcomes_as_spans(ack.handled, (self.producer_id, UNKNOWN)):
@@ -583,14 +593,14 @@ class DurableOutbox:
         if self.kept.awaits_acks:
             self.kept.receive_ack(node_id, ack)
 
-    def _receive_positions(self, node_id: str, ack: DurableBatchAck) -> None:
-        """Process up to which numbers a node has stored its sequences."""
-        now = self._runtime.clock()
-        # With an assignee, acknowledged work items stay in the outbox, so that they can still move to another agent.
-        assignee = node_id if self._locator.supports_reassignment(node_id) else ""
+    def _receive_stored(self, now: float, node_id: str, ack: DurableBatchAck, assignee: str) -> None:
+        """Process up to which numbers a node has stored its sequences.
+
+        ``ack.acked`` has the node's last numbers. ``ack.duplicates`` confirms resent messages that it already had.
+        """
         for acked in ack.acked:
             # An ack for an unsent number reveals a conflict. That happens if the receiver has no producer ids, or if
-            # this process's memory was restored from a snapshot.
+            # this process's memory was restored from a snapshot. All numbers up to the ack then count as taken.
             if not self._is_plausible_ack(node_id, acked.to_agent, acked.priority, acked.last):
                 self._renumberer.resolve_conflict(node_id, acked.to_agent, acked.priority, first=0, last=acked.last)
 
@@ -598,12 +608,16 @@ class DurableOutbox:
             positions = [(acked.to_agent, acked.priority, acked.last) for acked in (*ack.duplicates, *ack.acked)]
             plausible = (position for position in positions if self._is_plausible_ack(node_id, *position))
             self._shipper.apply(self.machine.acked(now, node_id, plausible), assignee)
+            # A number below an earlier ack means that the node has lost work. Otherwise nothing is resent.
             latest = {(acked.to_agent, acked.priority): acked for acked in ack.acked}
             for acked in latest.values():
                 self._work_queue.resend_lost(node_id, acked)
 
+    def _receive_conflicts_and_gaps(self, now: float, node_id: str, ack: DurableBatchAck, assignee: str) -> None:
+        """Renumber messages whose numbers the node has for others (conflicts), and resend those it lacks (gaps)."""
         for conflict in ack.conflicts:
-            if self.machine.max_sent_to(node_id, conflict.to_agent, conflict.priority) is not None:
+            is_sending_to_node = self.machine.max_sent_to(node_id, conflict.to_agent, conflict.priority) is not None
+            if is_sending_to_node:
                 self._renumberer.resolve_conflict(
                     node_id, conflict.to_agent, conflict.priority, conflict.first, conflict.last
                 )
@@ -670,6 +684,17 @@ class DurableOutbox:
                 is_out = self.machine.is_out(span.to_agent, span.priority, span.first)
                 return MessageState.SENT if is_out else MessageState.QUEUED
         return None
+
+
+def _offer_for_forwarding(spans: list[SubmittedSpan], divert: Callable[[SubmittedSpan], bool]) -> set[SubmittedSpan]:
+    """Offer an ephemeral machine's spans to ``divert``, and return those that it will store elsewhere."""
+    diverted = set()
+    for span in spans:
+        # An adopted span has just come from forwarding, and a reassigned one replaces a row of this journal.
+        must_stay = span.is_adopted or span.replaces
+        if not must_stay and divert(span):
+            diverted.add(span)
+    return diverted
 
 
 def _outcomes_as_spans(
