@@ -95,6 +95,16 @@ class Subscriptions:
     agent that joins late.
 
     A feed's position is ``feed.subscriber.expected``, which is None until it is known where the subscription starts.
+
+    Two mechanisms keep a new subscription from missing messages:
+
+    - A peer waits with publishing until it knows all of this node's subscriptions. The subscription to broadcasts tells
+      it so, and must come last. In a large mesh, where broadcasts use no subscriptions, ``decline_broadcasts`` does.
+    - An agent may join when a topic is at message 10, and the publisher learn of it only at 14. SUBSCRIBED then
+      says 14. So a *catch-up* (``interests/catch_up.py``) asks for the true start, and passes 10 to ``start_at``.
+
+    A feed that the access policy forbids is kept, and marked ``was_forbidden``. When it is allowed again, the mark
+    explains the gap in its messages. The mark is cleared once that loss is recorded, or if there is no gap.
     """
 
     def __init__(
@@ -176,7 +186,7 @@ class Subscriptions:
         now = self._runtime.clock()
         path.published_at_ms = frame.timestamp
         path.arrived_at = now
-        record_group = record_groups[0]
+        first_group = record_groups[0]
         is_postponed = self._unregistered_senders.postpone(now, feed.origin, record_groups)
         if is_postponed:
             # The sending agent is not in the registry yet, so the policy cannot be checked. Drop the frame: the
@@ -184,14 +194,14 @@ class Subscriptions:
             return
 
         if body is not None:
-            record_group.payloads[0] = body
+            first_group.payloads[0] = body
             size += len(body)
         if len(record_groups) == 1:
-            count = len(record_group.payloads)
+            count = len(first_group.payloads)
         else:
             count = sum(len(record_group.payloads) for record_group in record_groups)
         published = PublishedMessages(
-            record_groups, frame.first, frame.timestamp, size, frame.options, record_group.priority, frame.age_ms
+            record_groups, frame.first, frame.timestamp, size, frame.options, first_group.priority, frame.age_ms
         )
 
         # A long run of frames keeps the report timers from firing. Tell the publishers that this node is only busy.
@@ -202,11 +212,12 @@ class Subscriptions:
         elif now >= busy_notices.due_at:
             busy_notices.send(now)
 
-        # The peer is streaming if its frames follow each other closely, and it has not asked for prompt reports.
-        is_streaming = peer.prompt_until <= now < peer.last_frame_at + SHARED_ACK_S
+        # Schedule the acknowledgement. In a stream of small frames, it waits longer, to cover more of them.
+        may_delay = now >= peer.prompt_until and size <= SMALL_FRAME_BYTES
+        is_streaming = now < peer.last_frame_at + SHARED_ACK_S
         peer.last_frame_at = now
         # ``sharing_acks`` lists the peers that accept one acknowledgement for several frames.
-        if is_streaming and size <= SMALL_FRAME_BYTES and peer.node_id in self._links.sharing_acks:
+        if is_streaming and may_delay and peer.node_id in self._links.sharing_acks:
             self._reporter.delayed.add(feed)
             # Reporting early keeps the batches of reports small. After a burst, the batch is large anyway, and waiting
             # lets it cover the next burst too.
@@ -222,11 +233,14 @@ class Subscriptions:
             self._deliver(feed, published)
             if not subscriber.is_report_due:
                 return
-        elif record_group.priority >= HIGH and not feed.replays:
-            effects = subscriber.receive_urgent(now, frame.first, count, size, published, record_group.after)
+        elif first_group.priority >= HIGH and not feed.replays:
+            # An urgent frame may overtake others, except while an agent waits for earlier, retained messages.
+            effects = subscriber.receive_urgent(now, frame.first, count, size, published, first_group.after)
             self._deliver_all(feed, effects)
         else:
             self._deliver_all(feed, subscriber.receive(now, frame.first, count, size, published))
+
+        # A report is due, or the frame may have revealed a gap, so do not wait for the scheduled acknowledgement.
         self._runtime.timers.wake(TimerGroup.TOPICS)
         self._reporter.report(feed, now)
 
@@ -252,8 +266,10 @@ class Subscriptions:
                 self.receive_repairs(node_id, [body])
 
     def _receive_retained(self, peer: PeerSubscription, data: bytes) -> None:
+        """Process a page of retained messages. It begins like its group's topic, but with ``RETAINED`` as the kind."""
         end = data.find(b"\0") + 1
-        feed = peer.feeds.get(b"g" + data[1:end])
+        group_topic = b"g" + data[1:end]
+        feed = peer.feeds.get(group_topic)
         if feed is not None:
             try:
                 self.replays.receive(feed, memoryview(data)[end:])
@@ -333,12 +349,11 @@ class Subscriptions:
     ) -> None:
         self._deliver_all(feed, feed.subscriber.receive_subscribed(now, control.position))
         if control.topic[0] == CONFLATED and (feed.was_forbidden or not feed.is_confirmed):
-            # After a quick leave and join, a request may have arrived while the publisher had no subscription.
+            # After a quick leave and join, a refresh request may have reached the publisher between the subscriptions.
             self._conflating_subscribers.renew(peer.node_id)
             self._conflating_subscribers.ask_retained(peer.node_id, control.topic)
         peer.mark_confirmed(feed)
 
-        # If messages are missing, ``_record_loss`` still needs the flag, to name the access policy as the cause.
         has_missed_messages = control.position > (feed.subscriber.expected or 0)
         if not has_missed_messages:
             feed.was_forbidden = False
@@ -348,7 +363,7 @@ class Subscriptions:
         if not self._subscribes_to_broadcasts and all(other.is_confirmed for other in peer.feeds.values()):
             self.decline_broadcasts(peer.node_id, control.incarnation)
 
-    def _skip_to(self, feed: TopicFeed, oldest: int, now: float, cause: str = "") -> None:
+    def _skip_to(self, feed: TopicFeed, oldest: int, now: float, known_detail: str = "") -> None:
         """Give up the missing messages below number ``oldest``, and deliver the frames that have waited for them.
 
         If the feed expects 5 and has buffered 7, skipping to 9 loses 5 and 6, delivers 7, and loses 8.
@@ -364,28 +379,23 @@ class Subscriptions:
                 # These messages were urgent, and have been delivered ahead of their turn.
                 number += effect.count
             elif isinstance(effect, Lost):
-                self._record_loss(feed, number, effect.count, cause)
+                self._record_loss(feed, number, effect.count, known_detail)
                 feed.was_forbidden = False
                 self._replay_missed(feed, range(number, number + effect.count))
                 number += effect.count
 
-    def _record_loss(self, feed: TopicFeed, first: int, count: int, cause: str) -> None:
+    def _record_loss(self, feed: TopicFeed, first: int, count: int, known_detail: str) -> None:
         """Record the loss of ``count`` messages from number ``first`` on, tell their subscribers, and log a warning."""
         node_id = feed.node_id
         where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
-        detail = "the policy did not allow this node to receive them" if feed.was_forbidden else cause
-        if detail:
-            reason = detail
-        elif feed.subscriber.has_overflowed(first):
-            reason = TOO_SLOW
-        else:
-            reason = OUTAGE
+        detail = "the policy did not allow this node to receive them" if feed.was_forbidden else known_detail
+        logged_detail = detail or _likely_reason_for_gap(feed, first)
 
         id_prefix = feed.origin.id_prefix
         self._runtime.losses.record(LossCause.TOPIC_GAP, id_prefix, first, count, detail=detail, from_node=node_id)
         for members in self._member_tables(node_id):
             members.report_missed(feed.topic, feed.origin, first, count, feed.was_forbidden)
-        logger.warning("lost %d message(s) from node %s in %s: %s", count, node_id, where, reason)
+        logger.warning("lost %d message(s) from node %s in %s: %s", count, node_id, where, logged_detail)
 
     def _replay_missed(self, feed: TopicFeed, missed: range) -> None:
         """Request the retained messages among those that agents have missed, in an outage or because of the policy."""
@@ -393,9 +403,6 @@ class Subscriptions:
             self.replays.start(feed, agent_id, last, is_new=False, missed=missed)
 
     # -- catching up ---------------------------------------------------------------------------------------------------
-    #
-    # An agent may join when a topic is at message 10, and the publisher learn of it only at 14. SUBSCRIBED then
-    # says 14. So ``interests/catch_up.py`` asks the publisher for the true start, and passes 10 to ``start_at``.
 
     def start_at(self, peer: PeerSubscription, start: TopicStart, *, is_resumed: bool) -> None:
         """Start a late subscription where the publisher says. Messages that the publisher has dropped count as lost.
@@ -413,7 +420,7 @@ class Subscriptions:
         # Act as if the publisher had sent three control messages: the subscription starts at ``first``, the messages
         # below ``start.oldest`` are gone, and the topic has reached ``start.end``. The feed then requests the rest.
         self._deliver_all(feed, feed.subscriber.receive_subscribed(now, first))
-        self._skip_to(feed, start.oldest, now, cause="the publisher learned of the subscription too late")
+        self._skip_to(feed, start.oldest, now, known_detail="the publisher learned of the subscription too late")
         self._apply_control(peer, TopicControl(TopicControlKind.SUBSCRIBED, topic, peer.incarnation, start.end))
 
     def caught_up(self, peer: PeerSubscription) -> None:
@@ -424,9 +431,6 @@ class Subscriptions:
             self._apply_control(peer, control)
 
     # -- peers ---------------------------------------------------------------------------------------------------------
-    #
-    # A peer waits with publishing until it knows all of this node's subscriptions. The subscription to broadcasts tells
-    # it so, and must come last. In a large mesh, where broadcasts use no subscriptions, ``decline_broadcasts`` does.
 
     def feed(self, node_id: str, topic: bytes) -> TopicFeed | None:
         """Return this node's subscription to a peer's topic, or None if there is none."""
@@ -603,6 +607,7 @@ class Subscriptions:
             is_wanted = self._is_wanted(peer, topic) and (topic != BROADCAST_TOPIC or self._subscribes_to_broadcasts)
             return self._subscribe(peer, topic) if is_wanted else None
         except UnicodeDecodeError:
+            # The group's name comes from the peer, and is not valid UTF-8.
             return None
 
     def _evict_idle_feeds(self, peer: PeerSubscription) -> None:
@@ -852,6 +857,10 @@ class ReportQueue:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
+
+
+def _likely_reason_for_gap(feed: TopicFeed, first: int) -> str:
+    return TOO_SLOW if feed.subscriber.has_overflowed(first) else OUTAGE
 
 
 def _send_control(links: LinkTable, feed: TopicFeed, kind: TopicControlKind, position: int) -> None:

@@ -249,20 +249,21 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_records: VoterRecords, c
         return []
     added = [node for node in allowed if voter_records.is_added(node.name)]
     candidates = _likely_to_stay(allowed, added, voter_records)
-    chosen = _spread_votes(candidates, voter_records, count)
+    spread = _spread_votes(candidates, voter_records, count)
+    if len(added) <= 1:
+        # Normally no node is added. A single one goes first, and does not change the number of voters.
+        return _take_odd_number([*added, *spread], at_most=len(spread))
 
-    # Normally no node is added, and the result is the start of ``chosen``: four chosen nodes make three voters.
-    size = _round_down_to_odd(len(chosen))
-    best_first = [*added, *chosen]
-    if len(added) > 1:
-        # Every added node should vote, so four of them make five voters. The fifth is preferably on another machine.
-        size = max(size, _round_down_to_odd(len(added) + 1))
-        best_first += _one_of_each_machine(candidates, voter_records, size)
-    # The remaining nodes only fill the places that are still empty.
-    best_first += allowed
+    # Every added node should vote, so four of them make five voters. The fifth is preferably on another machine.
+    size = _round_down_to_odd(max(len(spread), len(added) + 1))
+    one_per_machine = _one_of_each_machine(candidates, voter_records, size)
+    return _take_odd_number([*added, *spread, *one_per_machine, *allowed], at_most=size)
 
+
+def _take_odd_number(best_first: Sequence[AvailableNode], *, at_most: int) -> list[str]:
+    """Return the first distinct names. If their number is even, leave out the last: four nodes make three voters."""
     names = list(dict.fromkeys([node.name for node in best_first]))
-    return names[: _round_down_to_odd(min(size, len(names)))]
+    return names[: _round_down_to_odd(min(at_most, len(names)))]
 
 
 def _likely_to_stay(
@@ -515,41 +516,43 @@ class VoterPlanner:
         self, situation: _Situation, best: Sequence[str], voters_after_catch_up: Sequence[str]
     ) -> Sequence[str]:
         """Return the next voters: the ``best`` ones, unless that change would be hasty."""
-        unchanged = situation.present.voters
+        present_voters = situation.present.voters
         if self._should_wait(situation, best, voters_after_catch_up):
-            return unchanged
+            return present_voters
         if len(best) < MIN_VOTERS and self._expects_spare(situation):
-            self._spares.note_wait(situation.now)
-            if situation.now - self._spares.waiting_since < self._settings.await_spare_s:
-                return unchanged
+            waited_s = self._spares.start_or_continue_wait(situation.now)
+            if waited_s < self._settings.await_spare_s:
+                return present_voters
 
         # Grow from one voter to three first, and let those settle. A majority of five would depend on more nodes that
         # have never voted, whereas a majority of three needs only one of them.
-        if len(unchanged) == 1 and len(best) > MIN_VOTERS and not situation.is_leader_leaving:
+        if len(present_voters) == 1 and len(best) > MIN_VOTERS and not situation.is_leader_leaving:
             self._grew_to_three_at = situation.now
             return best[:MIN_VOTERS]
-        if len(best) > len(unchanged) and situation.now < self._grew_to_three_at + self._settings.settle_s:
-            return unchanged
+        if len(best) > len(present_voters) and situation.now < self._grew_to_three_at + self._settings.settle_s:
+            return present_voters
         return best
 
-    def _should_wait(self, situation: _Situation, voters: Sequence[str], voters_after_catch_up: Sequence[str]) -> bool:
-        """Whether to postpone the change to ``voters``, since a voter may return or a successor is getting the log."""
+    def _should_wait(self, situation: _Situation, best: Sequence[str], voters_after_catch_up: Sequence[str]) -> bool:
+        """Whether to postpone the change to ``best``, since a voter may return or a successor is getting the log."""
         present = situation.present
         voter_records = situation.voter_records
         gone = [name for name in present.voters if name in self._gone_since]
+        # Never wait if a vote is lost for good: its node is leaving, or is both down and removed.
         if situation.leaving_voters or any(map(voter_records.is_removed, gone)):
             return False
 
+        # A voter that is down gets time to return, unless that would delay an operator's change.
         is_operator_request = any(map(voter_records.is_removed, present.voters)) or any(
-            voter_records.is_added(name) and name not in present.voters for name in voters
+            voter_records.is_added(name) and name not in present.voters for name in best
         )
         if gone and not is_operator_request:
             gone_s = situation.now - max(self._gone_since[name] for name in gone)
-            return gone_s < self._grace_period_s(present=len(present.voters), gone=len(gone), planned=len(voters))
+            return gone_s < self._grace_period_s(present=len(present.voters), gone=len(gone), planned=len(best))
 
         # A reduction is needless if more voters are about to catch up.
-        is_reduction = len(voters) < len(present.voters)
-        return is_reduction and len(voters_after_catch_up) > len(voters)
+        is_reduction = len(best) < len(present.voters)
+        return is_reduction and len(voters_after_catch_up) > len(best)
 
     def _grace_period_s(self, *, present: int, gone: int, planned: int) -> float:
         """How long to wait for the return of the voter that went down last. The arguments are numbers of voters."""
@@ -575,20 +578,26 @@ class VoterPlanner:
     def _choose_members(
         self, situation: _Situation, future_voters: Sequence[str], settled: Sequence[AvailableNode]
     ) -> list[str]:
-        """The nodes that should have a replica: those that will vote, those that have one, and enough others."""
+        """The nodes that should have a replica: those that will vote, those that have one, and enough others.
+
+        A member that is down keeps its place for ``replace_after_s``. It then only fills a place for which there is no
+        running node, until it is dropped after ``drop_after_s``.
+        """
         gone_s = {name: situation.now - since for name, since in self._gone_since.items()}
-        # A member that is down is dropped after ``drop_after_s``. Another node may take its place sooner, after
-        # ``replace_after_s``.
-        remaining = []
+        keeping_place = []
+        replaceable = []
         for name in situation.present.members:
-            if name in situation.must_leave or gone_s.get(name, 0.0) >= self._settings.drop_after_s:
+            down_s = gone_s.get(name, 0.0)
+            if name in situation.must_leave or down_s >= self._settings.drop_after_s:
                 continue
             # There is no reason to wait for a member that the operator has removed.
             if name in gone_s and situation.voter_records.is_removed(name):
                 continue
-            remaining.append(name)
-        recently_up = [name for name in remaining if gone_s.get(name, 0.0) < self._settings.replace_after_s]
-        members = list(dict.fromkeys((*future_voters, *recently_up)))[:MAX_MEMBERS]
+            if down_s < self._settings.replace_after_s:
+                keeping_place.append(name)
+            else:
+                replaceable.append(name)
+        members = list(dict.fromkeys((*future_voters, *keeping_place)))[:MAX_MEMBERS]
 
         # Fill up to the minimum number of replicas, preferring machines that have none.
         while len(members) < MIN_VOTERS:
@@ -599,9 +608,8 @@ class VoterPlanner:
             best = min(others, key=lambda node: (node.machine in used, node.is_relayed, node.rank, node.incarnation))
             members.append(best.name)
 
-        # Members that are down keep the places for which there is no running node.
         vacancies = max(0, MIN_VOTERS - len(members))
-        return members + [name for name in remaining if name not in members][:vacancies]
+        return members + [name for name in replaceable if name not in members][:vacancies]
 
     # -- on a voter that leaves ----------------------------------------------------------------------------------------
 
@@ -793,11 +801,11 @@ class _RelayedNodes:
         If several voters become relayed, none is marked until all their delays have passed. Otherwise the last of them
         would briefly look like the only good voter.
         """
-        is_due = all(at <= now for at in self._relayed_from.values())
+        have_all_delays_passed = all(at <= now for at in self._relayed_from.values())
         marked = list(nodes)
         for index, node in enumerate(nodes):
             if node.name in self._relayed_from:
-                marked[index] = node._replace(is_relayed=is_due or node.name not in voters)
+                marked[index] = node._replace(is_relayed=have_all_delays_passed or node.name not in voters)
         return marked
 
 
@@ -811,7 +819,7 @@ class _SpareNodes:
     def __init__(self, settings: VoterSettings) -> None:
         self._settings = settings
         self._last_seen: dict[str, tuple[AvailableNode, float]] = {}
-        self.waiting_since = -inf
+        self._waiting_since = -inf
         self._last_waited_at = -inf
 
     def update_nodes(self, now: float, available: Sequence[AvailableNode], voters: Collection[str]) -> None:
@@ -828,12 +836,13 @@ class _SpareNodes:
     def nodes(self) -> list[AvailableNode]:
         return [node for node, _ in self._last_seen.values()]
 
-    def note_wait(self, now: float) -> None:
-        """Record that the leader is waiting for a spare node."""
+    def start_or_continue_wait(self, now: float) -> float:
+        """Record that the leader is waiting for a spare node, and return for how many seconds it has waited."""
         # After such a long gap, the previous wait has ended, and a new one begins.
         if now - self._last_waited_at > self._settings.replace_after_s:
-            self.waiting_since = now
+            self._waiting_since = now
         self._last_waited_at = now
+        return now - self._waiting_since
 
 
 # -- checking an operator's choice -------------------------------------------------------------------------------------

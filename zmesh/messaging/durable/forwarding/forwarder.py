@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import count, islice, takewhile
-from math import inf
 from typing import Final
 from zlib import crc32
 
@@ -88,17 +87,31 @@ class ForwardedSpan(Struct, eq=False):
     def cost_bytes(self) -> int:
         return cost_of(self.stored)
 
+    @property
+    def are_senders_waiting(self) -> bool:
+        return self.progress is not None
+
 
 class _RequestProgress:
-    """What the server has answered so far to one ``ServerRequest``. It answers each ticket separately.
-
-    A recall has the ticket of each copy to delete. A request to pause, or to send copies, has one ticket of its own.
-    """
+    """What the server has answered so far to one ``ServerRequest``. It answers each ticket separately."""
 
     def __init__(self, spans_by_ticket: dict[str, list[ForwardedSpan]]) -> None:
         self.spans_by_ticket = spans_by_ticket
         self.unanswered = set(spans_by_ticket)
         self.has_server_paused = False
+
+    @classmethod
+    def for_recall(cls, spans: Iterable[ForwardedSpan]) -> _RequestProgress:
+        """Track a recall, which has the ticket of each copy to delete. The parts of a split span share a ticket."""
+        spans_by_ticket: dict[str, list[ForwardedSpan]] = {}
+        for span in spans:
+            spans_by_ticket.setdefault(span.ticket, []).append(span)
+        return cls(spans_by_ticket)
+
+    @classmethod
+    def for_ticket(cls, ticket: str) -> _RequestProgress:
+        """Track a request to pause or to send copies. It has one ticket, under which any copies are collected."""
+        return cls({ticket: []})
 
     def receive(self, report: DurableOutcome) -> None:
         """Record an answer. The spans whose copy the server has deleted lose their ticket."""
@@ -175,8 +188,10 @@ class Forwarder:
         # -- the move to a better server
         # If set, this server is more likely to stay up than the present one.
         self._better_server = ""
-        # The present server is not asked to pause before this time. An eviction makes it infinite.
+        # The present server is not asked to pause before this time.
         self._next_move_at = 0.0
+        # After an eviction, the backlog stays: evicted spans cannot move, and later ones must not overtake them.
+        self._has_evicted = False
 
         # -- work for the next ``_step``
         self._must_choose_server = True
@@ -217,17 +232,21 @@ class Forwarder:
 
     def take(self, submitted: SubmittedSpan) -> bool:
         """Queue a new span for forwarding. Returns False if the outbox must store it itself."""
-        # While the task is busy, it may be changing servers. The span then waits in the queue for its decision.
-        is_server_decided = self._is_idle.is_set() or self._task.done()
-        if is_server_decided and self._link is None:
-            return False
-        # A span has an ``origin`` if this node has taken it over from another. It is checked without waiting.
-        is_from_other_node = bool(submitted.stored.origin)
-        if (is_server_decided or is_from_other_node) and not self._rules.can_forward(submitted.stored, self._server):
+        if not self._may_queue(submitted.stored):
             return False
         # ``hand_out`` gives the messages their numbers and ids, and returns the progress for their receipts.
         self._queue.append(ForwardedSpan(submitted.stored, submitted.futures, self._outbox.hand_out(submitted)))
         self._wake()
+        return True
+
+    def _may_queue(self, stored: StoredSpan) -> bool:
+        is_server_decided = self._is_idle.is_set() or self._task.done()
+        if is_server_decided:
+            return self._link is not None and self._rules.can_forward(stored, self._server)
+        is_from_other_node = bool(stored.origin)
+        if is_from_other_node:
+            return self._rules.can_forward(stored, self._server)
+        # The busy task may be changing servers. It decides when the span reaches the head of the queue.
         return True
 
     def _must_store_here(self, span: ForwardedSpan) -> bool:
@@ -269,7 +288,7 @@ class Forwarder:
             except JournalError as error:
                 # Senders that still wait get the error. Spans whose senders already have receipts are tried again.
                 self._fail(self._queue, error)
-                self._queue = deque(span for span in self._queue if span.progress is None)
+                self._queue = deque(span for span in self._queue if not span.are_senders_waiting)
                 self._must_choose_server = True
                 await asyncio.sleep(RETRY_S)
                 continue
@@ -300,19 +319,15 @@ class Forwarder:
             await self._process_queue_head()
             await self._recall_for_pre_0_8_nodes()
 
-        # Recalls and moves are safe only when the present server has confirmed every span. A move waits for that,
-        # whereas recalls are left to a later step.
-        may_move = self._may_move_to_better_server()
-        if may_move:
+        if self._may_move_to_better_server():
+            # A move is safe only when the present server has confirmed every span.
             await self._wait_for_answers()
-        if self._link is None or self._unconfirmed:
-            return
-        returned_servers = list(filter(self._locator.is_up, self._leftovers))
-        for server in returned_servers:
-            await self._recall_leftovers(server)
-        # Check again, because the confirmations may have evicted spans.
-        if may_move and self._may_move_to_better_server():
-            await self._move_to_better_server(self._link)
+            await self._recall_from_returned_servers()
+            # Check again, because the confirmations may have evicted spans, which keeps the backlog from moving.
+            if self._link is not None and self._may_move_to_better_server():
+                await self._move_to_better_server(self._link)
+        else:
+            await self._recall_from_returned_servers()
 
     async def _adapt_to_mesh(self) -> None:
         """Look for the best server, and forward the messages that wait in this node's journal."""
@@ -324,12 +339,17 @@ class Forwarder:
         if self._link is not None and is_search_useful:
             await self._forward_own_journal()
 
-    async def _recall_leftovers(self, former_server: str) -> None:
-        """Ask a server that has returned to delete its copies. If that fails, it delivers duplicates with equal ids."""
-        with suppress(PeerLost):
-            link = self._link_to(former_server)
-            tickets = self._leftovers.pop(former_server).tickets()
-            await self._send_request(link, tickets)
+    async def _recall_from_returned_servers(self) -> None:
+        """Ask former servers to delete their copies. If that fails, they deliver duplicates with equal ids."""
+        # The old copies are needed until the present server has confirmed every span. A later step tries again.
+        if self._link is None or self._unconfirmed:
+            return
+        returned_servers = list(filter(self._locator.is_up, self._leftovers))
+        for server in returned_servers:
+            with suppress(PeerLost):
+                link = self._link_to(server)
+                tickets = self._leftovers.pop(server).tickets()
+                await self._send_request(link, tickets)
 
     async def _process_queue_head(self) -> None:
         if self._must_store_here(self._queue[0]):
@@ -354,8 +374,7 @@ class Forwarder:
                 break
             span = queue.popleft()
             stored = span.stored
-            # A server that has returned still has what it had confirmed, but it has forgotten the receipts.
-            if leftovers and leftovers.can_reuse(stored) and not self._outbox.receipts.is_tracked(sent_span(stored)):
+            if leftovers and self._may_reuse_copy(stored, leftovers):
                 self._reuse_copy(span, ticket=leftovers.pop_reusable(stored))
                 continue
             room -= span.cost_bytes
@@ -365,6 +384,13 @@ class Forwarder:
             add_span(batch, stored, self._runtime.node_id, headers, self._runtime)
         if batch.spans and self._link is not None:
             await transmit(self._runtime, self._link, batch)
+
+    def _may_reuse_copy(self, stored: StoredSpan, leftovers: _LeftoverCopies) -> bool:
+        """Whether a server that has returned can deliver a span from the copy that it had confirmed."""
+        if not leftovers.can_reuse(stored):
+            return False
+        # The server reports no progress for an old copy, so a span whose receipts are in use must be sent again.
+        return not self._outbox.receipts.is_tracked(sent_span(stored))
 
     def _reuse_copy(self, span: ForwardedSpan, ticket: str) -> None:
         """Leave a span's delivery to the copy that the server already has, instead of sending the span again."""
@@ -455,7 +481,7 @@ class Forwarder:
         """Drop the oldest undelivered spans from memory while they exceed the window. The server still has them."""
         while self._undelivered_bytes > WINDOW_BYTES:
             span = next(iter(self._undelivered.values()))
-            self._next_move_at = inf  # Spans that are not in memory cannot move, and later ones must not overtake them.
+            self._has_evicted = True
             if self._evicted_samples is not None:
                 self._evicted_samples[span.stored.target or span.stored.to_agent] = structs.replace(
                     span.stored, payloads=None
@@ -465,7 +491,7 @@ class Forwarder:
     def _queue_again(self, span: ForwardedSpan) -> None:
         """Put a span that was sent at the head of the queue, where its payloads count against the limit."""
         self._remove_undelivered(span.key)
-        # An unconfirmed span is still counted.
+        # A span is no longer counted once it has left ``_undelivered``, whereas an unconfirmed one still is.
         was_unconfirmed = self._unconfirmed.pop(span.key, None) is not None
         if not was_unconfirmed:
             self._outbox.count_bytes(span.stored.payload_bytes)
@@ -487,7 +513,7 @@ class Forwarder:
     def _fail(self, spans: Iterable[ForwardedSpan], error: NetworkError) -> None:
         """Fail the spans whose senders still wait."""
         for span in spans:
-            if span.progress is not None:
+            if span.are_senders_waiting:
                 self._release_bytes(span)
                 for future in span.futures:
                     if not future.done():
@@ -510,6 +536,7 @@ class Forwarder:
             self._session_resets_at_start = self._link.peer_session_resets
             self._may_have_new_receivers = True
             self._next_move_at = 0.0
+            self._has_evicted = False
         elif tiers[machine_of(best.node_id)] < tiers[machine_of(self._server)]:
             self._better_server = best.node_id
 
@@ -531,16 +558,20 @@ class Forwarder:
 
     def _give_up_server(self) -> None:
         """Queue the server's spans again, and remember their tickets, to recall them if the server returns."""
-        spans = self._undelivered.values()
-        being_recalled = [span for span in spans if span.ticket in self._request.unanswered]
-        surely_on_server = [span for span in spans if span.ticket and span.ticket not in self._request.unanswered]
-        # These spans may have been delivered long ago, so they are neither sent again nor recalled.
-        left_with_server = {span for span in surely_on_server if span.holder is _SpanHolder.SERVER}
-
         leftovers = self._leftovers.setdefault(self._server, _LeftoverCopies())
-        for span in surely_on_server:
-            if span not in left_with_server:
+        being_recalled: list[ForwardedSpan] = []
+        left_with_server: set[ForwardedSpan] = set()
+        for span in self._undelivered.values():
+            if span.ticket in self._request.unanswered:
+                being_recalled.append(span)
+            elif not span.ticket:
+                continue  # The server has already deleted its copy.
+            elif span.holder is _SpanHolder.SERVER:
+                # The span may have been delivered long ago, so it is neither sent again nor recalled.
+                left_with_server.add(span)
+            else:
                 leftovers.add_reusable(span)
+        # The server has not answered for these spans, so it may or may not have their copies.
         for span in (*self._unconfirmed.values(), *being_recalled):
             leftovers.add_uncertain(span.ticket)
 
@@ -564,7 +595,9 @@ class Forwarder:
         if not self._better_server:
             return False
         can_move_backlog = (
-            self._better_server not in self._candidates.declining and self._runtime.clock() >= self._next_move_at
+            self._better_server not in self._candidates.declining
+            and self._runtime.clock() >= self._next_move_at
+            and not self._has_evicted
         )
         return can_move_backlog or not self._has_backlog_to_move()
 
@@ -580,7 +613,7 @@ class Forwarder:
         if self._has_backlog_to_move():
             ticket = self._new_ticket()
             self._next_move_at = self._runtime.clock() + AVOID_S
-            answers = await self._ask(link, {ServerRequest.PAUSE.with_ticket(ticket): []})
+            answers = await self._ask(link, _RequestProgress.for_ticket(ServerRequest.PAUSE.with_ticket(ticket)))
             if not answers.has_server_paused:
                 return
             # A recall ends the pause, so there must be one even if all messages have been delivered.
@@ -600,10 +633,7 @@ class Forwarder:
             await self._fetch_copies(self._link)
 
         spans = self._spans_to_recall()
-        tickets: dict[str, list[ForwardedSpan]] = {}
-        for span in spans:
-            tickets.setdefault(span.ticket, []).append(span)  # A copy may be only a part of its original.
-        await self._ask(self._link, tickets)
+        await self._ask(self._link, _RequestProgress.for_recall(spans))
         # The recalled spans have stayed in ``_undelivered`` until now, so that none is lost if the server fails during
         # the request. An empty ticket means that the server has deleted its copy.
         for span in reversed(spans):
@@ -631,7 +661,7 @@ class Forwarder:
         if self._server in self._leftovers:
             known.update(self._leftovers[self._server].tickets())
         ticket = ServerRequest.SEND_COPIES.with_ticket(self._new_ticket())
-        answers = await self._ask(link, {ticket: []})
+        answers = await self._ask(link, _RequestProgress.for_ticket(ticket))
         copies = [span for span in answers.spans_by_ticket[ticket] if span.ticket not in known]
         for span in copies:
             # Give the messages the next numbers of their sequence, on which ``span.key`` depends.
@@ -642,14 +672,14 @@ class Forwarder:
 
     # -- requests to the server, and their answers ---------------------------------------------------------------------
 
-    async def _ask(self, link: Outbox, spans_by_ticket: dict[str, list[ForwardedSpan]]) -> _RequestProgress:
+    async def _ask(self, link: Outbox, request: _RequestProgress) -> _RequestProgress:
         """Send a ``ServerRequest``, and return the answers once all have arrived. Raises ``PeerLost``.
 
         A plain ticket recalls that copy. ``with_ticket`` adds a prefix that makes it another kind of request.
         """
-        request = self._request = _RequestProgress(spans_by_ticket)
+        self._request = request
         self._renew_deadline()
-        await self._send_request(link, list(spans_by_ticket))
+        await self._send_request(link, list(request.spans_by_ticket))
         await self._wait_for_answers()
         self._request = _RequestProgress({})
         return request
