@@ -69,14 +69,14 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joined_items
-from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT
+from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.outbox import LABEL_OVERHEAD_BYTES, Label, Outbox, ReceivedMessage, Route, message_route
 from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.routes.cache import MessageRoutes, take_room
 from zmesh.messaging.routes.cyclic_sends import CyclicSender
 from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
-from zmesh.messaging.routes.router import COUNTED, KEYED, RouteInfo, Router, has_room
+from zmesh.messaging.routes.router import COUNTED, KEYED, Destination, RouteInfo, Router, has_room
 from zmesh.messaging.rpc.requester import Requester
 from zmesh.messaging.rpc.slot_requests import SlotRequester
 from zmesh.messaging.rpc.slots import SlotServer
@@ -422,10 +422,13 @@ class AgentManager:
             return await self._send_by_capability(agent, to, data, options)
         while True:
             self.check_open(agent)
-            route = agent.plain_route(to) if type(to) is int else None
+            cached = agent.plain_route(to) if type(to) is int else None
             trace = self.tracing.headers() if self.tracing.is_on else None
-            if route is None or route.options != options or route.trace is not trace:
-                outbox = self._outbox_to(to) if route is None else route.outbox
+            if cached is not None and cached.options == options and cached.trace is trace:
+                route = cached
+            else:
+                # A cached route with other options still saves looking up the outbox.
+                outbox = self._outbox_to(to) if cached is None else cached.outbox
                 route = message_route(outbox, agent.agent_id, to, options, trace)
             agent.route_cache.remember(route)
             self._agents_with_routes[agent] = None
@@ -438,18 +441,8 @@ class AgentManager:
                     raise
                 agent.forget_routes()
 
-    async def _send_by_capability(self, agent: Agent, to: Capability, payload: bytes, options: SendOptions) -> Receipt:  # noqa: C901  # Splitting it would add calls.
+    async def _send_by_capability(self, agent: Agent, to: Capability, payload: bytes, options: SendOptions) -> Receipt:
         """Send to one agent with the capability. Under backpressure, wait until an agent can accept the message.
-
-        Each pass of the loop chooses an agent, and then takes the first case that applies:
-
-        1. The chosen agent has room for the whole message, and gets it at once.
-        2. The caller is a handler whose own agent has the capability, so waiting could deadlock: if A and B both serve
-           "crawl", have full mailboxes, and send to "crawl" from their handlers, each would wait for the other.
-           a. If the chosen agent has no room, and no routing key ties the message to it, A takes the message itself.
-           b. Otherwise ``CyclicSender`` sends it to B. That is unnecessary with a TTL, which ends the wait anyway.
-        3. The message is large or urgent, or has a TTL. It waits in the chosen agent's outbox, which handles all three.
-        4. Any other message waits until any of the agents has room.
 
         The loop chooses again if some agent has gained room during the wait, or if the chosen agent's node was lost.
         """
@@ -457,7 +450,6 @@ class AgentManager:
         from_agent = agent.agent_id
         ttl_ms = options.ttl_ms
         self.check_open(agent)
-        waits_for_chosen_agent = len(payload) > INLINE_BYTES or ttl_ms or options.priority > _NORMAL
         checked_capability(to.name)
         agent.route_cache.remember_capability(router, from_agent, to)
         self._agents_with_routes[agent] = None
@@ -468,7 +460,9 @@ class AgentManager:
             chosen_has_room = has_room(outbox, destination.agent_id)
             is_immediate = chosen_has_room and len(payload) <= outbox.max_unchunked_bytes
 
-            # Redirect the message in case 2a.
+            # Waiting could deadlock if the caller is a handler whose own agent has the capability: two full agents that
+            # serve "crawl" and send to "crawl" would wait for each other. So the caller's agent takes the message
+            # itself, unless a routing key ties it to the chosen agent.
             own_agent = None if is_immediate else self._cyclic_sender.own_candidate(to)
             if own_agent is not None and not chosen_has_room and to.choice not in KEYED:
                 destination = own_agent
@@ -476,20 +470,10 @@ class AgentManager:
 
             route = message_route(outbox, from_agent, destination.agent_id, options, self.tracing.headers())
             try:
-                if is_immediate or destination is own_agent:  # Cases 1 and 2a
-                    number = await self._append(route, payload)
-                elif own_agent is not None and not ttl_ms:  # Case 2b
-                    own_mailbox = self._mailboxes[own_agent.agent_id]
-                    number = await self._cyclic_sender.send_to_sibling(own_mailbox, to, route, payload)
-                elif waits_for_chosen_agent:  # Case 3
-                    # ``unless_dead`` ends a wait with ``PeerLost`` if the chosen agent's node dies.
-                    number = await self.requests.unless_dead(outbox, self._append(route, payload))
-                else:  # Case 4
-                    waiting_for_any_agent = router.wait_for_room(to, from_agent, len(payload))
-                    must_choose_again = await self.requests.unless_dead(outbox, waiting_for_any_agent)
-                    if must_choose_again:
-                        continue
-                    number = await self.requests.unless_dead(outbox, self._append(route, payload))
+                if is_immediate or destination is own_agent:
+                    number: int | None = await self._append(route, payload)
+                else:
+                    number = await self._append_or_give_up(to, route, payload, own_agent)
             # The chosen agent's node was lost before it had the whole message, so it is safe to try another agent.
             except PeerLost:
                 would_get_same_closed_outbox = outbox.closed is not None and self._is_current(outbox)
@@ -498,12 +482,32 @@ class AgentManager:
                 if ttl_ms:
                     options = replace(options, ttl_ms=max(1, int((expires_at - self._runtime.clock()) * 1000)))
                 continue
+            if number is None:
+                continue
 
             # These strategies count each agent's unacknowledged messages, and so need prompt acknowledgements.
             if to.choice in COUNTED:
                 outbox.want_ack()
                 router.sent(destination, outbox, number, count=1)
             return Receipt(outbox, number)
+
+    async def _append_or_give_up(
+        self, to: Capability, route: Route, payload: bytes, own_agent: Destination | None
+    ) -> int | None:
+        """Wait to append a message to a capability. Returns its record number, or None to choose an agent again."""
+        # A handler's wait for another agent of its own capability could deadlock, unless a TTL ends that wait.
+        if own_agent is not None and not route.ttl_ms:
+            return await self._cyclic_sender.send_to_sibling(self._mailboxes[own_agent.agent_id], to, route, payload)
+
+        # Only an outbox handles chunks, TTLs and priorities. Other messages wait until any of the agents has room.
+        needs_outbox = len(payload) > INLINE_BYTES or route.ttl_ms or route.priority > _NORMAL
+        if not needs_outbox:
+            waiting_for_any_agent = self.router.wait_for_room(to, route.from_agent, len(payload))
+            # ``unless_dead`` ends a wait with ``PeerLost`` if the chosen agent's node dies.
+            has_found_room = await self.requests.unless_dead(route.outbox, waiting_for_any_agent)
+            if has_found_room:
+                return None
+        return await self.requests.unless_dead(route.outbox, self._append(route, payload))
 
     # -- waiting for room ----------------------------------------------------------------------------------------------
 
@@ -552,16 +556,10 @@ class AgentManager:
     ) -> int:
         """Wait for the receiver's mailbox, then for credit, and append the message. Returns its record number."""
         outbox = route.outbox
-        # A handler that sends to its own agent would wait for itself, so ``CyclicSender`` takes its message.
         if outbox is self.local and route.kind is Kind.MESSAGE and not has_room(outbox, route.to_agent):
             own_mailbox = self._mailboxes.of_current_handler()
-            if own_mailbox is not None and own_mailbox.agent_id == route.to_agent:
-                # ``CyclicSender`` lets a long backlog build up, in which messages could expire, or be dropped by a full
-                # mailbox (``drops``). If either can happen, the handler waits for room after all, provided that its
-                # agent can work meanwhile.
-                backlog_could_lose_message = own_mailbox.drops or route.ttl_ms
-                if not backlog_could_lose_message or await self._cyclic_sender.would_block_agent(own_mailbox):
-                    return await self._cyclic_sender.send_locally(own_mailbox, route, payload, label)
+            if own_mailbox is not None and await self._should_overfill(own_mailbox, route):
+                return await self._cyclic_sender.send_locally(own_mailbox, route, payload, label)
 
         if route.to_agent in outbox.full_mailboxes:
             await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
@@ -574,6 +572,15 @@ class AgentManager:
         if label is not None:
             return outbox.append_labelled(route, payload, label)
         return outbox.append(route, payload)
+
+    async def _should_overfill(self, own_mailbox: Mailbox, route: Route) -> bool:
+        """Whether a handler's message should enter its own full mailbox, so that it does not wait for itself."""
+        if own_mailbox.agent_id != route.to_agent:
+            return False
+        if own_mailbox.drops or route.ttl_ms:
+            # The message could be dropped or expire in a long backlog, so overfill only to avoid a deadlock.
+            return await self._cyclic_sender.would_block_agent(own_mailbox)
+        return True
 
     def _update_remaining_ttl(self, route: Route, expires_at: float | None) -> None:
         """Set ``route.ttl_ms`` to the time left until ``expires_at``. Pass a copy, never a cached route."""

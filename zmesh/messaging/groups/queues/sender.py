@@ -48,9 +48,13 @@ REDELIVERED_AFTER: Final = frozenset(
 
 
 class QueuedMessage(Struct, eq=False):
-    """A message on its way to a member of one queue."""
+    """A message on its way to a member of one queue.
 
-    requests: OpenRequests
+    A *template* is a copy of a sent message without its payload. It is never sent itself: it only supplies the settings
+    of the similar messages that follow on the fast path.
+    """
+
+    requests: OpenRequests  # Its ``unless_dead`` ends a wait if the member's node dies.
     queue: tuple[str, str]  # The pair has the subscribed topic or pattern, and the queue group's name.
     group: str
     from_agent: int
@@ -61,6 +65,7 @@ class QueuedMessage(Struct, eq=False):
     tried: tuple[Destination, ...] = ()  # These members are not chosen again. The last one is the latest choice.
     attempts: int = 1
     destination: Destination | None = None  # This member has the message now.
+    # The message was last appended to this outbox, with this record number.
     outbox: Outbox | None = None
     number: int = 0
     is_reclaimed: bool = False  # Its member has been asked to return it.
@@ -70,7 +75,7 @@ class QueuedMessage(Struct, eq=False):
     error: NetworkError | None = None  # If set, the message has failed.
     # This event is set when the message is redelivered or finished.
     changed: asyncio.Event | None = None
-    # If the queue group has just one member, the fast path caches it here, in the template of its runs.
+    # Only a template uses this field. It caches the queue group's member, if there is just one.
     only_member: Destination | None = None
 
     def leave_member(self) -> None:
@@ -121,6 +126,9 @@ class QueuedRun(Struct, eq=False):
     For example, a run has the records 10 to 14. When 10 and 11 are reported as handled, their envelopes are dropped,
     and ``first`` becomes 12. If 12 then fails, or a user looks at its receipt, the run is *split*: 12 to 14 each get a
     ``QueuedMessage``. A split run has no envelopes, and never grows again.
+
+    A receipt cannot reach the sender, so a run that it has split stays in ``QueueSender._runs``. The sender later
+    collects the same messages by calling ``split`` again.
     """
 
     template: QueuedMessage  # The messages differ from this one only in their payloads.
@@ -215,11 +223,12 @@ class QueueSender:
         # These messages were sent, and are not known to be handled yet. They are keyed by outbox and record number.
         self._singles: dict[Outbox, dict[int, QueuedMessage]] = {}
         self._runs: dict[Outbox, deque[QueuedRun]] = {}  # Further messages are tracked as runs, oldest first.
-        # These messages were unacknowledged when their node was declared dead. They still arrive if it returns.
+        # These messages were unacknowledged when their node was declared dead. If no other node gets them, they can
+        # still arrive when that node returns. They are kept only so that ``unacknowledged`` counts them.
         self._sent_to_dead_nodes: dict[Outbox, list[QueuedMessage]] = {}
 
         # -- the current iteration of the event loop
-        # This maps a topic's name to a message of normal priority without a key, trace headers or payload.
+        # This maps a topic's name to its template, which has normal priority, and no key or trace headers.
         self.templates: dict[str | None, QueuedMessage] = {}
         # A receiver does not confirm that it has handled a message unless the sender asks. These are the numbers of the
         # messages that this node has yet to ask about.
@@ -263,9 +272,11 @@ class QueueSender:
                 has_to_wait = not has_room(outbox, destination.agent_id)
             message.tried += (destination,)
 
-            # A message stays buffered until a dead node returns. Skip that node if this could block publishers.
-            is_crowded = self.slots.taken > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
-            if (has_to_wait or is_crowded) and self._registry.table.is_gone(destination.node_id):
+            # The chosen member's node may be presumed dead. Its link would buffer the message in case the node returns,
+            # which is acceptable only if that cannot block publishers.
+            are_slots_scarce = self.slots.taken > MAX_UNHANDLED // 2
+            could_block = has_to_wait or are_slots_scarce or len(message.envelope) > ATTACHMENT_BYTES
+            if could_block and self._registry.table.is_gone(destination.node_id):
                 continue
 
             # Schedule a status request, which asks the receiver to report when it has handled the message. The append
@@ -383,11 +394,11 @@ class QueueSender:
         member.outstanding += 1
         outbox.append(run.route, envelope)
 
-        # The topic's ordinary subscribers get the message too.
-        number = topic.append(template.from_agent, payload, encoding=run.route.encoding)
+        # The topic's ordinary subscribers get the message too. The topic numbers its messages by itself.
+        number_in_topic = topic.append(template.from_agent, payload, encoding=run.route.encoding)
         # The next message must not take the topic's fast path, which skips the queue groups.
         topic.sender = NO_SENDER
-        return Receipt(QueuedDelivery(topic.receipt_prefix, topic, (), run, record), number)
+        return Receipt(QueuedDelivery(topic.receipt_prefix, topic, (), run, record), number_in_topic)
 
     # -- outcomes ------------------------------------------------------------------------------------------------------
 
@@ -420,7 +431,8 @@ class QueueSender:
             # If the start of a run was handled, drop those messages in bulk. Otherwise split the run, so that the loop
             # below treats each message.
             is_start_handled = outcome == HANDLED and run.first >= numbers.start
-            if is_start_handled and not run.split_messages:
+            split_by_receipt = run.split_messages
+            if is_start_handled and not split_by_receipt:
                 count = min(len(run.envelopes), numbers.stop - run.first)
                 del run.envelopes[:count]
                 run.first += count
@@ -647,7 +659,10 @@ class QueueSender:
 
 
 class QueuedDelivery(Struct, eq=False):
-    """Tracks the delivery of a published message to a topic's queue groups, and to the topic's other subscribers."""
+    """Tracks the delivery of a published message to a topic's queue groups, and to the topic's other subscribers.
+
+    In all methods, ``number`` is the message's number in the topic, and not a record number in a member's outbox.
+    """
 
     receipt_prefix: str
     _topic: DeliveryProgress
