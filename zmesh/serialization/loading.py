@@ -56,7 +56,8 @@ from zmesh.serialization.resolver import CACHED_TYPES, resolve
 from zmesh.serialization.unions import is_whole_number, member_name, members_to_try, wrong_shape
 from zmesh.serialization.wire import CLASS_KEY
 
-# For a type with one of these traits, even plain data must pass through ``Loader._prepare`` before pydantic sees it.
+# pydantic could confuse two members of a union that are encoded alike (OVERLAPS), or coerce a STRICT value. So for
+# such a type, even plain data must pass through ``Loader._prepare``.
 _PREPARED_TRAITS: Final = frozenset({graph.OVERLAPS, graph.STRICT})
 _BYTES: Final = (bytes, bytearray, memoryview)
 # This matches a JSON number of a reasonable length.
@@ -65,6 +66,19 @@ _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]{0,400})(\.[0-9]+)?([eE][-+]?[0-9]{
 _COERCIBLE: Final = re.compile(r"expected `[a-z |]+`, got `(?:str|int|float|bool|bytes)`")
 _MSGSPEC_ERRORS: Final = (msgspec.ValidationError, TypeError, ValueError, OverflowError)
 _resolve_cached: Final = lru_cache(CACHED_TYPES)(resolve)
+
+
+class _UnionStrategy(enum.Enum):
+    """Who chooses the member of a union within a type that pydantic validates."""
+
+    # pydantic chooses, from data that is not rewritten for any member.
+    LEAVE_TO_PYDANTIC = enum.auto()
+    # pydantic's choice is predictable, so the data is rewritten for that member.
+    PREPARE_LIKELIEST = enum.auto()
+    # pydantic could choose wrongly, so it gets a finished value.
+    CHOOSE = enum.auto()
+    # pydantic gets a finished value only if a member fits, and that member has no validators.
+    TRY_TO_CHOOSE = enum.auto()
 
 
 class Loader:
@@ -159,12 +173,9 @@ class Loader:
             # If the sender's version of the type has a union here, it may have wrapped the value in a map that names
             # the member. ``untagged`` removes that wrapper.
             value = wire.untagged(value)
-            record = kind
-            if isinstance(kind, Delegated) and kind.annotation is kind.inner.annotation:
-                # The wrapper only says that pydantic validates the class, and adds no metadata.
-                record = kind.inner
-            if isinstance(record, Record) and self._match_subclass_name(record, value):
-                return self._load_subclass(kind, record, value)
+            declared = _without_bare_wrapper(kind)
+            if isinstance(declared, Record) and self._match_subclass_name(declared, value):
+                return self._load_subclass(kind, declared, value)
 
         # A recursive type gets no shortcut: after an error, each level would convert all that is below it again.
         may_use_msgspec = not (self._has_extras or self._checks_floats or graph.RECURSIVE in kind.traits)
@@ -178,6 +189,7 @@ class Loader:
             return msgspec.convert(value, kind.annotation, dec_hook=load_from_msgpack, builtin_types=_BYTES)
         converted = msgspec.convert(value, kind.annotation, dec_hook=load_from_json, str_keys=True)
         if graph.CLASS_DEFAULTS in kind.traits:
+            # msgspec does not copy the defaults of a dataclass into its instances.
             set_class_defaults(kind, converted)
         return converted
 
@@ -396,16 +408,17 @@ class Loader:
         is ``Puppy`` at distance 0 or, if that is not imported, ``Dog`` at distance 1. If the nearest class is
         unsupported or refuses the data, the result is an ``Animal``. Anything but a ``Puppy`` causes a warning.
         """
-        cls, distance = self._nearest_class(declared, value) or (declared.cls, 0)
+        # ``_match_subclass_name`` has already found and cached the nearest class.
+        cls, distance = cast("tuple[type, int]", self._nearest_class(declared, value))
         if cls is graph.generic_origin(declared.cls):
-            return self._build_base(kind, value, reason=None)
+            return self._build_base(kind, value)
         subclass = classes.type_of(cls, declared)
         if subclass is None:
             return self._build_base(kind, value, "its class has an annotation that cannot be resolved or serialized")
         try:
             if distance == 0:
                 return self.build(subclass, value)
-            return self._build_base(subclass, value, reason=None)
+            return self._build_base(subclass, value)
         except Mismatch as error:
             # The text of the error is left out, because it may show a secret.
             where = f"its field {shown(error.path)}" if error.path else "it"
@@ -413,13 +426,13 @@ class Loader:
                 return self._build_base(kind, value, f"{where} is missing or invalid for the class in this process")
             raise
 
-    def _build_base(self, kind: Type, value: dict[Any, Any], reason: str | None) -> Any:
-        """Build a base class from the map of a subclass. ``reason`` is None if the subclass is not imported."""
+    def _build_base(self, kind: Type, value: dict[Any, Any], reason: str | None = None) -> Any:
+        """Build a base class from the map of a subclass. The default reason is that the subclass is not imported."""
         base = cast("Record", kind.core)
         name = classes.names_in(value)[0]
         if classes.is_framework_base(base.cls) or inspect.isabstract(base.cls):
-            reason = reason or "this process has not loaded that class. Import its module here"
-            raise Mismatch("", f"{name!r:.200} cannot arrive as the abstract class `{base.cls.__name__}`: {reason}")
+            why = reason or "this process has not loaded that class. Import its module here"
+            raise Mismatch("", f"{name!r:.200} cannot arrive as the abstract class `{base.cls.__name__}`: {why}")
         dropped = set() if base.keeps_unknown else set(_unknown_keys(base, value))
         data = {key: part for key, part in value.items() if key not in dropped}
         # The subclass may have its own tag, which the base class would refuse.
@@ -483,7 +496,9 @@ class Loader:
         return best or errors[0]
 
     def _with_all_keys(self, union: Alternatives, member: Type, value: Any, loaded: Any) -> Any:
-        """Add the undeclared keys to a loaded ``TypedDict``. Choosing it was a guess, so no key may be lost.
+        """Add the undeclared keys to a loaded ``TypedDict``, if members of the union can be encoded alike.
+
+        Choosing the member was then a guess, so no key may be lost.
 
         The caller loads the member, because another frame in the recursion would lower the limit on nesting.
         """
@@ -555,7 +570,9 @@ class Loader:
                 return prepare(core.fields[0].type, value)
             case Record() if not ignores_class_name and self._match_subclass_name(core, value):
                 self._built_instances += 1
-                return self._load_subclass(classes.type_of(core.annotation) or core, core, value)
+                # Resolving the class alone restores pydantic's wrapper, without the metadata that ``kind`` may have.
+                wrapped = classes.type_of(core.annotation) or core
+                return self._load_subclass(wrapped, core, value)
             case Record() if type(value) is dict:
                 return self._prepare_map(core, value, by_alias)
             case Record() | FixedTuple() if type(value) is list:
@@ -599,14 +616,7 @@ class Loader:
         return prepared
 
     def _prepare_union(self, union: Alternatives, value: Any, by_alias: bool) -> Any:
-        """Prepare the data of a union for pydantic.
-
-        pydantic would choose a member by its own rules. Each case below has one of three results:
-
-        - pydantic could choose wrongly: ``choose`` returns a finished value.
-        - The member is predictable: ``_prepare`` rewrites the data for that member.
-        - The choice is left to pydantic: ``_untyped`` removes only the extras.
-        """
+        """Prepare the data of a union, so that pydantic ends up with the member that was sent."""
         if self._must_choose(union, value):
             self._built_instances += 1
             _, loaded = self.choose(union, value)
@@ -617,33 +627,46 @@ class Loader:
             # No member fits, which pydantic will report.
             return self._untyped(value)
         likeliest = candidates[0]
-        is_ambiguous = len(candidates) > 1
-        is_map = type(value) is dict
 
-        if is_map and is_ambiguous:
-            if union.is_discriminated:
-                # A field of the map tells pydantic the member.
-                return self._prepare(likeliest, value, by_alias) if self._has_class_names else self._untyped(value)
-            # A map can be rewritten only if its class is known. And a MessagePack sender writes all fields, so
-            # pydantic must not choose a larger class and fill in its defaults.
-            needs_rewriting = by_alias or self._checks_floats or self._has_extras
-            if needs_rewriting or (not self._is_json and _has_earlier_rival(union, likeliest, value)):
+        match self._union_strategy(union, candidates, value, by_alias):
+            case _UnionStrategy.LEAVE_TO_PYDANTIC:
+                return self._untyped(value)
+            case _UnionStrategy.PREPARE_LIKELIEST:
+                return self._prepare(likeliest, value, by_alias)
+            case _UnionStrategy.CHOOSE:
                 self._built_instances += 1
                 _, loaded = self.choose(union, value)
                 return loaded
-            return self._untyped(value)
+            case _UnionStrategy.TRY_TO_CHOOSE:
+                with suppress(Mismatch):
+                    member, loaded = self.choose(union, value)
+                    # pydantic would run the validators of a loaded value a second time.
+                    if graph.VALIDATORS not in member.traits:
+                        return loaded
+                return self._untyped(value) if len(candidates) > 1 else self._prepare(likeliest, value, by_alias)
 
-        is_unambiguous_collection = (is_map or type(value) is list) and not is_ambiguous
-        if is_unambiguous_collection or self._is_json:
-            return self._prepare(likeliest, value, by_alias)
+    def _union_strategy(
+        self, union: Alternatives, candidates: list[Type], value: Any, by_alias: bool
+    ) -> _UnionStrategy:
+        """Decide who chooses among the members that may fit. The likeliest candidate is the first."""
+        is_map = type(value) is dict
+        if len(candidates) == 1 and (is_map or type(value) is list):
+            return _UnionStrategy.PREPARE_LIKELIEST
+        if not is_map:
+            # pydantic might coerce a scalar or an ambiguous list from MessagePack to another member.
+            return _UnionStrategy.PREPARE_LIKELIEST if self._is_json else _UnionStrategy.TRY_TO_CHOOSE
 
-        # What remains is a scalar or an ambiguous list from MessagePack, which pydantic might coerce to another member.
-        with suppress(Mismatch):
-            member, loaded = self.choose(union, value)
-            # pydantic would run the validators of a loaded value a second time.
-            if graph.VALIDATORS not in member.traits:
-                return loaded
-        return self._untyped(value) if is_ambiguous else self._prepare(likeliest, value, by_alias)
+        # The data is a map that may fit several members.
+        if union.is_discriminated:
+            # A field of the map tells pydantic the member.
+            return _UnionStrategy.PREPARE_LIKELIEST if self._has_class_names else _UnionStrategy.LEAVE_TO_PYDANTIC
+        if by_alias or self._checks_floats or self._has_extras:
+            # The map needs rewriting, which is possible only once its class is known.
+            return _UnionStrategy.CHOOSE
+        if not self._is_json and _has_earlier_rival(union, candidates[0], value):
+            # A MessagePack sender writes all fields, so pydantic must not choose a larger class and fill in defaults.
+            return _UnionStrategy.CHOOSE
+        return _UnionStrategy.LEAVE_TO_PYDANTIC
 
     def _must_choose(self, union: Alternatives, value: Any) -> bool:
         """Whether the member must not be left to pydantic: the data names its class, or the union is recursive.
@@ -747,6 +770,13 @@ def _whole_for_pydantic(kind: Type) -> Delegated | None:
     whole = Delegated(kind.annotation, kind)
     whole.traits |= kind.traits
     return None if whole.adapter is None else whole
+
+
+def _without_bare_wrapper(kind: Type) -> Type:
+    """Remove a ``Delegated`` that adds no metadata: that of a model ``Dog``, but not of ``Annotated[Dog, ...]``."""
+    if isinstance(kind, Delegated) and kind.annotation is kind.inner.annotation:
+        return kind.inner
+    return kind
 
 
 def _unknown_keys(kind: Record, value: dict[Any, Any]) -> list[Any]:

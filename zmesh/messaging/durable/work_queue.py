@@ -177,6 +177,16 @@ class WorkQueue:
     A span is *unsent* at first, then sent, and *assigned* once its agent's node has confirmed that it is stored. An
     unsent span can simply move. Any other may leave a *stale copy* on that node, which must be told to drop it.
 
+    For example, a span of 8 items for agent A is tracked in these places:
+
+        _spans.stored   from its commit until it ends   its row in the journal
+        _workload       from its commit until it ends   the span, and 8 items in ``unfinished[A]``
+        _machine        until it is assigned            whether it was sent
+        _assigned       once it is assigned             the node that stores it, and how far that node has got
+
+    A plan to move the span to B *reserves* 8 items there. ``_workload.work_of(B)`` counts both unfinished and reserved
+    items, so the next choice of an agent already sees B as busy.
+
     The ``plan_`` methods return a ``Reassignment``, or None. ``Assigner`` stores its items again. ``revoke``
     is called after each commit, and ``end_reassignment`` at the end.
     """
@@ -191,13 +201,11 @@ class WorkQueue:
         takeover_s: float,
     ) -> None:
         self._runtime = runtime
-        # A ``SentSpan`` is only a range of numbers. ``spans.stored`` maps it to its row in the journal. The row's
-        # ``attempts`` maps a message's number to its count of attempts, or to ``ENDED`` once it is finished.
+        # A row's ``attempts`` maps a message's number to its count of attempts, or to ``ENDED`` once it is finished.
         self._spans = spans
-        # The shipper sends spans. Its state machine tracks those that no receiver has acknowledged yet.
         self._shipper = shipper
         self._machine = shipper.machine
-        # The workload has each agent's unfinished work items. Its ``spans`` are keyed by (agent, priority, target).
+        # The workload's ``spans`` are keyed by (agent, priority, target).
         self._workload = shipper.workload
         self._assigned = shipper.workload.assigned
         # The locator looks up agents and nodes. An agent's *home* is the node that it runs on.
@@ -227,7 +235,8 @@ class WorkQueue:
             return False
         self.check_at = now + CHECK_S
         self.report_stale_copies()
-        self._absences.keep_only(self._workload.unfinished)
+        agents_with_work = self._workload.unfinished
+        self._absences.keep_only(agents_with_work)
         return True
 
     def poll_assigned_work(self, now: float) -> None:
@@ -308,15 +317,22 @@ class WorkQueue:
         return self._locator.choose_agent(target, stored.senders[0])
 
     def _claim_substitute_in(self, queue: GroupQueue, stored: StoredSpan) -> int | None:
-        eligible_groups = self._locator.eligible_groups(queue)
-        group = group_for_event(eligible_groups, stored.group, stored.timestamp_ms)
-        allowed = self._locator.allowed_members(stored, group.members) if group else []
-        if allowed:
-            # Claim these members, so that newer events cannot take their room first.
-            self._workload.claimed_members.update(allowed)
-            return self._workload.least_busy(allowed)
-        # No present member may take the event. Address it to the queue itself, where it blocks no other event.
-        return address_of(stored.target) if eligible_groups else None
+        """Choose the least busy member that has room for a span of published events. Returns None if it must wait.
+
+        A deploy may have changed the queue's pattern, say from "orders.new" to "orders.*". So the candidates are the
+        queue itself, and those that have replaced it or split off from it.
+        """
+        candidates = self._locator.eligible_groups(queue)
+        if not candidates:
+            return None
+        chosen = group_for_event(candidates, topic=stored.group, published_ms=stored.timestamp_ms)
+        members = self._locator.allowed_members(stored, chosen.members) if chosen else []
+        if not members:
+            # No present member may take the events. Address them to the queue itself, where they block no others.
+            return address_of(stored.target)
+        # Newer events are not given to a claimed member, so they cannot take its room while this span waits.
+        self._workload.claimed_members.update(members)
+        return self._workload.least_busy(members)
 
     def _may_have_crashed_node(self, span: SentSpan, unfinished_spans: int) -> bool:
         """Whether to suspect that a span has killed its agent's node before the attempt could be reported."""
@@ -346,7 +362,8 @@ class WorkQueue:
                 node_id = self._locator.home_of(agent_id) or self._spans.stored[span].node
                 reclaims.setdefault(node_id, {})[span.sequence] = span.last
 
-        self._reclaims.keep_only(self._workload.unfinished)
+        agents_with_work = self._workload.unfinished
+        self._reclaims.keep_only(agents_with_work)
         for node_id, last_numbers in reclaims.items():
             if self._locator.is_up(node_id):
                 self._reclaims.begin(last_numbers)
@@ -448,14 +465,20 @@ class WorkQueue:
         stored = self._spans.stored.get(old_span)
         if stored is None:
             return  # The span has just expired.
-        # If the span was sent, the node that may have stored it must be told.
-        node_id = ""
-        if not self.is_unsent(old_span):
-            node_id = self._locator.home_of(old_span.to_agent) or stored.node
-        self._shipper.receipts.forget(old_span._replace(first=parts[0].first))
+        # Look this up first, because ``end_parts`` may delete the span.
+        node_with_copy = self._node_with_copy(old_span, stored)
+        # Receipts tell a waiting caller how far its messages have got. They must stop following the old numbers.
+        revoked_tail = old_span._replace(first=parts[0].first)
+        self._shipper.receipts.forget(revoked_tail)
         self.end_parts(old_span, [(part.first, part.last) for part in parts])
-        if node_id:
-            self._stale_copies.add(old_span, node_id)
+        if node_with_copy:
+            self._stale_copies.add(old_span, node_with_copy)
+
+    def _node_with_copy(self, span: SentSpan, stored: StoredSpan) -> str | None:
+        """The node that may have stored a span, if any."""
+        if self.is_unsent(span):
+            return None
+        return self._locator.home_of(span.to_agent) or stored.node
 
     def remove(self, span: SentSpan) -> None:
         """Delete a span that another node delivers now. Its receipts stay in use."""
@@ -508,7 +531,7 @@ class WorkQueue:
         spans = list(self._assigned.spans_overlapping(*sequence, report.first, report.last))
         if not spans:
             # The report may concern a span that is not assigned yet.
-            spans = self._workload.spans_of(*sequence, report.last)
+            spans = self._workload.spans_of(*sequence, last=report.last)
         for span in spans:
             stored = self._spans.stored[span]
             if stored.producer_id == report.producer_id:
@@ -529,7 +552,7 @@ class WorkQueue:
             by_producer.setdefault(report.producer_id, []).append((report.first, report.last))
         for sequence, by_producer in gone.items():
             end = max(last for ranges in by_producer.values() for _, last in ranges)
-            for span in self._workload.spans_of(*sequence, end):
+            for span in self._workload.spans_of(*sequence, last=end):
                 if span in self._spans.stored and not self.is_unsent(span):
                     self.end_parts(span, by_producer.get(self._spans.stored[span].producer_id, ()))
 
@@ -554,18 +577,21 @@ class WorkQueue:
     def resend_after(self, position: SequencePosition) -> None:
         """Return the acknowledged spans after a position to the send queue. There must be some."""
         now = self._runtime.clock()
-        lost: list[tuple[SentSpan, int, float | None]] = []
-        for span in self._assigned.spans_after(position.to_agent, position.priority, position.last):
+        lost = self._assigned.spans_after(position.to_agent, position.priority, position.last)
+        to_resend = []
+        for index, span in enumerate(lost):
             stored = self._spans.stored[span]
-            stored.attempts |= dict.fromkeys(range(span.first, self._assigned.first_unfinished(span)), ENDED)
+            # The span is about to leave ``_assigned``, so its row must remember which messages have ended.
+            ended_numbers = range(span.first, self._assigned.first_unfinished(span))
+            stored.attempts |= dict.fromkeys(ended_numbers, ENDED)
             # A span without a target has kept messages. One of the oldest may have crashed the node that lost them.
-            if not stored.target and len(lost) < SUSPECTED_SPANS:
+            if not stored.target and index < SUSPECTED_SPANS:
                 stored.is_poison_candidate = True
             self._spans.unmark_kept(span)
-            lost.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
-        for span, _, _ in lost:
+            to_resend.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
+        for span in lost:
             self._assigned.remove(span)
-        self._shipper.apply(self._machine.put_back(now, lost))
+        self._shipper.apply(self._machine.put_back(now, to_resend))
         self._shipper.locate(position.to_agent)
 
     # -- telling nodes which work is still theirs ----------------------------------------------------------------------
@@ -611,7 +637,7 @@ class WorkQueue:
     def _assignment_up_to(self, position: SequencePosition) -> AssignmentUpdate:
         """List the ranges of a sequence that are still assigned to its agent, as far as one update can hold them."""
         sequence = position.to_agent, position.priority
-        spans = self._workload.spans_of(*sequence, position.last)
+        spans = self._workload.spans_of(*sequence, last=position.last)
         assigned = ranges_of(part for span in spans for part in self.unfinished_parts(span))
         producers = self._spans.table.known_producers(*sequence)[-MAX_DURABLE_BATCH:]
         # The receiver drops the unlisted messages up to ``last``. If this journal was rolled back, it has forgotten
@@ -666,7 +692,8 @@ class ReceivedWork:
         self._progress = progress
         self.is_leaving = False  # A node that is leaving releases no more work.
         self._sequences: dict[int, dict[SequenceKey, None]] = {}  # Maps an agent to its sequences with work items.
-        self._suspended_until: dict[SequenceKey, float] = {}
+        # The machine holds the suspensions. For these sequences, the sender is also asked, until the given time.
+        self._asking_until: dict[SequenceKey, float] = {}
         self._ask_at = 0.0
         self._absent_senders: dict[str, None] = {}
         # Maps a sequence to the time when its sender last reclaimed it.
@@ -718,28 +745,28 @@ class ReceivedWork:
         for sequence in sequences:
             is_suspended = self._machine.suspend(now, sequence, SUSPENSION_S)
             if is_suspended:
-                self._suspended_until[sequence] = now + SUSPENSION_S
+                self._asking_until[sequence] = now + SUSPENSION_S
                 self._ask_at = now
                 self._runtime.timers.wake()
 
     def next_deadline(self) -> float | None:
-        return self._ask_at if self._suspended_until else None
+        return self._ask_at if self._asking_until else None
 
     def handle_timeout(self, now: float) -> None:
         """Every ``ASK_S``, ask the senders of suspended sequences."""
-        if not self._suspended_until or now < self._ask_at:
+        if not self._asking_until or now < self._ask_at:
             return
         self._ask_at = now + ASK_S
-        for sequence, until in list(self._suspended_until.items()):
+        for sequence, until in list(self._asking_until.items()):
             if until <= now:
-                del self._suspended_until[sequence]
+                del self._asking_until[sequence]
             elif self._locator.is_up(self._sender_of(sequence)):
                 self._acks.add_question(sequence, self._machine.accepted(sequence))
 
     def receive_assignment(self, now: float, journal_id: bytes, update: AssignmentUpdate) -> tuple[ReceiverEffect, ...]:
         """Resume a sequence with the work that its sender has left here. Returns the machine's effects."""
         sequence = SequenceKey(journal_id, update.to_agent, update.priority)
-        self._suspended_until.pop(sequence, None)
+        self._asking_until.pop(sequence, None)
         is_covered = partial(self._is_covered, update)
         return self._machine.keep_assigned(now, sequence, update.last, update.left, is_covered)
 
@@ -784,6 +811,7 @@ class ReceivedWork:
         if self._machine.is_served(sequence.to_agent):
             last_started = self.suspend_if_stalled(now, sequence)
             if last_started is not None:
+                # Renew the suspension, and start to ask the sender, whose answer ends it.
                 self.suspend_and_ask([sequence])
                 self._acks.add_released(sequence, last_started)
 
@@ -800,8 +828,11 @@ class ReceivedWork:
                     self._acks.add_gone(sequence, producer_id, begin, end)
 
     def suspend_if_stalled(self, now: float, sequence: SequenceKey) -> int | None:
-        """Suspend a sequence if it is stalled. Returns the number after which no message has started, or None."""
-        if sequence in self._suspended_until or self.is_leaving:
+        """Suspend a sequence if it is stalled, without asking its sender.
+
+        Returns the number after which no message has started, or None if this call has suspended nothing.
+        """
+        if sequence in self._asking_until or self.is_leaving:
             return None
         dispatched = self._dispatcher.stalled(now, sequence)
         if dispatched is None:
