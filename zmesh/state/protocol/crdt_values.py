@@ -92,12 +92,14 @@ def clock_of(found: Iterable[CrdtItem]) -> dict[str, int]:
     """Return a vector clock that includes the writes in ``found``, merged with those writes' own clocks."""
     clock: dict[str, int] = {}
     for item in found:
-        if clock:
-            dots = (*item.clock, item.dot)
-        else:
+        dots: tuple[Dot, ...]
+        is_first = not clock
+        if is_first:
             # The first clock is copied without the loop, because it may have thousands of entries.
             clock = dict(map(attrgetter("replica_id", "counter"), item.clock))
             dots = (item.dot,)
+        else:
+            dots = (*item.clock, item.dot)
         for dot in dots:
             clock[dot.replica_id] = max(dot.counter, clock.get(dot.replica_id, 0))
     return clock
@@ -116,38 +118,55 @@ def put_versioned(
 ) -> CrdtItem:
     """Write a versioned value, replacing the values that the writer has seen.
 
-    ``seen`` is the writer's vector clock. If it is None, all values are replaced. ``own`` lists the writer's own
-    earlier writes, which are always replaced. A versioned item needs no ``name``, so the caller may store extra data
-    there.
+    ``seen`` is the vector clock of what the writer has read, or None to replace all values. ``own`` lists the writer's
+    own earlier writes, which are replaced too. A clock cannot name those alone: it would include the earlier writes of
+    other writers on the same replica. A versioned item needs no ``name``, so the caller may store extra data there.
 
     Unlike ``Shard.put``, this always uses a new dot. With a reused dot, a reader of the old value would appear to
     have seen the new value, and could overwrite it.
     """
     present = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
+    replaced = []
     kept = []
+    for item in present:
+        if seen is None or covers(seen, item.dot) or item.dot in own:
+            replaced.append(item)
+        else:
+            kept.append(item)
+
+    # Each value also has a version number, which must exceed those that its writer replaces or has read. A value that
+    # was read may be gone: version 3, say, which someone else has replaced with version 4, now in ``kept``.
+    has_read_any = bool(seen)
+    predecessors = present if has_read_any else replaced
+    version = 1 + max((item.version for item in predecessors), default=0)
+
+    clock = _clock_sparing(replaced, kept)
     if seen is not None:
-        kept = [item.dot for item in present if not (covers(seen, item.dot) or item.dot in own)]
+        # The writer may also have read writes that this replica does not have.
+        for replica_id, counter in seen.items():
+            clock[replica_id] = max(counter, clock.get(replica_id, 0))
 
-    # The new version number must exceed any that the writer has read. But the item that it read may be gone: it read
-    # version 3, say, which someone else has replaced with version 4, now in ``kept``. So if the writer has read
-    # anything (``seen`` is not empty), all present items count. Otherwise only the replaced ones do.
-    version = 1 + max((item.version for item in present if seen or item.dot not in kept), default=0)
+    replaced_dots = [item.dot for item in replaced]
+    return shard.write(key, replaced_dots, ItemKind.VERSIONED, name, value, stamp, expires_ms, version, _as_dots(clock))
 
-    replaced_items = [item for item in present if item.dot not in kept]
-    clock = clock_of(replaced_items)
-    # Readers treat every write that ``clock`` includes as overwritten. If A's write 5 is replaced but its write 4 is
-    # kept, {A: 5} would hide write 4, so it becomes {A: 3}. A write that was already overwritten stays hidden.
-    for dot in kept:
-        if covers(clock, dot) and not _is_overwritten(dot, replaced_items):
-            clock[dot.replica_id] = dot.counter - 1
-    for replica_id, counter in (seen or {}).items():
-        clock[replica_id] = max(counter, clock.get(replica_id, 0))
 
-    # An item stores its clock as sorted dots, without the replicas whose counter is 0.
+def _clock_sparing(replaced: list[CrdtItem], kept: list[CrdtItem]) -> dict[str, int]:
+    """Return the clock of the ``replaced`` writes, lowered where it would hide a ``kept`` one.
+
+    Readers treat every write that a clock includes as overwritten. If A's write 5 is replaced but its write 4 is kept,
+    {A: 5} would hide write 4, so it becomes {A: 3}. A write that was already overwritten stays hidden.
+    """
+    clock = clock_of(replaced)
+    for item in kept:
+        if covers(clock, item.dot) and not _is_overwritten(item.dot, replaced):
+            clock[item.dot.replica_id] = item.dot.counter - 1
+    return clock
+
+
+def _as_dots(clock: Mapping[str, int]) -> tuple[Dot, ...]:
+    """Return a clock as an item stores it: as sorted dots, without the replicas whose counter is 0."""
     nonzero_entries = filter(itemgetter(1), clock.items())
-    dots = tuple(starmap(Dot, sorted(nonzero_entries)))
-    replaced = [item.dot for item in replaced_items]
-    return shard.write(key, replaced, ItemKind.VERSIONED, name, value, stamp, expires_ms, version, dots)
+    return tuple(starmap(Dot, sorted(nonzero_entries)))
 
 
 def with_siblings(shard: Shard, delta: Delta) -> Delta:
