@@ -74,7 +74,7 @@ from zmesh.messaging.protocol.durable.codec import (
     decode_durable_batch,
 )
 from zmesh.messaging.protocol.frames import SEALED, Kind, RecordGroup
-from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.loss_log import Loss, LossCause
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import SendOptions, check_destination, checked_letters
 from zmesh.registry.initial_sync import InitialSync
@@ -90,6 +90,9 @@ INBOX_FULL: Final = "the durable inbox is full (durable_inbox_limit_bytes)"
 RETRY_S: Final = 5.0
 # The inbox is reported as full for this long after a batch had to wait, because a busy inbox refills immediately.
 REPORT_FULL_FOR_S: Final = 5.0
+# The loss log knows a durable message only by its id. These values stand in for its session and its number.
+NO_SESSION: Final = ""
+NO_NUMBER: Final = 0
 ONLY_HERE_WARNING: Final = (
     "this ephemeral machine's node stops with %d undelivered durable messages, %d that its agents have not handled, "
     "and %d dead letters. They exist only in %s, and are lost with it: start the node again while a permanent machine "
@@ -336,7 +339,7 @@ class DurableMessages:
             # Only the batches between an ephemeral machine and its server have the field ``recalled``, even if empty.
             is_forwarded = batch.recalled is not None
             if is_forwarded:
-                self._runtime.tasks.spawn(self._store_forwarded(link, batch, release))
+                self._runtime.tasks.spawn(self._receive_forwarded(link, batch, release))
             else:
                 self._receive_batch(PendingBatch(node_id, batch, release, credit_window))
         return len(batches)
@@ -389,26 +392,30 @@ class DurableMessages:
                 self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
                 await asyncio.sleep(RETRY_S)
 
-    async def _store_forwarded(self, link: Outbox, batch: ForwardedBatch, release: Callable[[], None]) -> None:
+    async def _receive_forwarded(self, link: Outbox, batch: ForwardedBatch, release: Callable[[], None]) -> None:
         """As a server, store an ephemeral sender's batch. As such a sender, take back spans that the server returns."""
-        with suppress(JournalError, NotJoined):  # The batch is declined.
+        with suppress(JournalError, NotJoined):  # After either error, a batch to store is declined below.
             await self._open()
         self._server = self._server or ForwardingServer(self._runtime, self._signer, self.locator)
         try:
             if self._forwarder and self._journal and batch.journal_id == self._journal.journal_id:
+                # The batch names this node's own journal, so its spans are coming back.
                 self._forwarder.receive_copies(link.origin.node_id, batch)
-            elif self._is_closed or self._forwarder:
-                # A node that is leaving, or is ephemeral itself, declines the batch.
-                await self._server.store(link, batch, None)
-            else:
-                await self._server.store(link, batch, self.outbox)
+                return
+            # The server declines the batch if it gets no outbox.
+            is_permanent = self._forwarder is None
+            outbox = self.outbox if is_permanent and not self._is_closed else None
+            await self._server.store(link, batch, outbox)
         finally:
             release()
 
     # -- acks ----------------------------------------------------------------------------------------------------------
 
     def _receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
-        """Process an ack about messages of this node's journal, or from a node that has sent messages here."""
+        """Route an ack by its subject: dead letters, bookmarks, messages sent from here, or messages received here.
+
+        The last two differ in ``ack.journal_id``, which always names the journal of the messages' sender.
+        """
         if self._journal is None or self.outbox is None or self.inbox is None:
             self._receive_ack_without_journal(node_id, ack)
             return
@@ -417,7 +424,7 @@ class DurableMessages:
         elif isinstance(ack, LetterAck) and ack.bookmarks is not None and self._bookmarks is not None:
             self._runtime.tasks.spawn(self._bookmarks.receive(node_id, ack.bookmarks))
         elif ack.journal_id == self._journal.journal_id:
-            # An ack names the journal of the messages' sender, so this one is about messages that this node has sent.
+            # This node has sent the messages.
             if self._forwarder is not None:
                 self._forwarder.receive_outcomes(node_id, ack.handled)
             self.outbox.receive_ack(node_id, ack)
@@ -427,8 +434,8 @@ class DurableMessages:
             self.inbox.receive_ack(node_id, ack)
 
     def _receive_letters(self, node_id: str, ack: LetterAck, inbox: DurableInbox) -> None:
-        """On an ephemeral machine, process the answers to its reports of dead letters. Elsewhere, process reports."""
-        if inbox.reporter is not None:
+        """An ephemeral receiver reports its dead letters. Their permanent sender copies them, and answers."""
+        if inbox.reporter is not None:  # This node is the ephemeral receiver, and the ack is the answer.
             obsolete = inbox.reporter.receive(node_id, ack.journal_id, ack.letters)
             if obsolete:
                 self._runtime.tasks.spawn(_purge_originals(inbox, ack.journal_id, obsolete))
@@ -569,8 +576,11 @@ class DurableMessages:
         due = min(self.outbox.handle_timeout(now), self.inbox.handle_timeout(now))
         if self._recovery is not None:
             self._recovery.start_due()
-        if self._pending or now < self._full_at + REPORT_FULL_FOR_S:
-            due = min(due, max(now, self._full_at + REPORT_FULL_FOR_S))
+        report_full_until = self._full_at + REPORT_FULL_FOR_S
+        if now < report_full_until:
+            due = min(due, report_full_until)
+        elif self._pending:
+            due = min(due, now)  # Check at each tick, so that the incident ends as soon as no batch waits.
         else:
             self._incidents.end(IncidentKind.INBOX_FULL, source=str(self._storage))
         return min([due, *(check.handle_timeout(now) for check in self._periodic_checks)])
@@ -603,14 +613,24 @@ class DurableMessages:
         """
         if self._recovery is not None:
             await self._recovery.finish(timeout_s)
-        if self._bookmarks is not None and self.inbox is not None and self.inbox.reporter is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await asyncio.sleep(0)  # This lets the handlers that have just returned report that.
-                    await self._bookmarks.store_own()
-                    await self.inbox.reporter.wait_for_answers()
-            if self._loss_warnings is not None:
-                self._loss_warnings.log_absent_senders(self.inbox)
+        else:
+            await self._report_to_senders(timeout_s)
+            await self._move_to_server(timeout_s)
+
+    async def _report_to_senders(self, timeout_s: float) -> None:
+        """On an ephemeral machine, report which received messages are handled, and which are dead letters."""
+        if self._bookmarks is None or self.inbox is None or self.inbox.reporter is None:
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await asyncio.sleep(0)  # This lets the handlers that have just returned report that.
+                await self._bookmarks.store_own()
+                await self.inbox.reporter.wait_for_answers()
+        if self._loss_warnings is not None:
+            self._loss_warnings.log_absent_senders(self.inbox)
+
+    async def _move_to_server(self, timeout_s: float) -> None:
+        """On an ephemeral machine, forward the undelivered messages, and warn of whatever remains only here."""
         if self._forwarder is not None:
             await self._forwarder.finish(timeout_s)
             await self._log_remaining()
@@ -725,9 +745,11 @@ class DurableMessages:
         outbox = self.outbox
 
         # Look along the message's path: a backlog, the outbox, the inbox, and then among the messages that have ended.
+        # A *backlog* holds the events of a queue group that no member has room for yet.
         may_be_in_backlog = is_durable_id(message_id) and outbox.state_of(message_id) is None
         if may_be_in_backlog and await outbox.backlogs.holds(message_id):
             return waits_at_sender(is_out=False)
+        # Look again, because the message may have left its backlog during that wait.
         state = outbox.state_of(message_id)
         if state is not None and state is not MessageState.DELIVERED:
             return waits_at_sender(is_out=state is MessageState.SENT)
@@ -741,15 +763,15 @@ class DurableMessages:
     async def _report_not_waiting(self, inbox: DurableInbox, message_id: str) -> MessageReport | None:
         """Report on a message that is a dead letter, has ended otherwise, or cannot be stored, in that priority."""
         # Do this before awaiting, while no more messages can end.
-        past = _report_ended(self._runtime, inbox, message_id)
+        loss = self._runtime.losses.log.find(NO_SESSION, NO_NUMBER, message_id)
+        ended_report = _report_ended(self._runtime, inbox, message_id, loss)
         store_error = INBOX_FULL if self._pending else inbox.store_error
         # Wait for unwritten dead letters only if this message has ended, because a full disk can delay them for long.
-        # The loss log knows durable messages only by id, so their session and number are given as "" and 0.
-        has_ended = past is not None or self._runtime.losses.log.find("", 0, message_id) is not None
+        has_ended = ended_report is not None or loss is not None
         letters = await (inbox.dead_letters() if has_ended else inbox.written_dead_letters())
         return (
             dead_letter_report(self._without_hidden_copies(letters), message_id)
-            or past
+            or ended_report
             or self._report_store_error(message_id, store_error)
         )
 
@@ -821,16 +843,20 @@ class PendingBatches:
 # -- reports on messages that have ended -------------------------------------------------------------------------------
 
 
-def _report_ended(runtime: NodeRuntime, inbox: DurableInbox, message_id: str) -> MessageReport | None:
-    """Report on a message that is gone: handled, unless this process has lost it, or another agent has got it."""
-    loss = runtime.losses.log.find("", 0, message_id)
-    if not is_durable_id(message_id) or (loss is not None and loss.cause != LossCause.DEAD_LETTER):
+def _report_ended(
+    runtime: NodeRuntime, inbox: DurableInbox, message_id: str, loss: Loss | None
+) -> MessageReport | None:
+    """Report on a message that was handled or passed on. Returns None if it was lost, or has not arrived."""
+    if not is_durable_id(message_id):
         return None
     handled_by = inbox.moved.handled_by.get(message_id)
+    if loss is not None:
+        # A loss is final, except that a dead letter may have been replayed since.
+        was_replayed = loss.cause == LossCause.DEAD_LETTER and handled_by is not None
+        if not was_replayed:
+            return None
     if handled_by is not None:
         return _handled_or_passed_on(handled_by)
-    if loss is not None:
-        return None
     return _infer_report_from_id(runtime, inbox, message_id)
 
 
@@ -848,7 +874,7 @@ def _infer_report_from_id(runtime: NodeRuntime, inbox: DurableInbox, message_id:
     last_at_start, last = inbox.last_numbers(prefix, to_agent, priority, number)
     if not 0 < number <= last:
         return None
-    if number > last_at_start and not runtime.losses.log.may_have_forgotten("", 0):
+    if number > last_at_start and not runtime.losses.log.may_have_forgotten(NO_SESSION, NO_NUMBER):
         return _handled_or_passed_on(to_agent)
     text = (
         "no longer in this journal: it was handled, unless it expired, was reassigned to another agent, was "

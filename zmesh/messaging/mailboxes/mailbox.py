@@ -109,7 +109,8 @@ class Mailbox:
         self._tracing = tracing
         self._max_bytes = max_bytes
         self.delivered = 0
-        self.position = 0  # ``delivered`` had this value when the batch of the latest handler arrived.
+        # So many messages arrived before the latest handler's batch. A subscriber uses it to see when it passes a gap.
+        self.position = 0
         # If set, this may remove messages from each batch before it is delivered.
         self.filter_batch: Callable[[Batch], None] | None = None
 
@@ -266,14 +267,16 @@ class Mailbox:
         self.position = batch.position
         self._handlers.last_started_agent = self.agent_id
 
+        is_traced = self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans)
+        needs_main_handler = is_traced or batch.is_stream or batch.is_durable
+        if self._deferring_handler is not None and not needs_main_handler and batch.reply_to:
+            return self._start_deferred(self._deferring_handler, batch, batch.reply_to)
+
         handle_batch = self._handle_one_way
         if batch.reply_to is not None:
             handle_batch = self._answer_for_job if batch.is_job_work else self._handle_requests
-        is_traced = self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans)
         if is_traced:
             handle_batch = partial(self._handle_traced, handle_batch)
-        elif self._deferring_handler is not None and batch.reply_to and not (batch.is_stream or batch.is_durable):
-            return self._start_deferred(self._deferring_handler, batch, batch.reply_to)
         if batch.deadline is not None and batch.reply_to is None:
             batch.messages = self._reporter.skip_expired(batch.messages, batch.deadline, self.clock)
 
@@ -363,11 +366,11 @@ class Mailbox:
 
         if batch.uses_link_credit or self._is_multiplexed:
             room_before = self._running_buffer.reserve(batch.credit_window, batch.credit_bytes)
-            if room_before:
+            if room_before > 0:  # A buffer with any room takes the whole message.
                 call.is_buffered = True
                 is_buffer_full = room_before <= batch.credit_bytes
                 may_reach_limit = is_buffer_full or self._suspended >= self._concurrency or self._unmetered_bytes
-                if may_reach_limit:
+                if may_reach_limit:  # This cheap test saves most messages the call.
                     self._is_saturated = self._reaches_limit(batch)
                 return 0
 
@@ -450,7 +453,7 @@ class Mailbox:
                 self._report_interruption(batch, message, error, call)
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
                 self._outcomes.report_exception(batch, message, error, call)
-            if call.task is not None:
+            if call.task is not None:  # The handler had suspended, so ``_start`` has dealt with the rest of the batch.
                 if self._batches.length:
                     del task  # A further reference would prevent the reuse of the task.
                     batch = await self._handle_backlog(handler, batch, call)
@@ -458,12 +461,12 @@ class Mailbox:
                 return
             # This hot path inlines ``is_unchanged``.
             try:
-                if context == call.initial_context and not task.cancelling():
-                    continue
-            except Exception:  # noqa: BLE001, S110  # A new value may refuse to be compared.
-                pass
-            call.has_changed_task = True
-            return
+                is_task_unchanged = context == call.initial_context and not task.cancelling()
+            except Exception:  # noqa: BLE001  # A new value may refuse to be compared.
+                is_task_unchanged = False
+            if not is_task_unchanged:
+                call.has_changed_task = True
+                return
 
     async def _answer_for_job(self, batch: Batch, call: RunningHandler) -> None:
         with JobWork():  # A job awaits these answers, so even a full Raft store accepts the handler's writes.
@@ -491,7 +494,7 @@ class Mailbox:
                 is_usual = batch.cancelled is None and not batch.is_requester_lost and batch.stream_states is None
                 # A stream is always checked, because it may ask for an offset at which the handler cannot resume.
                 needs_check = not is_usual or batch.is_stream or (deadline is not None and now > deadline)
-                if needs_check and not self._reporter.accept_or_reject(batch, request, now):
+                if needs_check and not self._reporter.prepare_or_reject(batch, request, now):
                     continue
                 message = call.message = request
                 try:
@@ -511,12 +514,12 @@ class Mailbox:
                     return
                 # This hot path inlines ``is_unchanged``.
                 try:
-                    if context == call.initial_context and not task.cancelling():
-                        continue
-                except Exception:  # noqa: BLE001, S110  # A new value may refuse to be compared.
-                    pass
-                call.has_changed_task = True
-                break
+                    is_task_unchanged = context == call.initial_context and not task.cancelling()
+                except Exception:  # noqa: BLE001  # A new value may refuse to be compared.
+                    is_task_unchanged = False
+                if not is_task_unchanged:
+                    call.has_changed_task = True
+                    break
         finally:
             # Reset ``DEADLINE``, so that later handlers do not inherit it. A handler that has suspended needs no reset,
             # because no other handler will run in its task.
@@ -580,17 +583,18 @@ class Mailbox:
         call.batch = batch
         backlog = self.backlog
         quota = self._start_quota
-        previous = None
+        last_taken_from: Batch | None = None  # ``call.batch`` cannot tell this, because it may be a copy.
         while True:
             waiting = self._batches.peek_if_uniform()
             if waiting is None:  # The backlog is empty, or may have several priorities.
                 break
-            is_same_batch = waiting is previous
+            is_same_batch = waiting is last_taken_from
             if not is_same_batch and not self._is_simple_one_way(waiting):
                 break
             is_over_limit = self._suspended > self._concurrency
             # Many suspended tasks slow down garbage collection, so a surplus one ends once this tick's starts are used.
             is_surplus_task = self._suspended > STARTS_PER_TICK and quota.task_reuses >= quota.per_tick
+            # These bytes have limits, which this loop does not enforce. ``_start_backlog`` does.
             needs_memory_check = self._link_credit_bytes or self._unmetered_bytes
             if is_over_limit or is_surplus_task or needs_memory_check:
                 break
@@ -607,7 +611,7 @@ class Mailbox:
                 backlog.take_message(waiting)
             else:
                 self._take_next_message(call, waiting)
-                previous = waiting
+                last_taken_from = waiting
             try:
                 result: Any = handler(call.message) if self.batch_handler is None else self._run_prefetching(call)
                 if self._always_awaitable or (result is not None and inspect.isawaitable(result)):
@@ -742,17 +746,18 @@ class Mailbox:
         no queued messages for that, because they may have moved to other members of its queue group.
         """
         self.backlog.drop_unwanted(now)
-        # A subscriber is swept only while it is busy or has a backlog, so only a pause excuses it.
-        is_unpaused = self._concurrency > 0
-        is_stalled = is_unpaused if self.subscriber else (self._suspended and self.backlog)
-        if self._stalled_since is None or not is_stalled:
+        is_paused = self._concurrency <= 0
+        # A subscriber is swept only while it has a backlog or ``is_subscriber_busy``, so it always has work.
+        is_progress_expected = not is_paused if self.subscriber else (self._suspended and self.backlog)
+        if self._stalled_since is None or not is_progress_expected:
             self._stalled_since = now
         return now - self._stalled_since
 
     @property
     def is_subscriber_busy(self) -> bool:
         """Whether ``sweep`` must check this subscriber for a stall, even with an empty backlog."""
-        return self._is_saturated or (self._handler is None and self._stalled_since is not None)
+        is_reader_still_stalled = self._handler is None and self._stalled_since is not None
+        return self._is_saturated or is_reader_still_stalled
 
     def record_progress(self) -> None:
         self._stalled_since = None
@@ -799,7 +804,7 @@ class Mailbox:
         context.run(DEADLINE.set, batch.deadline)
         on_done = partial(self._send_deferred, batch, reply_to)
         for message in batch.messages:
-            if not self._reporter.accept_or_reject(batch, message, self.clock()):
+            if not self._reporter.prepare_or_reject(batch, message, self.clock()):
                 continue
             call = RunningHandler(reply_to, message)
             if batch.is_job_work:
@@ -866,12 +871,13 @@ class Mailbox:
     def return_queued(self, origin: Origin, first: int) -> None:
         """Return the waiting messages of queue groups, from number ``first`` on, to their publisher.
 
-        No loss is recorded, because the publisher has asked for them, and gives them to another member.
+        The publisher gets the outcome "lost", and gives them to another member. The loss log does not record them.
         """
         if not self._concurrency or self.is_handing_over:
             return
         self.end_prefetch()
         for batch in [queued for queued in self.backlog if queued.origin is origin and queued.end > first]:
+            # Looking at the messages consumes their iterator, so replace it.
             remaining = list(batch.messages)
             batch.messages = iter(remaining)
             if remaining and remaining[0]._group is not None:
