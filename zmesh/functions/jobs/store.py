@@ -328,10 +328,7 @@ class JobStore(ABC):
         writes += keys.open_writes(job_id, record)
 
         conditions = [unchanged(status_key, status_revision), *all_guards]
-        # If a condition fails, these reads show which one. Their results have the following positions in the reply.
-        status_at = 0
-        counters_at = 1
-        first_guard_at = 2
+        # If a condition fails, these reads show which one. ``_decode_conflict`` relies on their order.
         reads: list[Operation] = [Get(status_key), Range(keys.counts), *(Get(guard.key) for guard in all_guards)]
         # The writer uploads large arguments in chunks, and stores a reference in their place. ``from_caller`` prefixes
         # the reference with the caller's node id, as it does for small arguments.
@@ -346,38 +343,40 @@ class JobStore(ABC):
                 # The condition ``has_room`` tests the grant. Build it before awaiting the quota check, so that both
                 # rely on the same queue size. A later grant could admit a job whose quota check is out of date.
                 has_room = self.backlog.has_room(record.backlog_class)
-                if needs_new_grant:
-                    has_room = replace(has_room, operand=_NO_GRANT)
-                    needs_new_grant = False
+                has_grant = has_room.operand != _NO_GRANT and not needs_new_grant
                 # Check the quota on each try, because concurrent spawns of the same owner may have used it up.
                 if record.owner:
                     new_id = job_id if status_revision == _NO_STATUS else None
                     await self._check_quota(record.owner, new_id)
 
-                otherwise = tuple(reads)
-                # On this node's first spawn, add the function to the store's list of functions. That first transaction
-                # always fails, because the node has not read the queue's size yet. So add the write to ``otherwise``,
-                # which runs on failure.
-                if not self.backlog.has_grants:
-                    otherwise += (Put(keys.directory_entry, b""),)
-                can_succeed = has_room.operand != _NO_GRANT
-                writes_to_send = tuple(writes) if can_succeed else ()
-                txn = Txn((*conditions, has_room), writes_to_send, otherwise)
+                if has_grant:
+                    txn = Txn((*conditions, has_room), tuple(writes), tuple(reads))
+                else:
+                    txn = self._grant_request(conditions, has_room, reads)
                 done = await writer.transact(txn, self.timeout_s)
                 if done.succeeded:
                     self.record_revision(done.revision)
                     self._last_spawn = job_id, done.revision
                     return True
 
-                # Find out from ``reads`` which condition has failed. If it was only ``has_room``, try again.
-                if _revision_at(done, status_at) != status_revision:
+                conflict = _decode_conflict(done, all_guards)
+                if conflict.status_revision != status_revision:
                     return False
-                for index, guard in enumerate(all_guards, start=first_guard_at):
-                    if guard != unchanged(guard.key, _revision_at(done, index)):
-                        raise GuardFailed
-                counters = page_at(done, counters_at).items
-                self._update_backlog(counters)
-                self.backlog.grant(record.backlog_class, counters)
+                if conflict.has_guard_failed:
+                    raise GuardFailed
+                # Only ``has_room`` has failed, so try again with a new grant.
+                self._update_backlog(conflict.counters)
+                self.backlog.grant(record.backlog_class, conflict.counters)
+                needs_new_grant = False
+
+    def _grant_request(self, conditions: Sequence[Compare], has_room: Compare, reads: Sequence[Operation]) -> Txn:
+        """Return a transaction that is sure to fail, and so runs ``reads`` as if a grant had been used up."""
+        never_true = replace(has_room, operand=_NO_GRANT)
+        otherwise = tuple(reads)
+        if not self.backlog.has_grants:
+            # This node's first spawn also adds the function to the store's list of functions.
+            otherwise += (Put(self.keys.directory_entry, b""),)
+        return Txn((*conditions, never_true), (), otherwise)
 
     def _update_backlog(self, counters: Sequence[KeyValue]) -> None:
         self.backlog.limit_bytes = self.strong.budget.function_limit_bytes
@@ -795,6 +794,25 @@ def _may_clean_up(record: JobRecord) -> bool:
         return True
     # The job is between two workers, unless it is new, waits for a retry, or was declined.
     return record.starts > 0 and not record.wakes_ms and not record.is_declined
+
+
+class _EnqueueConflict(NamedTuple):
+    """What the store held when a transaction of ``JobStore._enqueue`` failed."""
+
+    status_revision: int
+    counters: Sequence[KeyValue]
+    has_guard_failed: bool
+
+
+def _decode_conflict(done: TxnDone, guards: Sequence[Compare]) -> _EnqueueConflict:
+    """Decode the reads of the job's status, the backlog's counters, and each guard's key, in that order."""
+    expected_revisions = [guard.operand for guard in guards]
+    found_revisions = [_revision_at(done, 2 + index) for index in range(len(guards))]
+    return _EnqueueConflict(
+        status_revision=_revision_at(done, 0),
+        counters=page_at(done, 1).items,
+        has_guard_failed=found_revisions != expected_revisions,
+    )
 
 
 def _revision_at(done: TxnDone, index: int) -> int:

@@ -234,7 +234,7 @@ class Backlog:
             else:
                 for message in batch.messages:
                     # The request was cancelled, so this admission check fails, and reports the loss.
-                    self._reporter.accept_or_reject(batch, message, now)
+                    self._reporter.prepare_or_reject(batch, message, now)
             self.release(batch, count)
 
     def call_when_ready(self, callback: Callable[[], None]) -> None:

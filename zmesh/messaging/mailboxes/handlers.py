@@ -212,6 +212,75 @@ def is_unchanged(context: contextvars.Context, original: contextvars.Context) ->
         return False
 
 
+class _TaskBody(msgspec.Struct, eq=False):
+    """The body of a spare task: it continues a coroutine that was started outside the task, from where it waits.
+
+    ``EagerStarter``, below, calls handlers directly, and keeps a *spare task* ready for the first one that suspends.
+    The task treats this object as its coroutine, and drives it with ``send`` and ``throw``. There are three phases:
+
+    1. No handler has suspended yet. If the task runs, it waits for the future ``handoff``.
+    2. A handler suspends. ``EagerStarter.step`` stores its ``coroutine`` and the future that it has ``yielded``, and
+       completes ``handoff``. The task's next step receives that future, as if the task had run the handler itself.
+    3. From then on, ``send`` is the coroutine's own method, so the task drives the handler directly.
+
+    For example, a handler awaits a future F during ``step``. Its coroutine yields F to ``step``, although only a task
+    can wait for F. So the task's next ``send`` returns F without running the handler. When F is done, the task calls
+    ``send`` again, which resumes the handler.
+
+    This is a class and not an ``async def``, because a task that is cancelled before its first step throws into a
+    coroutine that has not begun. Nothing could catch that, and the handler would be dropped silently.
+    """
+
+    # The task calls ``send`` for each step. At first that is ``begin``, and then the coroutine's own method.
+    send: Any = None
+    coroutine: Coroutine[Any, Any, None] | None = None
+    # The coroutine has yielded this, usually a future, and the task has yet to receive it.
+    yielded: Any = None
+    # The task waits for this future if it runs before it has a coroutine.
+    handoff: asyncio.Future[None] | None = None
+
+    def begin(self, _value: None) -> object:
+        """Run the task's first step: wait for a coroutine, or pass on to the task what the coroutine has yielded."""
+        coroutine = self.coroutine
+        if coroutine is None:
+            self.handoff = asyncio.get_running_loop().create_future()
+            # A task accepts a yielded future only if it has the mark that ``await`` would set.
+            mark_as_awaited(self.handoff)
+            return self.handoff
+        self.send = coroutine.send
+        yielded = self.yielded
+        self.yielded = None
+        if yielded is None and self.handoff is not None:
+            # ``asyncio.sleep(0)`` yields None to let the loop run one tick, which has happened during the handoff.
+            return coroutine.send(None)
+        return yielded
+
+    def throw(self, error: Any, value: Any = None, traceback: Any = None) -> object:
+        """Throw the cancellation of the task, or the error of what it waited for, into the coroutine."""
+        coroutine = self.coroutine
+        if coroutine is None:
+            self.send = None
+            raise error
+        self.send = coroutine.send
+        yielded = self.yielded
+        self.yielded = None
+        if yielded is not None:
+            # The task was cancelled before it took over. As in any task, cancel the future that the coroutine awaits.
+            # The task then waits for that future, through which the cancellation reaches the coroutine.
+            was_pending = yielded.cancel()
+            if was_pending:
+                return yielded
+        return coroutine.throw(error)
+
+    def close(self) -> None:
+        """Close the coroutine, because the task was garbage collected."""
+        if self.coroutine is not None:
+            self.coroutine.close()
+
+    def __await__(self) -> Generator[Any, Any, None]:
+        raise TypeError("an internal placeholder task of zmesh cannot be awaited")
+
+
 class EagerStarter:
     """Starts the handlers of a node at once, and makes tasks only for those that wait.
 
@@ -226,6 +295,9 @@ class EagerStarter:
     Handlers that do not wait share the spare task and its context. The mailbox passes ``step`` one coroutine, which
     calls the handler for each message of a batch. If a call sets a context variable or cancels the task, that coroutine
     must return, so that the next message gets a new task.
+
+    So a task serves another message only if it is not cancelled and its context is unchanged. ``step`` tests that for
+    the spare task. ``is_reusable`` tests it for a task whose handler has waited, and also that nobody has kept it.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -339,74 +411,6 @@ class EagerStarter:
                     "%d handler(s) still running after cancellation; the node is shutting down without waiting",
                     len(late),
                 )
-
-
-class _TaskBody(msgspec.Struct, eq=False):
-    """The body of a spare task: it continues a coroutine that was started outside the task, from where it waits.
-
-    The task treats this object as its coroutine, and drives it with ``send`` and ``throw``. There are three phases:
-
-    1. No handler has suspended yet. If the task runs, it waits for the future ``handoff``.
-    2. A handler suspends. ``EagerStarter.step`` stores its ``coroutine`` and the future that it has ``yielded``, and
-       completes ``handoff``. The task's next step receives that future, as if the task had run the handler itself.
-    3. From then on, ``send`` is the coroutine's own method, so the task drives the handler directly.
-
-    For example, a handler awaits a future F during ``step``. Its coroutine yields F to ``step``, although only a task
-    can wait for F. So the task's next ``send`` returns F without running the handler. When F is done, the task calls
-    ``send`` again, which resumes the handler.
-
-    This is a class and not an ``async def``, because a task that is cancelled before its first step throws into a
-    coroutine that has not begun. Nothing could catch that, and the handler would be dropped silently.
-    """
-
-    # The task calls ``send`` for each step. At first that is ``begin``, and then the coroutine's own method.
-    send: Any = None
-    coroutine: Coroutine[Any, Any, None] | None = None
-    # The coroutine has yielded this, usually a future, and the task has yet to receive it.
-    yielded: Any = None
-    # The task waits for this future if it runs before it has a coroutine.
-    handoff: asyncio.Future[None] | None = None
-
-    def begin(self, _value: None) -> object:
-        """Run the task's first step: wait for a coroutine, or pass on to the task what the coroutine has yielded."""
-        coroutine = self.coroutine
-        if coroutine is None:
-            self.handoff = asyncio.get_running_loop().create_future()
-            # A task accepts a yielded future only if it has the mark that ``await`` would set.
-            mark_as_awaited(self.handoff)
-            return self.handoff
-        self.send = coroutine.send
-        yielded = self.yielded
-        self.yielded = None
-        if yielded is None and self.handoff is not None:
-            # ``asyncio.sleep(0)`` yields None to let the loop run one tick, which has happened during the handoff.
-            return coroutine.send(None)
-        return yielded
-
-    def throw(self, error: Any, value: Any = None, traceback: Any = None) -> object:
-        """Throw the cancellation of the task, or the error of what it waited for, into the coroutine."""
-        coroutine = self.coroutine
-        if coroutine is None:
-            self.send = None
-            raise error
-        self.send = coroutine.send
-        yielded = self.yielded
-        self.yielded = None
-        if yielded is not None:
-            # The task was cancelled before it took over. As in any task, cancel the future that the coroutine awaits.
-            # The task then waits for that future, through which the cancellation reaches the coroutine.
-            was_pending = yielded.cancel()
-            if was_pending:
-                return yielded
-        return coroutine.throw(error)
-
-    def close(self) -> None:
-        """Close the coroutine, because the task was garbage collected."""
-        if self.coroutine is not None:
-            self.coroutine.close()
-
-    def __await__(self) -> Generator[Any, Any, None]:
-        raise TypeError("an internal placeholder task of zmesh cannot be awaited")
 
 
 class RunningHandler(msgspec.Struct, eq=False):
@@ -715,8 +719,11 @@ class FailureReporter:
         self._failures.count_abandoned(message._deadline)
         self._refuse_request(message, batch.reply_to, REFUSED if call.is_refused else CANCELLED, call.reason)
 
-    def accept_or_reject(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
-        """Whether to handle this request. If not, record the loss and send the requester the reason."""
+    def prepare_or_reject(self, batch: Batch, message: ReceivedMessage, now: float) -> bool:
+        """Give a request its deadline and stream state from the batch, and return whether to handle it.
+
+        A request that has expired, cannot be resumed or was cancelled is reported here.
+        """
         deadline = message._deadline = batch.deadline
         if deadline is not None and now > deadline:
             # A request that is no longer wanted was already counted when it was cancelled.

@@ -111,7 +111,7 @@ class BacklogReader:
             self._backlog.release(batch, 1)
             needs_answer = batch.reply_to is not None
             if needs_answer:
-                is_accepted = self._reporter.accept_or_reject(batch, message, self._clock())
+                is_accepted = self._reporter.prepare_or_reject(batch, message, self._clock())
                 if not is_accepted:
                     continue
 

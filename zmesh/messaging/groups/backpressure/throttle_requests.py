@@ -5,16 +5,14 @@ misses messages. A *throttle* prevents that for an agent that is slow but workin
 its node sends the publisher an *allowance*: the number of further bytes that it may publish. ``throttles.py`` is the
 publisher's side.
 
-An agent's *backlog* is the bytes that it has received but not handled. Its ``Consumer`` (``slow_consumers.py``) tracks:
+An agent's *backlog* is the bytes that it has received but not handled, ``Consumer.held_bytes``. For example:
 
-- ``held_bytes``, the backlog, and ``released_bytes``, all bytes that the agent has handled.
-- ``worked_at``, when the agent was last known to be working.
-- ``credits_held``, how much of each source's window the backlog occupies. A source's ``origin`` is its node and group.
-- ``is_slow``, whether the agent is being *skipped*, which means that publishers no longer wait for it.
-- ``gaps``, the messages that the agent has missed, by origin.
+1. An agent's backlog has kept a publisher's window full for ``BEHIND_S``, so the publisher counts as *blocked*.
+2. The agent handles another message, and ``update`` sends the publisher a ``ThrottleRequest`` with an allowance.
+3. The publisher may compare its subscribers (``BacklogQuery``), and answers with a ``ThrottleGrant``.
+4. Each further progress earns another allowance, until the backlog is small and ``update`` ends the throttle.
 
-A publisher counts as *blocked* once an agent has kept its window full for ``BEHIND_S``. It stops waiting after
-``LAG_LIMIT_S`` without progress. It may also ask for the backlogs, to compare its subscribers (``BacklogQuery``).
+After ``LAG_LIMIT_S`` without progress, the publisher stops waiting. An agent that nobody waits for is being *skipped*.
 """
 
 from __future__ import annotations
@@ -48,6 +46,8 @@ MAX_BACKLOG_WINDOWS: Final = 8
 ALLOWANCE_SHARE: Final = 0.5
 # A single measurement of a slow pace may only show that the agent has stopped.
 MIN_SLOW_MEASUREMENTS: Final = 2
+# Periodic checks notice an agent's work, so ``Consumer.worked_at`` may be this much later than the work itself.
+WORK_NOTICED_WITHIN_S: Final = 2 * CHECK_INTERVAL_S
 
 
 class _Target(Struct, frozen=True):
@@ -64,7 +64,7 @@ class _Target(Struct, frozen=True):
         return matches(self.group, origin.group)
 
 
-class _SlowAgent:
+class _AgentThrottles:
     """An agent for which this node requests throttles, and the progress that its publishers have been told of."""
 
     def __init__(self, consumer: Consumer, wanted_bytes: int, now: float) -> None:
@@ -73,10 +73,10 @@ class _SlowAgent:
         self.wanted_bytes = wanted_bytes
         # Maps each target to the time at which its publisher last granted the throttle, or to ``-inf`` if it has not.
         self.targets: dict[_Target, float] = {}
-        # Only work after this time earns an allowance, so an agent that has been stuck since its publisher began to
-        # wait gets none. The margin excludes earlier work that a periodic check has noticed late.
-        waiting_since = now - BEHIND_S
-        self.reported_at = waiting_since + 2 * CHECK_INTERVAL_S
+        # Only work after this time earns an allowance. An agent that has been stuck ever since its publisher began to
+        # wait gets none.
+        publisher_waits_since = now - BEHIND_S
+        self.counts_work_after = publisher_waits_since + WORK_NOTICED_WITHIN_S
         self._reported_bytes = consumer.released_bytes
 
     def take_allowance(self) -> int:
@@ -87,7 +87,7 @@ class _SlowAgent:
         """
         consumer = self.consumer
         handled_bytes = consumer.released_bytes - self._reported_bytes
-        self.reported_at = consumer.worked_at
+        self.counts_work_after = consumer.worked_at
         self._reported_bytes = consumer.released_bytes
         share = ALLOWANCE_SHARE if consumer.held_bytes > self.wanted_bytes else 1.0
         return int(share * handled_bytes / len(self.targets))
@@ -116,7 +116,7 @@ class ThrottleRequests:
         self._unicast = unicast
         # These peers are dead or have left.
         self._away = away
-        self._slow_agents: dict[int, _SlowAgent] = {}
+        self._throttling_agents: dict[int, _AgentThrottles] = {}
         unicast.register(ThrottleGrant, self._receive_grant)
         unicast.register(BacklogQuery, self._answer_query)
 
@@ -126,36 +126,42 @@ class ThrottleRequests:
         holding = self._consumers.holding
         for consumer in holding:
             self._add_targets(consumer, now)
-        for agent_id, agent in list(self._slow_agents.items()):
+        for agent_id, agent in list(self._throttling_agents.items()):
             consumer = agent.consumer
             if consumer not in holding or consumer.held_bytes <= agent.wanted_bytes // 2:
-                del self._slow_agents[agent_id]
+                del self._throttling_agents[agent_id]
                 self._send(agent, allowance_bytes=None)
-            elif consumer.worked_at > agent.reported_at and agent.targets:
+            elif consumer.worked_at > agent.counts_work_after and agent.targets:
                 self._send(agent, agent.take_allowance())
 
     def _add_targets(self, consumer: Consumer, now: float) -> None:
         """Begin to throttle the publishers that an agent is blocking, or whose messages it is missing."""
         window_bytes = self._runtime.window_bytes
+        # The keys are the sources of the backlog, such as a peer's topic. Each value is the part from that source.
         credits_held = consumer.credits_held
+        origins_with_missed_messages = consumer.gaps
         if consumer.held_bytes >= MAX_BACKLOG_WINDOWS * window_bytes:
-            targets = self._targets_covering(consumer, [*(source.origin for source in credits_held), *consumer.gaps])
+            # The backlog as a whole is over its limit. Throttle all publishers, until it is at half of that limit.
+            all_origins = [*(source.origin for source in credits_held), *origins_with_missed_messages]
+            targets = self._targets_covering(consumer, all_origins)
             wanted_bytes = MAX_BACKLOG_WINDOWS * window_bytes // 2
         else:
-            # A clearly slow agent does not wait the ``BEHIND_S`` after which a full window counts as blocked. Without a
-            # throttle, an outage during that time would make it miss messages.
-            is_clearly_slow = consumer.slow_measurements >= MIN_SLOW_MEASUREMENTS
-            as_of = now + BEHIND_S if is_clearly_slow else now
+            # Throttle the publishers that are blocked. If the agent's pace is low, also throttle those that would be
+            # blocked in ``BEHIND_S``, because an outage until then would make it miss messages.
+            has_low_pace = consumer.slow_measurements >= MIN_SLOW_MEASUREMENTS
+            lookahead_s = BEHIND_S if has_low_pace else 0.0
+            as_of = now + lookahead_s
             blocked = [source.origin for source, credit in credits_held.items() if source.is_blocked(credit, as_of)]
             targets = [_Target(origin.node_id, origin.group) for origin in blocked]
-            if consumer.gaps:
-                targets += self._targets_covering(consumer, list(consumer.gaps))
+            if origins_with_missed_messages:
+                targets += self._targets_covering(consumer, list(origins_with_missed_messages))
+            # The present backlog is too large, so aim for half of it, and for no more than fits into one window.
             wanted_bytes = min(consumer.held_bytes // 2, window_bytes)
 
-        if targets and consumer.agent_id not in self._slow_agents:
-            self._slow_agents[consumer.agent_id] = _SlowAgent(consumer, wanted_bytes, now)
+        if targets and consumer.agent_id not in self._throttling_agents:
+            self._throttling_agents[consumer.agent_id] = _AgentThrottles(consumer, wanted_bytes, now)
         for target in targets:
-            self._slow_agents[consumer.agent_id].targets.setdefault(target, -inf)
+            self._throttling_agents[consumer.agent_id].targets.setdefault(target, -inf)
 
     def _targets_covering(self, consumer: Consumer, origins: list[Origin]) -> list[_Target]:
         """Return targets that cover the origins. One of the agent's patterns stands for all the groups it matches."""
@@ -167,7 +173,7 @@ class ThrottleRequests:
             targets.append(_Target(origin.node_id, next(matching, origin.group)))
         return targets
 
-    def _send(self, agent: _SlowAgent, allowance_bytes: int | None) -> None:
+    def _send(self, agent: _AgentThrottles, allowance_bytes: int | None) -> None:
         """Send an allowance to each of the agent's publishers. An allowance of None ends the throttles."""
         consumer = agent.consumer
         subscriber = self._consumers.describe(consumer.agent_id)[:MAX_DESCRIPTION_LENGTH]
@@ -181,8 +187,8 @@ class ThrottleRequests:
             self._unicast.send_control(target.node_id, request)
 
     def _receive_grant(self, node_id: str, grant: ThrottleGrant, _body: bytes | None) -> None:
-        """Return a publisher's credit early, because its throttle now limits the agent's backlog."""
-        agent = self._slow_agents.get(grant.agent_id)
+        """Free a publisher's window of the agent's backlog (``waive``), because its throttle now limits that."""
+        agent = self._throttling_agents.get(grant.agent_id)
         target = _Target(node_id, grant.group)
         if agent is None or target not in agent.targets:
             return
@@ -190,11 +196,13 @@ class ThrottleRequests:
         agent.targets[target] = now
         consumer = agent.consumer
         for source, credit in list(consumer.credits_held.items()):
-            if credit.size > credit.waived_bytes and target.covers(source.origin):
+            occupies_window = credit.size > credit.waived_bytes
+            if occupies_window and target.covers(source.origin):
                 credit.waive()
 
         # An agent that is being skipped gets all messages again once each of its publishers has a recent grant.
-        if consumer.is_slow and now - min(agent.targets.values()) < LAG_LIMIT_S:
+        is_skipped = consumer.is_slow
+        if is_skipped and now - min(agent.targets.values()) < LAG_LIMIT_S:
             self._consumers.resume_waiting(consumer)
 
     def _answer_query(self, node_id: str, query: BacklogQuery, _body: bytes | None) -> None:
@@ -214,7 +222,7 @@ class ThrottleRequests:
         if consumer is None or not consumer.held_bytes:
             return 0
         is_behind = bool(mailbox.backlog) and consumer.delay_s >= BEHIND_S / 2
-        if not is_behind and agent_id not in self._slow_agents:
+        if not is_behind and agent_id not in self._throttling_agents:
             return 0
         if self._runtime.clock() - consumer.worked_at > LAG_LIMIT_S:
             return None

@@ -8,7 +8,12 @@ Suppose that A and B are replicas, and that C observes at B:
 1. A commits a write, and pushes it to B as a *delta*. B *joins* (merges) and commits it, and pushes it to C.
 2. If the push to B is lost, nobody repeats it. But A soon sends B a *digest* of its copy, which has the *context* (the
    ids, or *dots*, of all writes seen) and a hash of the items.
-3. B finds a dot in that context that it lacks, and downloads the difference from A.
+3. B finds a dot in that context that it lacks, and downloads the difference from A. B keeps the digest in
+   ``copy.peers``, and lists A in ``copy.unmerged`` until all that it describes is committed. Then
+   ``report_synchronised`` records its epoch in ``copy.synchronised``, where it stays when A's next digest arrives.
+
+C may ask B for only some changes, and its copy is then *filtered*. A context grows with each writer, so C's digests may
+also name the part that it needs, its *scope*. With many writers, B describes only that part, in a *projection*.
 
 ``AntiEntropy`` takes all inputs, and opens and drops the copies. It leaves step 1 to ``_Pushes``, step 2 to
 ``DigestSender``, step 3 to ``_DigestReceiver`` and ``ShardDownloads``, and C's choice of B to ``_Homes``.
@@ -216,8 +221,9 @@ class AntiEntropy:
 
     def _adapt_existing_copies(self, now: float) -> None:
         """Apply a new placement to each copy. An empty copy whose shard has moved away is dropped without a message."""
+        is_placement_agreed = self._placement.epoch != 0
         for copy in list(self.copies.values()):
-            has_moved_away = self._placement.epoch and self.node not in self._placement.replicas_of(copy.number)
+            has_moved_away = is_placement_agreed and self.node not in self._placement.replicas_of(copy.number)
             is_empty_leftover = has_moved_away and self.digests.is_dormant(copy)
             if is_empty_leftover and copy.shard.is_clean and not copy.is_used(now) and not copy.observers:
                 self._drop(copy)
@@ -283,6 +289,7 @@ class AntiEntropy:
     def report_again(self) -> None:
         """Emit ``Synchronised`` again for the peers that reported the current epoch before this node knew of it."""
         for copy in self.copies.values():
+            # A peer is reported once per epoch, so forget those reports, and have all digests checked again.
             copy.synchronised = {
                 node: epoch for node, epoch in copy.synchronised.items() if epoch < self._placement.epoch
             }
@@ -744,13 +751,14 @@ class _Pushes:
             self.receive_push(now, sender, only_tickets)
 
     def receive_resend(self, _now: float, sender: str, resend: ResendRequest) -> None:
+        """Send the keys of rejected patches in full, and the removal of those of their dots that have no item now."""
         copy = self._copies.get(resend.shard)
         if copy is None:
             return
-        removed: dict[str, list[Dot]] = {}
+        committed_dots: dict[str, list[Dot]] = {}
         for key, dots in resend.keys:
-            removed.setdefault(key, []).extend(filter(copy.shard.committed_context.covers, dots))
-        delta = tuple([state_of_key(copy.shard, key, dots) for key, dots in removed.items()])
+            committed_dots.setdefault(key, []).extend(filter(copy.shard.committed_context.covers, dots))
+        delta = tuple([state_of_key(copy.shard, key, dots) for key, dots in committed_dots.items()])
         self._effects.send_delta(copy, delta, (sender,), may_patch=False)
         self._quorums.resend_without_patches(copy, sender, resend.tickets)
 
@@ -784,7 +792,8 @@ class DigestSender:
     def peers_due(self, now: float, copy: ShardCopy) -> list[str]:
         """The nodes with which to compare a copy in this round."""
         # An unused observer skips no round, because it can be dropped only once the replicas' digests cover its data.
-        waits_to_be_dropped = not copy.is_used(now) and self._placement.epoch
+        is_placement_agreed = self._placement.epoch != 0
+        waits_to_be_dropped = not copy.is_used(now) and is_placement_agreed
         if not waits_to_be_dropped and copy.skips_comparison(self.round):
             return []
         skips_equal_peers = copy.is_replica and self.round % QUIET_ROUNDS != 0
@@ -815,7 +824,7 @@ class _Homes:
     """Chooses the home of each observer on this node, and tells it which changes to send.
 
     ``copy.interests`` has the changes that the local users need, and ``copy.home_filter`` those that the home was last
-    asked for. In both, None means all changes. A copy with a ``home_filter`` is *filtered*.
+    asked for. In both, None means all changes. A copy with a ``home_filter`` is filtered.
     """
 
     def __init__(
@@ -881,15 +890,7 @@ class _Homes:
 
 
 class _DigestReceiver:
-    """Answers digests, and finds out from them what this node must download.
-
-    A digest replaces its sender's entry in ``copy.peers``, and puts the sender into ``copy.unmerged``. Once all that it
-    describes is committed here, ``report_synchronised`` moves the sender to ``copy.synchronised``. So ``unmerged`` is
-    always a subset of ``peers``. A node that is also ``synchronised`` has had an earlier digest merged.
-
-    An observer's digest may name the part of the shard that it needs, its *scope*. The answer may then describe only
-    that part, and is called a *projection*.
-    """
+    """Answers digests, and finds out from them what this node must download."""
 
     def __init__(
         self,
@@ -954,7 +955,8 @@ class _DigestReceiver:
 
         # An unused filtered copy is dropped once the replicas' digests cover its data, and each download of newer data
         # would postpone that. So it downloads only if a removal may have been missed.
-        waits_to_be_dropped = copy.home_filter is not None and not copy.is_used(now) and self._placement.epoch
+        is_placement_agreed = self._placement.epoch != 0
+        waits_to_be_dropped = copy.home_filter is not None and not copy.is_used(now) and is_placement_agreed
         if waits_to_be_dropped and not peer.may_differ:
             return
         if copy.lacks(sender) and copy.download is None and copy.download_at is None:

@@ -1,8 +1,11 @@
 """Keeps a node's leases alive, in the Raft store or in etcd, and tells their holders when one is lost.
 
 A *lease* is a time limit in the store, on which a lock, an election or a session depends. It expires unless it is
-renewed within its ttl. A *queued* lease only keeps a place in the queue for a lock. A *named* lease holds something
-whose loss must be reported promptly (``HeldLeases.name``).
+renewed within its ttl.
+
+For example, the lease of a lock is *queued* while it only keeps a place in the lock's queue. Once it has the lock,
+``HeldLeases.name`` makes it a *named* lease, whose loss is reported promptly. Independently of that, ``rely_on`` sets
+for how long after each renewal the holder trusts it.
 """
 
 from __future__ import annotations
@@ -96,8 +99,7 @@ class HeldLeases:
         self._measured_at = -inf
         # The recent renewals took this long, oldest first.
         self._durations_s = deque([0.0] * LATENCY_SAMPLES, LATENCY_SAMPLES)
-        # This estimates how long renewals take now. It ignores the slowest, because one election does not make the
-        # store slow. Two quick renewals in a row lower it at once, because long leases are seldom renewed.
+        # The coordinator reads this estimate of their latency, to choose the validity of its leases.
         self.renewal_s = 0.0
 
     def __len__(self) -> int:
@@ -119,32 +121,32 @@ class HeldLeases:
         self._start_polling(lease.lease_id)
         self._has_changed.set()
 
-    def name(self, lease: int, name: str, why_denied: Callable[[], str] = lambda: "") -> None:
+    def name(self, lease_id: int, name: str, why_denied: Callable[[], str] = lambda: "") -> None:
         """Record what a lease holds, such as a lock, so that its loss is reported as an incident.
 
         ``why_denied`` is called after a loss. It returns an explanation if the policy was the cause, and otherwise "".
         """
-        if lease in self._held:
-            self._names[lease] = name, why_denied
+        if lease_id in self._held:
+            self._names[lease_id] = name, why_denied
 
-    def stop_renewing(self, lease: int) -> None:
+    def stop_renewing(self, lease_id: int) -> None:
         """Stop renewing a lease, and do not call ``lost``. The lease expires."""
-        self._held.pop(lease, None)
-        self._polled.pop(lease, None)
-        self._names.pop(lease, None)
+        self._held.pop(lease_id, None)
+        self._polled.pop(lease_id, None)
+        self._names.pop(lease_id, None)
 
-    def end_soon(self, lease: int) -> None:
+    def end_soon(self, lease_id: int) -> None:
         """Revoke a lease that is no longer relied on, as soon as the store answers.
 
         Otherwise others could wait for it long after a partition, since a new leader gives each lease its full time
         again.
         """
-        self.stop_renewing(lease)
-        self._revoker.add(lease)
+        self.stop_renewing(lease_id)
+        self._revoker.add(lease_id)
 
-    def is_ending(self, lease: int) -> bool:
+    def is_ending(self, lease_id: int) -> bool:
         """Whether this node is still trying to revoke a lease."""
-        return lease in self._revoker.pending
+        return lease_id in self._revoker.pending
 
     # -- renewing ------------------------------------------------------------------------------------------------------
 
@@ -174,6 +176,7 @@ class HeldLeases:
                 renewal = self._tasks.spawn(self._send_renewal(due, timeout_s), "lease renewal")
                 renewal.add_done_callback(lambda _task: self._has_changed.set())
 
+            # Always sleep for one tick, so that a burst of changes is handled together.
             self._has_changed.clear()
             await asyncio.sleep(TICK_S)
             if len(self._held) == 0:
@@ -183,16 +186,18 @@ class HeldLeases:
                 # A loss must be noticed promptly, so the next tick follows at once.
                 continue
 
-            awaits_answer = bool(due) and renewal is not None and not renewal.done()
-            wake_at = self._next_deadline(sent_at, awaits_answer=awaits_answer)
+            # Nothing is urgent, so sleep on until there is work or a change.
+            are_due_leases_in_flight = bool(due) and renewal is not None and not renewal.done()
+            wake_at = self._next_deadline(sent_at, are_due_leases_in_flight=are_due_leases_in_flight)
             with suppress(TimeoutError):
                 async with asyncio.timeout(wake_at - self._clock()):
                     await self._has_changed.wait()
 
-    def _next_deadline(self, sent_at: float, *, awaits_answer: bool) -> float:
+    def _next_deadline(self, sent_at: float, *, are_due_leases_in_flight: bool) -> float:
         """Return when a tick next has work, if nothing changes. The last renewal was sent at ``sent_at``."""
         leases = self._polled.values()
-        if awaits_answer:
+        if are_due_leases_in_flight:
+            # They stay due until the answer, so waking at their ``renew_at`` would mean waking in every tick.
             shortest_ttl_s = min((lease.ttl_s for lease in leases), default=0.0)
             overdue_at = sent_at + shortest_ttl_s / OVERLAPPING_RENEWALS
             expiries = [lease.valid_until for lease in leases if not lease.is_queued]
@@ -244,10 +249,10 @@ class HeldLeases:
             due_by += min(lease.validity_s for lease in leases) / RENEWALS
         return [lease.lease_id for lease in leases if due_by >= lease.renew_at]
 
-    async def _send_renewal(self, leases: list[int], timeout_s: float) -> None:
+    async def _send_renewal(self, lease_ids: list[int], timeout_s: float) -> None:
         asked_at = self._clock()
         try:
-            renewed = await self.renew_all(leases, timeout_s)
+            renewed = await self.renew_all(lease_ids, timeout_s)
         except NetworkError as error:
             self._failure = error
             return  # The renewal is retried until the lease expires.
@@ -257,16 +262,18 @@ class HeldLeases:
         if asked_at >= self._measured_at:
             self._measured_at = self._clock()
             self._durations_s.append(self._measured_at - asked_at)
+            # Ignore the slowest, because one election does not make the store slow. Two quick renewals in a row lower
+            # the estimate at once, because long leases are seldom renewed.
             # For example, the durations 1, 1, 1, 1, 9 give 1; 1, 1, 1, 9, 9 give 9; and 1, 9, 9, 1, 1 give 1 again.
             *_, second_slowest_s, _ = sorted(self._durations_s)
             *_, previous_s, latest_s = self._durations_s
             self.renewal_s = min(second_slowest_s, max(previous_s, latest_s))
 
-        for lease in renewed:
-            if lease in self._held:
-                self._held[lease].lease.renewed(asked_at)
+        for lease_id in renewed:
+            if lease_id in self._held:
+                self._held[lease_id].lease.renewed(asked_at)
         why = "the store revoked its lease: this node was presumed dead, or the policy no longer allows it"
-        refused = sorted(set(leases).difference(renewed))
+        refused = sorted(set(lease_ids).difference(renewed))
         self._drop(refused, why)
 
     # -- losing leases -------------------------------------------------------------------------------------------------
@@ -291,17 +298,17 @@ class HeldLeases:
         logger.warning("this node's locks, elections or session could not be renewed, and have expired: %s", why)
         self._drop(expired, f"its lease could not be renewed in time: {why}")
 
-    def _drop(self, leases: list[int], why: str) -> None:
+    def _drop(self, lease_ids: list[int], why: str) -> None:
         """Forget lost leases, notify their holders, and report the named ones."""
-        for lease in leases:
-            if lease in self._names:
-                name, why_denied = self._names.pop(lease)
+        for lease_id in lease_ids:
+            if lease_id in self._names:
+                name, why_denied = self._names.pop(lease_id)
                 reason = f"this node has lost {name}, because {why_denied() or why}"
                 is_reported = self._incidents.report(IncidentKind.LEASE_LOST, source=name, reason=reason)
                 if not is_reported:
                     logger.warning("%s", reason)
-            self._polled.pop(lease, None)
-            found = self._held.pop(lease, None)
+            self._polled.pop(lease_id, None)
+            found = self._held.pop(lease_id, None)
             if found is not None:
                 found.on_lost()
 
@@ -324,19 +331,19 @@ class _LeaseRevoker:
         self._tasks = tasks
         self._revoking: asyncio.Task[None] | None = None
 
-    def add(self, lease: int) -> None:
-        self.pending[lease] = None
+    def add(self, lease_id: int) -> None:
+        self.pending[lease_id] = None
         if not self.is_closed and (self._revoking is None or self._revoking.done()):
             self._revoking = self._tasks.supervise("lease revocation", self._revoke_pending)
 
     async def _revoke_pending(self) -> None:
         while self.pending:
-            lease = next(iter(self.pending))
+            lease_id = next(iter(self.pending))
             try:
-                await self._revoke(lease, TIMEOUT_S)
+                await self._revoke(lease_id, TIMEOUT_S)
             except MinorityPartition:
                 await asyncio.sleep(REVOKE_RETRY_S)
                 continue
             except NetworkError as error:
                 logger.debug("could not revoke a lease, so it will expire on its own: %s", error)
-            del self.pending[lease]
+            del self.pending[lease_id]
