@@ -65,6 +65,7 @@ from zmesh.transport.interfaces import BroadcastSigning
 SLOTS: Final = 256  # One agent may handle this many sequences at once.
 MAX_OUTCOMES: Final = 10_000  # The outcomes of this many reassigned or replayed messages are remembered.
 NOT_HANDLED: Final = 0  # In place of an agent's id, this says that no agent has handled a moved message here.
+NONE_COUNTED: Final = 0  # In place of a message's number, this says that no attempt of a span is counted yet.
 # At this interval, the state of sequences without messages is released.
 FORGET_IDLE_S: Final = 10.0
 DAMAGED: Final = "the message is corrupt in the receiver's journal (checksum mismatch)"
@@ -265,8 +266,8 @@ class DurableInbox:
         """
         if self._runtime.access.enforced is None:
             return span
-        part, may_send = self._policy.check(span)
-        is_wholly_refused = may_send is False and part == span
+        prefix, decision = self._policy.check(span)
+        is_wholly_refused = decision is False and prefix == span
         if is_wholly_refused:
             self._refused_on_arrival[span.row] = None
             return span._replace(expires_at=now)
@@ -292,22 +293,26 @@ class DurableInbox:
     def _deliver(self, effect: DeliverSpan) -> None:
         """Give a span to its handler, unless it must first wait, or must not be handled here.
 
-        If the policy treats the span's senders differently, only its leading ``part`` is processed now.
+        The policy's ``decision`` is True (allowed), False (refused) or None (the sender is unknown). It covers a
+        ``prefix``, which is the whole span unless the policy treats its senders differently. The rest comes later.
+
+        Most first attempts take the last branch, and are counted only if their handler suspends. After a crash, the
+        state machine makes up for that by setting ``must_record_attempt`` for the oldest messages.
         """
         stored = self.spans.by_row[effect.span.row]
-        part, may_send = self._policy.check(effect.span)
+        prefix, decision = self._policy.check(effect.span)
         is_journal_behind = self._updates.uncommitted >= MAX_UNCOMMITTED
         must_wait_for_journal = effect.must_record_attempt or stored.payloads is None or is_journal_behind
         if self._locator.is_pattern_mismatch(stored):
             self._runtime.tasks.spawn(self._return_to_queue(effect.span))
-        elif not may_send:  # The policy may have changed while the messages waited.
-            self._runtime.loop.call_soon(self._refuse_or_retry, effect.span, part, may_send)
+        elif not decision:  # The policy may have changed while the messages waited.
+            self._runtime.loop.call_soon(self._refuse_or_retry, effect.span, prefix, decision)
         elif self.spans.earlier_on_other_paths(stored):
-            self._runtime.tasks.spawn(self._deliver_in_order(effect, part, stored))
+            self._runtime.tasks.spawn(self._deliver_in_order(effect, prefix, stored))
         elif must_wait_for_journal:
-            self._runtime.tasks.spawn(self._commit_attempt_and_deliver(effect, part, stored))
+            self._runtime.tasks.spawn(self._commit_attempt_and_deliver(effect, prefix, stored))
         else:
-            self._dispatch(DispatchedSpan(effect.span, part.last, stored, effect.attempt, counted=0))
+            self._dispatch(DispatchedSpan(effect.span, prefix.last, stored, effect.attempt, counted=NONE_COUNTED))
 
     async def _return_to_queue(self, span: ReceivedSpan) -> None:
         """Move events to this node's backlog of their queue, because a deploy has changed their agent's pattern."""
@@ -322,20 +327,20 @@ class DurableInbox:
         else:
             self._apply(self.machine.handled(self._runtime.clock(), span, span.last, cause=RemovalCause.MOVED))
 
-    async def _deliver_in_order(self, effect: DeliverSpan, allowed: ReceivedSpan, stored: StoredSpan) -> None:
+    async def _deliver_in_order(self, effect: DeliverSpan, prefix: ReceivedSpan, stored: StoredSpan) -> None:
         await self._path_order.wait_for_turn(effect.span.sequence, stored)
         if not self._is_leaving:
-            await self._commit_attempt_and_deliver(effect, allowed, stored)
+            await self._commit_attempt_and_deliver(effect, prefix, stored)
 
-    async def _commit_attempt_and_deliver(self, effect: DeliverSpan, allowed: ReceivedSpan, stored: StoredSpan) -> None:
-        """Deliver the ``allowed`` part of a span on the slow path: first commit the attempt, and read the payloads."""
+    async def _commit_attempt_and_deliver(self, effect: DeliverSpan, prefix: ReceivedSpan, stored: StoredSpan) -> None:
+        """Deliver the ``prefix`` of a span on the slow path: first commit the attempt, and read the payloads."""
         span = effect.span
         if self._has_ended_at_last_attempt:
             # Delete the finished message first, or it would become a dead letter if this span killed the process.
             await self._updates.wait_until_submitted()
             self._has_ended_at_last_attempt = False
-        self._progress.report_attempts(stored, allowed.first, allowed.last, effect.attempt)
-        counting = self._updates.commit_attempt(stored, allowed, effect.attempt)
+        self._progress.report_attempts(stored, prefix.first, prefix.last, effect.attempt)
+        counting = self._updates.commit_attempt(stored, prefix, effect.attempt)
         _, is_intact = await asyncio.gather(counting, self.spans.load(span, stored))
 
         # The handler may kill this process, so a sender that could resend the message must know of the attempt first.
@@ -343,11 +348,12 @@ class DurableInbox:
         if effect.must_record_attempt and sender_has_copy and self._locator.is_up(stored.from_node):
             await self._acks.wait_until_received(stored.from_node)
 
-        part, may_send = self._policy.check(allowed)
-        if not may_send:  # The policy has changed meanwhile.
-            self._refuse_or_retry(span, part, may_send)
+        # The policy may have changed meanwhile.
+        rechecked, decision = self._policy.check(prefix)
+        if not decision:
+            self._refuse_or_retry(span, rechecked, decision)
         elif is_intact:
-            self._dispatch(DispatchedSpan(span, part.last, stored, effect.attempt, counted=part.last))
+            self._dispatch(DispatchedSpan(span, rechecked.last, stored, effect.attempt, counted=rechecked.last))
         else:
             self._drop(span, LossCause.DAMAGED, DAMAGED)
 
@@ -385,19 +391,20 @@ class DurableInbox:
             if not self._is_leaving:
                 self._apply(self.machine.failed(now, span, dispatched.error))
         elif not dispatched.is_over and dispatched.next > dispatched.counted:
-            # The handler has reached a message whose attempt is not counted yet.
+            # The handler has reached a message whose attempt is not counted yet. Only a span's first can be a retry.
             dispatched.counted = dispatched.next
             attempt = dispatched.attempt if dispatched.next == span.first else 1
+            # The count of a first attempt may wait, and is never written if the message ends meanwhile.
             self._updates.record_attempt(dispatched.stored, dispatched.next, attempt, may_wait=attempt == 1)
             self._progress.report_attempts(dispatched.stored, dispatched.next, dispatched.next, attempt)
 
-    def _refuse_or_retry(self, span: ReceivedSpan, part: ReceivedSpan, may_send: bool | None) -> None:
+    def _refuse_or_retry(self, span: ReceivedSpan, prefix: ReceivedSpan, decision: bool | None) -> None:
         """End messages that are forbidden. If their sender is not known now, try again later."""
         now = self._runtime.clock()
-        if may_send is None:
+        if decision is None:
             self._apply(self.machine.failed(now, span, SENDER_UNKNOWN))
         else:
-            self._apply(self.machine.handled(now, span, part.last, cause=RemovalCause.REFUSED))
+            self._apply(self.machine.handled(now, span, prefix.last, cause=RemovalCause.REFUSED))
 
     # -- ending messages -----------------------------------------------------------------------------------------------
 
@@ -451,12 +458,11 @@ class DurableInbox:
         """Remove messages that have ended. With a ``failure``, they become dead letters."""
         stored = self.spans.by_row[span.row]
         if failure is not None:
-            self.letter_expiries.add(stored, self.spans.ids_of(span))
-            if self.reporter is not None:
-                self.reporter.add(stored, range(span.first, span.last + 1), failure)
+            self._track_dead_letters(stored, span, failure)
         else:
             if stored.attempts.get(span.first, 0) >= self._max_attempts:
                 self._has_ended_at_last_attempt = True
+            # A replayed dead letter has a row to itself. Once it ends, its sender may delete its copy of the letter.
             may_be_replayed_letter = stored.first == stored.last
             if self.reporter is not None and may_be_replayed_letter:
                 self.reporter.resolve(stored.journal_id, key_in_span(stored, span.first))
@@ -472,10 +478,16 @@ class DurableInbox:
             self._on_room()
         self._updates.record_ended(stored, span, failure, is_row_finished=is_row_finished)
 
-        if stored.is_reassignable or self._progress.is_ephemeral:
+        sender_has_copy = stored.is_reassignable or self._progress.is_ephemeral
+        if sender_has_copy:
             if failure is not None:
                 self._progress.add_dead_letter(span)
             self._progress.report_ended(span.sequence)
+
+    def _track_dead_letters(self, stored: StoredSpan, span: ReceivedSpan, failure: FailedAttempts) -> None:
+        self.letter_expiries.add(stored, self.spans.ids_of(span))
+        if self.reporter is not None:
+            self.reporter.add(stored, range(span.first, span.last + 1), failure)
 
     def _tell_sender(self, span: ReceivedSpan, outcome: str, error: str) -> None:
         stored = self.spans.by_row[span.row]
@@ -517,10 +529,10 @@ class DurableInbox:
         A replayed dead letter counts as failed until it ends, because the messages after it have been handled.
         """
         failed = self.reporter.unresolved_numbers(sequence) if self.reporter is not None else set()
-        stored = self.machine.last(sequence)
+        stored_up_to = self.machine.last(sequence)
         waiting = (span.first for span in self.machine.unended_spans(sequence) if span.first not in failed)
-        ended = min(waiting, default=stored + 1) - 1
-        return Bookmark(*sequence, self._runtime.node_id, stored, ended, sorted(failed))
+        ended_up_to = min(waiting, default=stored_up_to + 1) - 1
+        return Bookmark(*sequence, self._runtime.node_id, stored_up_to, ended_up_to, sorted(failed))
 
     def give_away(self, sequence: SequenceKey, spans: Iterable[ReceivedSpan]) -> None:
         """Delete spans that are in this node's outbox now (``takeover.py``), and resume their sequence."""
@@ -587,30 +599,30 @@ class DurableInbox:
         """The dead letters that are on the disk already. Raises ``JournalError``."""
         return await wait_for_callback(self.table.dead_letters)
 
-    async def replay(self, letters: list[int]) -> int:
-        """Deliver the dead letters with these numbers again, with no attempt counted. Returns how many there were."""
+    async def replay(self, letter_ids: list[int]) -> int:
+        """Deliver the dead letters with these ids again, with no attempt counted. Returns how many there were."""
         await self._updates.wait_until_submitted()
-        found: list[StoredSpan] = await wait_for_callback(lambda done: self.table.replay(letters, done))
+        found: list[StoredSpan] = await wait_for_callback(lambda done: self.table.replay(letter_ids, done))
         now = self._runtime.clock()
         spans = [span for stored in found for span in self._restore(stored, now)]
         self.moved.record([stored.message_id for stored in found], handled_by=NOT_HANDLED)
         self._apply(self.machine.readmit(now, spans))
         return len(found)
 
-    async def letters(self, letters: list[int]) -> list[StoredSpan]:
-        """The dead letters with these numbers, including their payloads, except those that are gone."""
+    async def letters(self, letter_ids: list[int]) -> list[StoredSpan]:
+        """The dead letters with these ids, including their payloads, except those that are gone."""
         await self._updates.wait_until_submitted()
-        return await wait_for_callback(lambda done: self.table.letters(letters, done))
+        return await wait_for_callback(lambda done: self.table.letters(letter_ids, done))
 
-    async def purge(self, letters: list[int] | None) -> int:
+    async def purge(self, letter_ids: list[int] | None) -> int:
         """Delete these dead letters, or all. Returns how many there were."""
         await self._updates.wait_until_submitted()
         if self.reporter is not None:
-            chosen = set(letters or ())
+            chosen = set(letter_ids or ())
             for listed in await self.written_dead_letters():
-                if letters is None or listed.letter in chosen:
+                if letter_ids is None or listed.letter in chosen:
                     self.reporter.resolve(listed.message.journal_id, key_of_entry(listed.message))
-        return await wait_for_callback(lambda done: self.table.purge(letters, done))
+        return await wait_for_callback(lambda done: self.table.purge(letter_ids, done))
 
     # -- what became of messages, for ``why`` and for incidents --------------------------------------------------------
 
@@ -732,9 +744,13 @@ class Deduplicator:
 
     def _is_of_earlier_producer(self, sequence: SequenceKey, stored: StoredSpan, batch: DurableBatch) -> bool:
         """Whether a duplicate is from an earlier process of its sender, which may have forgotten what came after it."""
-        if batch.producer_id in (UNKNOWN, stored.producer_id):
+        # Earlier versions of zmesh name no producers, so both of these may be ``UNKNOWN``.
+        sent_by = batch.producer_id
+        numbered_by = stored.producer_id
+        if sent_by in (UNKNOWN, numbered_by):
             return False
-        return stored.producer_id in (UNKNOWN, self._table.history_of(*sequence).at(stored.last))
+        original_numbered_by = self._table.history_of(*sequence).at(stored.last)
+        return numbered_by in (UNKNOWN, original_numbered_by)
 
 
 class InboxPolicy:

@@ -3,10 +3,17 @@
 ``MembershipDriver`` receives messages on one ROUTER, passes each to the protocol, and carries out its effects.
 ``Outgoing`` encodes what it sends.
 
-A node is *admitted* once its certificate is verified, and is a *member* once it is in the *view*, the list of members
-that the protocol maintains. In a *small* mesh, this node finds routes to all members at once. In a larger, *wide* mesh,
-it finds most routes only when they are needed. A *ruling* is a signed decision of the mesh's certificate authority,
-such as a revocation.
+Another node normally passes through these states:
+
+1. A handshake verifies its certificate. It is now *admitted*, and so may connect, but is still a *stranger*.
+2. It enters the protocol's *view*, and is a *member*. If it has skipped step 1, because it joined through another node,
+   it is admitted now. It is then briefly a *newcomer*, which may not know this node yet.
+3. It dies or leaves, and is a stranger again. After ``forget_after_s``, it needs a new handshake.
+
+In any state, a revocation *expels* the node: it is disconnected, and its frames are dropped.
+
+In a *small* mesh, this node finds routes to all members at once. In a larger, *wide* mesh, it finds most routes only
+when they are needed.
 
 The attribute ``machine`` of the driver is the protocol's state machine. In a record or a contact, ``machine``
 identifies a computer. An ``Alive`` is a node's signed *statement* that it is running.
@@ -154,7 +161,8 @@ class MembershipDriver:
         self.received = 0
         # A stranger is a node that is admitted, but is not a member. This holds the time at which each became one.
         self.strangers: dict[str, float] = {}
-        # If this is set, ``reconcile`` must be called within a second.
+        # While this is set, ``reconcile`` must be called within a second. Every message but a routine heartbeat sets
+        # it, as does a changed or unreachable member. Only ``reconcile`` clears it.
         self.needs_reconcile = True
         self._sender_by_descriptor: dict[int, str] = {}
         self._forget_after_s = settings.forget_after_s
@@ -163,8 +171,6 @@ class MembershipDriver:
         # At this time, a neighbour last reported the same view as this node's.
         self._view_confirmed_ms = 0
         self._save_members_at = self._clock()
-        # Notices can be waiting for routes only if the mesh was small at some time since the last ``reconcile``.
-        self._notices_may_await_routes = True
         self._saved_view_digest = 0
 
         own = Alive(contact_of(record), life=0, version=record.version, record_hash=b"", certificate=record.certificate)
@@ -193,6 +199,8 @@ class MembershipDriver:
             lambda: not self.view.is_small_mesh,
             lambda: len(self.view),
         )
+        # Notices can be waiting for routes only if the mesh was small at some time since the last ``reconcile``.
+        self._notices_may_await_routes = True
         self._probes = PortProbes(context.reactor, context.clock, settings.probe_wait_s, self._port_probed)
         self._one_way = OneWayDetector(context, self.heard_ms, listener.why_not_dialled)
         # The first argument counts unfinished work: open handshakes, and records that have yet to be fetched.
@@ -441,9 +449,9 @@ class MembershipDriver:
     def _admit_and_route(self, kind: MemberEventKind, alive: Alive) -> None:
         """Let a new or changed member connect to this node, and find a route to it."""
         node_id = alive.node_id
-        stranger_since = self.strangers.pop(node_id, None)
-        is_new = stranger_since is None and not self.allowed.by_name(node_id)
-        if is_new and kind is MemberEventKind.JOINED:
+        was_stranger = self.strangers.pop(node_id, None) is not None
+        was_admitted_before = was_stranger or self.allowed.by_name(node_id)
+        if kind is MemberEventKind.JOINED and not was_admitted_before:
             self._outgoing.add_newcomer(node_id, self._dial_order.wait_s(self.machine.own, alive))
         try:
             self.allowed.admit_by_statement(alive, self._verifier, now_ms())
@@ -523,8 +531,8 @@ class MembershipDriver:
         view = self.machine.view
 
         # Store the members on disk now and then. A small mesh stores each new view, which a wide one has too often.
-        is_new = view.is_small_mesh and view.digest != self._saved_view_digest
-        if self._save_members_at <= now or is_new:
+        has_unsaved_view = view.is_small_mesh and view.digest != self._saved_view_digest
+        if self._save_members_at <= now or has_unsaved_view:
             self._record_contact(now)
 
         if view.is_small_mesh:
@@ -586,7 +594,7 @@ class MembershipDriver:
             self.strangers[contact.node_id] = self._clock()
         self._perform(self.machine.meet(self._clock(), contact, is_in_burst=is_in_burst))
 
-    def introduced(
+    def handshake_succeeded(
         self, verified: VerifiedCertificate, certificate: bytes, contact: Contact, route: ControlAddress
     ) -> None:
         """Handle a node to which we have introduced ourselves, and which answered at ``route``."""
@@ -765,7 +773,7 @@ class MembershipDriver:
         self.heard_ms.pop(node_id, None)
         self.plane_state.loads.pop(node_id, None)
         self._listener.notify(ExpelledNotice(node_id, reason))
-        # Forgetting a machine is routine, so it causes no incident.
+        # Removing a machine with ``zmesh forget`` is routine, so it causes no incident.
         if not self.rulings.is_forgotten(node.certificate):
             self._incidents.report(IncidentKind.REVOKED, source=node_id, reason=reason)
 

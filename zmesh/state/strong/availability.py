@@ -2,6 +2,7 @@
 
 A *member* is a replica of the Raft store, and a *voter* is a member that counts for the majority. A member is named
 after a node, but another process on the same machine may run it. That process is the member's *host*.
+When a host stops, its member is *unopened* until a *possible host*, another live node there, has opened its file.
 A node's *record* is its entry in the registry.
 
 The store is *in doubt* while voters or the leader seem to be missing. It is *absent* once it is known to be
@@ -132,8 +133,8 @@ class QuorumMonitor:
         self._requests_find_no_leader = is_leaderless
         self._started_at = clock()
 
-        # This is true while ``voters`` comes from an earlier process, or from a node that is no member.
-        self._are_voters_unconfirmed = True
+        # The flag is false while ``voters`` comes from an earlier process, or from a node that is no member.
+        self._are_voters_confirmed = False
         self._saved = _SavedVoters(memory, tasks)
 
         self._seen = _SeenMembers()
@@ -200,7 +201,6 @@ class QuorumMonitor:
         lacks_majority = bool(self.missing())
         self._time_unopened_replicas(now, lacks_majority=lacks_majority, is_opening=is_opening)
 
-        # Step 3: send a check if the leader or the majority seems to be gone.
         if not members:
             # A check would ask some node to create a new store, so the missing majority alone counts as its failure.
             self._has_check_failed = lacks_majority
@@ -209,6 +209,7 @@ class QuorumMonitor:
         if not lacks_majority:
             self._has_check_failed = False
 
+        # Step 3: send a check if the leader or the majority seems to be gone.
         is_check_due = now >= self._next_check_at
         if status is not None:
             # This node's replica hears from the leader itself.
@@ -220,6 +221,7 @@ class QuorumMonitor:
         if doubts_leader or (lacks_majority and is_check_due):
             self._start_check()
 
+        # The store stays in doubt until it has a majority and a leader, and nothing has changed for a while.
         is_settled = self._is_settled(now, voters)
         may_be_absent = lacks_majority or self._is_checking or self._requests_find_no_leader()
         return may_be_absent or not has_leader or not is_settled
@@ -229,14 +231,14 @@ class QuorumMonitor:
         if status is not None and status.leader and status.configuration.voters:
             # While the voters are being changed, the electorate has both the old and the new ones.
             self.voters = status.configuration.electorate
-            self._are_voters_unconfirmed = False
+            self._are_voters_confirmed = True
             return
 
         # Only a leader lists the voters in its record.
         leaders = [record for record in records if record.voters]
         if leaders:
             self.voters = leaders[0].voters
-            self._are_voters_unconfirmed = False
+            self._are_voters_confirmed = True
         elif status is not None:
             self.record_reported_voters(own_member, status.configuration.electorate)
 
@@ -253,11 +255,11 @@ class QuorumMonitor:
             if not self.voters_or_members:
                 self.voters = tuple(voters)
             return
-        has_confirmed_list = self.voters and not self._are_voters_unconfirmed
+        has_confirmed_list = self.voters and self._are_voters_confirmed
         is_from_voter = node_id in self.voters
         if is_from_voter or not has_confirmed_list:
             self.voters = tuple(voters)
-            self._are_voters_unconfirmed = False
+            self._are_voters_confirmed = True
 
     def _remember_hosts(self, voters: Sequence[str], hosts: Mapping[str, tuple[str, ...]]) -> None:
         self._last_hosts = {
@@ -291,12 +293,12 @@ class QuorumMonitor:
         placement = self._placement.current
         # While records are still arriving, the leader's may be among them.
         lacks_leader = not has_leader and self._initial_sync.has_all_records()
-        if not self._are_voters_unconfirmed and len(placement.up) > SHORTLIST_SIZE:
+        if self._are_voters_confirmed and len(placement.up) > SHORTLIST_SIZE:
             # A large mesh leaves this check to the members. Otherwise, all nodes would connect to the voters during
             # each election, and that load might cause the next election.
             return False
         has_lost_member = not set(previous_members).issubset(self._seen.up)
-        if has_lost_member and not placement.has_leader:
+        if has_lost_member and not placement.has_announced_leader:
             # No leader announces the voters, so only a check can show whether that member was needed.
             return True
         return lacks_leader and is_check_due
@@ -315,7 +317,7 @@ class QuorumMonitor:
         self._is_checking = False
         self._next_check_at = self._clock() + CHECK_S
         self._has_check_failed = isinstance(answer.exception(), MinorityPartition)
-        if not self._has_check_failed and not self._placement.current.has_leader:
+        if not self._has_check_failed and not self._placement.current.has_announced_leader:
             # The leader is of an earlier version, and may have changed the voters without announcing that.
             self.voters = ()
 
@@ -343,31 +345,26 @@ class QuorumMonitor:
         """Whether a node is up that runs a known voter, or will as soon as it has opened the file."""
         return any(map(self._placement.current.has_possible_host, self.voters_or_members))
 
-    def _needed_moving_voters(self) -> list[str]:
+    def _needed_unopened_voters(self) -> list[str]:
         """Return the voters that running nodes are about to take over, if the majority depends on them."""
         placement = self._placement.current
         voters = self.voters_or_members
-        moving = [name for name in voters if name not in placement.hosts and placement.has_possible_host(name)]
-        if not moving:
+        unopened = [name for name in voters if name not in placement.hosts and placement.has_possible_host(name)]
+        if not unopened:
             return []
         running = len(set(voters).intersection(self.members_up()))
         majority = len(voters) // 2 + 1
-        if running < majority <= running + len(moving):
-            return moving
+        if running < majority <= running + len(unopened):
+            return unopened
         return []
 
     def _needs_unopened_replicas(self) -> bool:
         """Whether no replica is running, or the majority depends on replicas that have yet to be taken over."""
-        return not self.members_up() or bool(self._needed_moving_voters())
+        return not self.members_up() or bool(self._needed_unopened_voters())
 
     def members_up(self) -> list[str]:
         """The names of the members whose replicas run."""
         return [record.node_id for record in self._placement.current.member_records()]
-
-    def is_up(self, node_id: str) -> bool:
-        """Whether a node is up, or another one runs the replica with its name."""
-        placement = self._placement.current
-        return node_id in placement.hosts or node_id in placement.up
 
     def nodes_to_ask_about_store(self) -> list[str]:
         """The nodes that may remember a store of which this one knows nothing, the oldest first."""
@@ -389,37 +386,35 @@ class QuorumMonitor:
         if voters:
             names = voters
             needed = len(voters) // 2 + 1
-        elif not self.voters:
+        elif self.voters:
+            names = self.voters
+            needed = len(self.voters) // 2 + 1
+        else:
             # Nobody has named the voters. Any member might be the only one, so all members must be gone.
             names = list(self._seen.last_up_at)
             needed = 1
-        elif self._are_voters_unconfirmed:
-            return self._missing_unconfirmed_voters()
-        else:
-            names = self.voters
-            needed = len(self.voters) // 2 + 1
 
-        if not self._initial_sync.are_met():
+        uses_unconfirmed_list = not voters and self.voters and not self._are_voters_confirmed
+        if uses_unconfirmed_list:
+            # The list may be outdated, so the node first takes more time to find other machines.
+            can_judge = self._had_time_to_meet_all()
+            counts_as_up = self._is_up_or_starting
+        else:
+            can_judge = self._initial_sync.are_met()
+            counts_as_up = self._is_up_starting_or_just_gone
+        if not can_judge:
             return []
-        gone = [name for name in names if not self._counts_as_up(name)]
+
+        gone = [name for name in names if not counts_as_up(name)]
         up_count = len(names) - len(gone)
         return gone if up_count < needed else []
-
-    def _missing_unconfirmed_voters(self) -> list[str]:
-        """Like ``missing``, for a list that may be outdated. The node first takes more time to find other machines."""
-        if not self._had_time_to_meet_all():
-            return []
-        gone = [name for name in self.voters if not self._is_up_or_starting(name)]
-        voter_count = len(self.voters)
-        needed = voter_count // 2 + 1
-        return gone if voter_count - len(gone) < needed else []
 
     @property
     def has_majority(self) -> bool | None:
         """Whether a majority of the voters is up. None if there is no store, or this node does not know."""
         if self.absence:
             return False
-        if self.voters and not self._are_voters_unconfirmed:
+        if self.voters and self._are_voters_confirmed:
             if not self._initial_sync.are_met():
                 return None
             return not self.missing()
@@ -428,17 +423,17 @@ class QuorumMonitor:
         member_count = len(self._seen.last_up_at)
         if not member_count:
             return None
-        up_count = sum(map(self._counts_as_up, self._seen.last_up_at))
+        up_count = sum(map(self._is_up_starting_or_just_gone, self._seen.last_up_at))
         if member_count == 2 and up_count == 1:
             return None  # Either of the two may be the only voter.
         # Some members may have replaced others, so not all of them count as voters.
         likely_voter_count = min(member_count, USUAL_VOTERS)
         return up_count > likely_voter_count // 2
 
-    def _counts_as_up(self, node_id: str) -> bool:
-        """Whether a member is up, is starting, or has been gone for at most ``GONE_S``."""
-        gone_for_s = self._clock() - self._seen.last_up_at.get(node_id, self._started_at)
-        return gone_for_s <= GONE_S or node_id in self._seen.up or self._is_up_or_starting(node_id)
+    def is_up(self, node_id: str) -> bool:
+        """Whether a node is up, or another one runs the replica with its name."""
+        placement = self._placement.current
+        return node_id in placement.hosts or node_id in placement.up
 
     def _is_up_or_starting(self, node_id: str) -> bool:
         return (
@@ -446,6 +441,11 @@ class QuorumMonitor:
             or self._initial_sync.is_connecting(node_id)
             or self._placement.current.has_possible_host(node_id)
         )
+
+    def _is_up_starting_or_just_gone(self, node_id: str) -> bool:
+        """Whether a member is up, is starting, or has been gone for at most ``GONE_S``."""
+        gone_for_s = self._clock() - self._seen.last_up_at.get(node_id, self._started_at)
+        return gone_for_s <= GONE_S or node_id in self._seen.up or self._is_up_or_starting(node_id)
 
     def relay_setup_s(self) -> float:
         """How much longer this new node may need until its peers reach it through relays; 0 if it needs none."""
@@ -468,9 +468,9 @@ class QuorumMonitor:
 
     def _explain_unopened_replicas(self) -> str:
         hint = ""
-        moving = self._needed_moving_voters()
-        if moving:
-            member = moving[0]
+        unopened = self._needed_unopened_voters()
+        if unopened:
+            member = unopened[0]
             if member in self.lock_holders:
                 return f"the Raft store is unavailable: {explain_locked(member, self.lock_holders[member])}"
             hint = self._hint_at_last_host(member)
@@ -496,11 +496,11 @@ class QuorumMonitor:
         """Explain the delay if running nodes are about to create the store or to take it over. Otherwise return ""."""
         if self.is_to_be_created:
             return NO_REPLICA
-        moving = self._needed_moving_voters()
-        if not moving:
+        unopened = self._needed_unopened_voters()
+        if not unopened:
             return ""
-        advice = self._hint_at_last_host(moving[0]) or ". If this lasts, run 'zmesh doctor' on its machine"
-        return f"the Raft store is starting: no process has opened the replica {', '.join(moving)} yet{advice}"
+        advice = self._hint_at_last_host(unopened[0]) or ". If this lasts, run 'zmesh doctor' on its machine"
+        return f"the Raft store is starting: no process has opened the replica {', '.join(unopened)} yet{advice}"
 
     def _hint_at_last_host(self, member: str) -> str:
         """A further sentence for an error, about the process that may still have a replica's lock; or ""."""

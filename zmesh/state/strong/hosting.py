@@ -362,7 +362,7 @@ class ReplicaHost:
             self._home.check_one_folder(self._own, self._settings.storage)
 
         # A local replica may know of a leader that no membership record shows.
-        has_leader = placement.has_leader
+        has_leader = placement.has_announced_leader
         if not has_leader and self.hosted:
             replica = self.replica
             has_leader = replica is not None and bool(replica.status().leader)

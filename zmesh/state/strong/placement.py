@@ -100,7 +100,7 @@ class ReplicaPlacement:
         return bool(self._earlier_versions)
 
     @property
-    def has_leader(self) -> bool:
+    def has_announced_leader(self) -> bool:
         """Whether a node claims to lead. A leader of an earlier version makes no such claim."""
         return any(record.voters for record in self.involved.values())
 

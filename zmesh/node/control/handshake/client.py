@@ -276,7 +276,7 @@ class HandshakeClient:
         self.completed += 1
         # The control port is the one after the introduction port, at the address that answered (docs/spec/02).
         route = ControlAddress(host, port + 1, verified.curve_public, self._relays.path_to(host))
-        self._membership.introduced(verified, welcome.certificate, contact, route)
+        self._membership.handshake_succeeded(verified, welcome.certificate, contact, route)
         # One working address is enough, so the dialler must not report the node's other addresses as unanswered seeds.
         addresses = [(name, first_port) for name, first_port in addresses_of(contact) if not is_loopback(name)]
         self._perform(self._dialler.met(self._clock(), contact.node_id, addresses))
