@@ -4,15 +4,18 @@ A small mesh broadcasts with PUB/SUB. A *wide* mesh has too many nodes for each 
 the trees. As a mesh grows, its nodes switch to the trees at different moments, and can miss broadcasts in between. To
 be able to resend those broadcasts, each node buffers its latest ones even while it uses PUB/SUB.
 
-In a wide mesh, a node's trees are *dormant* until the node sends or hears of a broadcast. Until then, the node answers
-handshakes (*greetings*) from its neighbours, but opens no connections itself.
+A node has three separate states:
+
+    off or on             Does it use the trees? They are on while the mesh is wide.
+    dormant or active     Does it open connections? Only once it has sent or heard of a broadcast. A dormant node just
+                          answers handshakes (*greetings*).
+    new or established    May it still skip the broadcasts from before it joined? Only a new node may.
 
 The ``Overlay`` chooses a few *neighbours* for each node. ``Plumtree`` decides which of them get each frame, which
 travels in a ``Gossip`` message. In a ``Positions`` message, a node says how far it has received from each publisher.
 
-Two nodes become neighbours by exchanging their positions. A node that has just joined is *new*. It should skip the
-broadcasts from before its time, so it adopts the positions of the first established node that it hears from. The kind
-of a ``Positions`` message says which case applies:
+Two nodes become neighbours by exchanging their positions. A new node adopts the positions of the first established
+node that it hears from. The kind of a ``Positions`` message says which case applies:
 
     sender         greeting    reply     a new receiver
     established    HELLO       ANSWER    skips the earlier broadcasts
@@ -148,8 +151,8 @@ class BroadcastTrees:
         self._own_broadcasts = OwnBroadcasts(runtime.window_bytes, on_progress)
         # This caches the incarnation and the message ``Origin`` of each broadcasting node.
         self._origins: dict[str, tuple[int, Origin]] = {}
-        # This maps a publisher whose certificate is missing to the neighbour that forwarded the publisher's broadcast.
-        # When the certificate arrives, ``add_member`` requests the broadcast again, so that it can be verified.
+        # A broadcast cannot be verified before its publisher's node record has arrived, with the certificate and the
+        # sending agent. This maps such a publisher to the neighbour that ``add_member`` then asks for the frame again.
         self._forwarders_of_unverified: dict[str, str] = {}
         # ``receive`` and ``publish`` put their frame's credit here while the state machine runs. The machine's effects
         # carry no credit, so ``_apply`` and ``_send_gossip`` take it from here.
@@ -230,7 +233,7 @@ class BroadcastTrees:
         if isinstance(message, Gossip) and not self._verify_or_postpone(message.frame, sender):
             return
         if self._is_dormant or self.machine.is_new:
-            self._activate_if_in_use(now, message)
+            self._learn_when_broadcasts_began(now, message)
         self._apply(self.machine.receive(now, sender, message))
 
     def _verify_or_postpone(self, frame: BroadcastFrame, sender: str) -> bool:
@@ -346,8 +349,8 @@ class BroadcastTrees:
     # 2. Because B is listed, the greeting is STRANGER, never HELLO. So B skips nothing, and greets its own neighbours.
     # 3. C joins later, and is not listed. It is greeted with HELLO, and skips A's broadcast.
 
-    def _activate_if_in_use(self, now: float, message: TreeMessage) -> None:
-        """Activate the trees if ``message`` shows that some node has sent a broadcast."""
+    def _learn_when_broadcasts_began(self, now: float, message: TreeMessage) -> None:
+        """Let a dormant or new node conclude whether broadcasts began before or after it joined, and activate it."""
         if self._is_dormant and now >= self._new_until:
             # No neighbour has reported earlier broadcasts in time, so this node no longer counts as new.
             self.machine.mark_established()
@@ -356,12 +359,15 @@ class BroadcastTrees:
             return
         is_from_established_node = isinstance(message, Positions) and message.kind in SKIPPING_KINDS
         if is_from_established_node and self.machine.is_new:
-            # The trees were already in use when this node joined, so it owes nobody the earlier broadcasts.
-            self._is_dormant = False
-            self._nodes_at_first_broadcast.clear()
+            self._activate_as_latecomer()
         elif self._is_dormant:
-            # This node is witnessing the mesh's first broadcast.
             self._activate_at_first_broadcast(now)
+
+    def _activate_as_latecomer(self) -> None:
+        """Activate a node that has joined after broadcasting began, and so owes nobody the earlier broadcasts."""
+        self._is_dormant = False
+        # The node may be active already, if it has mistaken a broadcast, such as its own, for the mesh's first.
+        self._nodes_at_first_broadcast.clear()
 
     def _activate_at_first_broadcast(self, now: float) -> None:
         """Connect to the neighbours, because broadcasting has begun. All current members must get every broadcast."""
@@ -372,7 +378,7 @@ class BroadcastTrees:
     # -- members of the mesh -------------------------------------------------------------------------------------------
 
     def add_member(self, node_id: str, incarnation: int, certificate: bytes, *, is_client: bool) -> None:
-        """Add a node that has joined the mesh or restarted."""
+        """Add or update a node, because its node record has arrived."""
         before = self._nodes.get(node_id)
         now = self._runtime.clock()
         if before is not None and before.incarnation != incarnation:
@@ -425,7 +431,8 @@ class BroadcastTrees:
         self._runtime.timers.add(self.tick)
         for node_id, incarnation, position in positions:
             self.machine.adopt(node_id, incarnation, position)
-        self._is_dormant = not self.machine.trees.positions()
+        knows_of_broadcasts = bool(self.machine.trees.positions())
+        self._is_dormant = not knows_of_broadcasts
         self._new_until = self._runtime.clock() + self._runtime.with_min_wait(GREETING_WAIT_S * self._timeout_scale)
         self._overlay.changed(self._runtime.clock())
 
@@ -583,16 +590,20 @@ class SharedCredit:
 
 
 class LocalDeliveryCredit:
-    """Withholds a frame's flow control credit from the sender until all local agents have handled the frame."""
+    """Withholds a frame's flow control credit from the sender until all local agents have handled the frame.
 
-    __slots__ = ("_credit", "_held_bytes", "_is_held", "_large_backlog_bytes", "origin")
+    It is a ``GroupSource`` (see ``slow_consumers.py``). So it also says whether an agent is merely behind
+    (``is_blocked``), or has stalled (``is_held_up``). The ``ConsumerCredit`` of those methods is that agent's share.
+    """
+
+    __slots__ = ("_frame_credit", "_held_bytes", "_is_held", "_large_backlog_bytes", "origin")
     # This tells the detector of slow consumers that withholding this credit stalls other nodes too.
     serves_other_nodes = True
 
     def __init__(self, origin: Origin, credit: SharedCredit, large_backlog_bytes: int) -> None:
         self.origin = origin
         self._large_backlog_bytes = large_backlog_bytes
-        self._credit = credit
+        self._frame_credit = credit
         self._held_bytes = 0
         self._is_held = False
 
@@ -602,14 +613,14 @@ class LocalDeliveryCredit:
         self._held_bytes += held_bytes
         if self._held_bytes > 0:
             self._is_held = True
-            self._credit.hold()
+            self._frame_credit.hold()
 
     def release(self, size: int) -> None:
         """Record that an agent has handled ``size`` bytes. Release the credit once all agents have finished."""
         self._held_bytes -= size
         if self._is_held and self._held_bytes <= 0:
             self._is_held = False
-            self._credit.release()
+            self._frame_credit.release()
 
     def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
         """Whether the agent has a large backlog, and has finished no whole frame for ``BEHIND_S``."""

@@ -150,7 +150,8 @@ class Neighbour:
         NONE        no connection is kept                  monitored for a reason, such as another node's alert
 
     In a wide mesh, the neighbours of a node take turns at receiving its heartbeats. Each heartbeat announces a *pause*,
-    the number of heartbeats that will skip its receiver. A poll ends the pause early.
+    the number of heartbeats that will skip its receiver. A poll ends the pause early. A new neighbour's time to
+    connect is treated as a pause too.
 
     The timeouts count from ``silent_since``. Suppose that the interval is 1 s, ``suspect_after_s`` is 2, and a last
     heartbeat arrives at time 10, with a pause of 3. Silence then counts from 13, and the next heartbeat is due at 14.
@@ -300,6 +301,13 @@ class Neighbour:
         return has_hung_up or self.has_ended or self.may_be_replaced
 
     @property
+    def silence_suggests_outage(self) -> bool:
+        """Whether a late heartbeat of this neighbour is a reason to check the other neighbours too."""
+        # On this machine (``SLOW``), wait for a suspicion: the usual cause is overload, which more checks would worsen.
+        is_alarming = self.watch is Watch.FAST or (self.watch is Watch.SLOW and self.is_suspect)
+        return self.has_answered and is_alarming and not self.has_ended
+
+    @property
     def keeps_connection(self) -> bool:
         """Whether this node keeps a connection to the neighbour."""
         return self.watch not in (Watch.NONE, Watch.UNDECIDED)
@@ -314,7 +322,7 @@ class Neighbour:
         """The time of the next poll, if the neighbour is monitored.
 
         Normally a poll follows ``poll_after_s`` of silence. A neighbour that has never answered is polled without that
-        wait, unless it was given a pause.
+        wait, unless it was given time to connect.
         """
         awaits_first_answer = self.watch is not Watch.UNDECIDED and not self.has_answered
         if awaits_first_answer and self.paused_until < self.heard_at:
@@ -325,6 +333,16 @@ class Neighbour:
         """Record that the next ``beats`` heartbeats after ``number`` will skip this node, and are not lost."""
         self.paused_until = now + beats * self.timings.interval_s
         self.losses.last_number = max(self.losses.last_number, number + beats)
+
+    def monitor_until_next_message(self, now: float) -> None:
+        """Let the first message that arrives after ``now`` end the monitoring."""
+        self.monitored_until = nextafter(now, FOREVER)
+
+    def excuse_stall(self, now: float, stall_s: float, *, is_long: bool) -> None:
+        """Deduct this process's stall from the neighbour's silence. After a long stall, the silence starts again."""
+        self.heard_at = now if is_long else min(now, self.heard_at + stall_s)
+        if self.paused_until < now:
+            self.paused_until = min(now, self.paused_until + stall_s)
 
 
 class FailureDetector:
@@ -398,11 +416,7 @@ class FailureDetector:
         """Take the steps that are due for one neighbour: poll it, suspect it, or accuse it."""
         now = self.state.now
         is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
-        # A late heartbeat may mean a wider outage, so check the other neighbours too. For a neighbour on this machine
-        # (``SLOW``), wait until it is suspected: the usual cause is overload, which more checks would worsen.
-        suggests_outage = neighbour.watch is Watch.FAST or (neighbour.watch is Watch.SLOW and neighbour.is_suspect)
-        has_fallen_silent = is_poll_due and neighbour.has_answered
-        if has_fallen_silent and suggests_outage and not neighbour.has_ended:
+        if is_poll_due and neighbour.silence_suggests_outage:
             self._check_for_wider_outage(neighbour)
 
         if not neighbour.is_suspect and neighbour.silent_since + neighbour.timings.suspect_after_s <= now:
@@ -415,12 +429,9 @@ class FailureDetector:
             self._poll(neighbour)
 
         was_probed = neighbour.is_suspect or neighbour.needs_probes
-        may_accuse = was_probed and not neighbour.is_accused
-        if may_accuse and self._accuse_at(neighbour, timeout_factor) <= now:
-            reason = (
-                AccusationReason.ENDED if neighbour.probe_outcome is ProbeOutcome.REFUSED else AccusationReason.SILENT
-            )
-            self._accuse(neighbour, reason)
+        if was_probed and not neighbour.is_accused and self._accuse_at(neighbour, timeout_factor) <= now:
+            has_exited = neighbour.probe_outcome is ProbeOutcome.REFUSED
+            self._accuse(neighbour, AccusationReason.ENDED if has_exited else AccusationReason.SILENT)
 
     def _suspect(self, neighbour: Neighbour) -> None:
         neighbour.is_suspect = True
@@ -529,7 +540,8 @@ class FailureDetector:
         """Ask for a heartbeat. A neighbour that is pausing is overdue from now on."""
         state = self.state
         neighbour.paused_until = min(neighbour.paused_until, state.now - neighbour.poll_after_s)
-        if neighbour.poll_not_before < FOREVER:
+        has_regular_polls = neighbour.poll_not_before < FOREVER
+        if has_regular_polls:
             neighbour.poll_not_before = state.now + neighbour.timings.interval_s
         poll = Heartbeat(state.own.incarnation, number=POLL_NUMBER, digest=state.view.digest, wants_answer=True)
         state.send_to(neighbour.alive.contact, poll)
@@ -554,8 +566,8 @@ class FailureDetector:
     def _end_pauses(self) -> None:
         """Poll the neighbours that are pausing, to find out whether they, or this node's network, have failed too."""
         for neighbour in self:
-            is_pausing = neighbour.has_answered and neighbour.is_silent_since_pause
-            if is_pausing and self.state.now < neighbour.paused_until + neighbour.poll_after_s:
+            is_excused_by_pause = self.state.now < neighbour.paused_until + neighbour.poll_after_s
+            if neighbour.has_answered and neighbour.is_silent_since_pause and is_excused_by_pause:
                 self._poll(neighbour)
 
     # -- signs of life -------------------------------------------------------------------------------------------------
@@ -651,7 +663,7 @@ class FailureDetector:
     def _probe_until_heard(self, neighbour: Neighbour) -> None:
         """Poll and probe a neighbour now, and then repeatedly until it responds."""
         if not neighbour.needs_probes:
-            neighbour.has_hung_up = False
+            neighbour.has_hung_up = False  # Any value is left over from an earlier series of probes.
         if self._is_busy(neighbour):
             # Keep the previous probe's result during the next probe, so that the neighbour still counts as busy.
             neighbour.needs_probes = True
@@ -666,9 +678,9 @@ class FailureDetector:
         """Monitor a neighbour until its next message. If it has been quiet, ask it for a heartbeat at once."""
         if not neighbour.is_monitored:
             now = self.state.now
-            # Count only enough of the past silence to make a poll due. ``nextafter`` is the instant after ``now``.
+            # Count only enough of the past silence to make a poll due.
             neighbour.heard_at = max(neighbour.heard_at, now - neighbour.poll_after_s)
-            neighbour.monitored_until = nextafter(now, FOREVER)
+            neighbour.monitor_until_next_message(now)
             self.due = min(self.due, max(now, neighbour.next_poll_at))
 
     def process_suspicion_notice(self, node_id: str) -> None:
@@ -726,15 +738,17 @@ class FailureDetector:
         if may_be_busy and neighbour.is_suspect and not neighbour.waiting_leaders:
             # Probe again before reporting the neighbour alive: its machine may have failed since the last probe.
             self._poll_and_probe(neighbour)
-        if neighbour.watch is Watch.FAST or neighbour.is_suspect or neighbour.accepts_pauses:
+
+        is_silence_abnormal = neighbour.watch is Watch.FAST or neighbour.is_suspect or neighbour.accepts_pauses
+        if is_silence_abnormal:
             self.shorten_timeout(neighbour.alive.node_id)
         else:
-            # This neighbour sends few or no heartbeats, so silence is normal. Ask it for a heartbeat.
             self._probe_until_heard(neighbour)
 
-        # Remember to tell the leader when the neighbour responds, unless its silence so far is evidence enough.
+        # Remember to tell the leader when the neighbour responds.
         sends_every_beat = neighbour.watch is Watch.FAST and neighbour.has_answered and not neighbour.accepts_pauses
-        if (may_be_busy or not sends_every_beat) and leader not in neighbour.waiting_leaders:
+        is_silence_conclusive = sends_every_beat and not may_be_busy
+        if not is_silence_conclusive and leader not in neighbour.waiting_leaders:
             neighbour.waiting_leaders += (leader,)
 
     def shorten_timeout(self, node_id: str) -> None:
@@ -745,6 +759,7 @@ class FailureDetector:
         if not neighbour.is_suspect:
             self._suspect(neighbour)
         now = self.state.now
+        # Pauses aside, an overdue neighbour would have become a suspect within half an interval anyway.
         is_overdue = now - neighbour.heard_at > self.timings.suspect_after_s - self.timings.interval_s / 2
         if is_overdue and neighbour.probe_outcome is not ProbeOutcome.OPEN:
             # Backdate the last sign of life, so that ``accuse_after_s`` ends once the probe has had its time.
@@ -868,8 +883,7 @@ class FailureDetector:
         if has_heartbeats or watch is Watch.UNDECIDED:
             neighbour.monitored_until = ALWAYS_MONITORED
         elif needs_answer or owes_heartbeat:
-            # This is the instant after ``now``, so the neighbour's next message ends the monitoring.
-            neighbour.monitored_until = nextafter(now, FOREVER)
+            neighbour.monitor_until_next_message(now)
         else:
             neighbour.monitored_until = NOT_MONITORED
 
@@ -918,8 +932,7 @@ class FailureDetector:
         now = self.state.now
         is_long = late_s >= self.timings.suspect_after_s
         for neighbour in self._neighbours.values():
-            neighbour.heard_at = now if is_long else min(now, neighbour.heard_at + late_s)
-            neighbour.paused_until = max(neighbour.paused_until, min(now, neighbour.paused_until + late_s))
+            neighbour.excuse_stall(now, late_s, is_long=is_long)
         self.self_doubt = min(self.self_doubt + 1, MAX_SELF_DOUBT)
 
     def refresh_due(self) -> None:

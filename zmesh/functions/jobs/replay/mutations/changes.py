@@ -92,7 +92,7 @@ class RecordedChanges(msgspec.Struct, array_like=True):
     digest: bytes  # This is a hash of all patches.
     patches: list[ObjectPatch]
     # This is true if another running step also had one of the changed objects in its arguments.
-    is_shared: bool
+    may_include_other_steps: bool
     # If the patches could not be stored, this is the reason. For example, they may have been too large.
     problem: str = ""
 
@@ -127,6 +127,7 @@ class WatchedObjects:
         baseline = self.baselines.get(id(value))
         if baseline is not None and any(watch.has_started for watch in baseline.watches):
             return True
+        # At an outer level, the step around this one has always started. So only a second step counts there.
         return self.parent is not None and self.parent.is_shared(value)
 
 
@@ -161,7 +162,7 @@ class ArgumentWatch:
         may_have_clients: bool,
         is_limited: bool = True,
     ) -> None:
-        self.has_started = False
+        self.has_started = False  # The caller sets this when the step begins to run.
         self.is_entangled = False
         # This is true from ``finish`` until ``close``: the step has ended, but the job does not have its outcome yet.
         self.is_awaiting_delivery = False
@@ -181,6 +182,8 @@ class ArgumentWatch:
         # This counts the objects that other steps have added to the arguments.
         self._added_object_count = 0
 
+        # A large argument is tracked only in part. A few more of its objects, the *sentinels*, serve as spot checks: if
+        # one has changed, untracked objects have probably changed too, so the change is recorded as unrestorable.
         # If two arguments share an object, the snapshot from a fully tracked one comes last and wins.
         tracked_arguments = [TrackedArgument(value, is_limited) for value in arguments.values()]
         tracked_arguments.sort(key=lambda argument: argument.is_fully_tracked)
@@ -189,13 +192,12 @@ class ArgumentWatch:
         for argument in tracked_arguments:
             tracked.update(argument.baselines)
             restorable |= argument.baselines.keys() - argument.sentinels
-        # *Sentinels* are tracked objects that serve as spot checks for the untracked part of a large argument. If one
-        # has changed, untracked objects have probably changed too, so the change is recorded as unrestorable.
+        # An object stays a sentinel only if no argument tracks it as an ordinary object.
         self._sentinels = tracked.keys() - restorable
 
         is_optional = False
         roots: list[_Unvisited] = [((key,), value, is_optional) for key, value in arguments.items()]
-        for path, baseline in self._register_baselines(roots, tracked):
+        for path, baseline in self._register_baselines(roots, prepared=tracked):
             self._watch(baseline, path)
         for abandoned in objects.abandoned:
             self._watch_abandoned_step(abandoned)
@@ -210,31 +212,32 @@ class ArgumentWatch:
                 self._watch(baseline, (abandoned._step_id, *path))
 
     def _register_baselines(
-        self, roots: list[_Unvisited], tracked: dict[int, Baseline] | None = None
+        self, roots: list[_Unvisited], prepared: dict[int, Baseline] | None
     ) -> list[tuple[ObjectPath, Baseline]]:
         """Return ``(path, baseline)`` for each object in ``roots``, and for the objects nested in those.
 
-        An object that another step is watching keeps its snapshot. Any other object is registered with a new one. When
-        a step begins, those new snapshots come from ``tracked``, and objects beyond its limits are not visited. Without
-        ``tracked``, all nested objects are visited, and their snapshots are taken here.
+        An object that another step is watching keeps its registered baseline. Any other object gets a new one:
+
+        - For a step's arguments, it comes from ``prepared``. Nested objects that have neither are not visited.
+        - For objects that a step has added, ``prepared`` is None. All are visited, and their snapshots are taken here.
         """
-        baselines = self._objects.baselines
-        ids_to_visit = None if tracked is None else ChainMap(tracked, baselines)
+        registered = self._objects.baselines
+        ids_to_visit = None if prepared is None else ChainMap(prepared, registered)
         found = {}
         pending = [*roots]
         # The list grows while it is traversed.
         for path, value, is_optional in pending:
             if id(value) in found:
                 continue
-            baseline = baselines.get(id(value))
-            fresh = tracked.get(id(value)) if tracked else None
+            baseline = registered.get(id(value))
+            prepared_baseline = prepared.get(id(value)) if prepared else None
             if baseline is None:
                 if not has_contents(value):
                     continue
-                baseline = fresh or Baseline(value, self._cached_contents(value))
+                baseline = prepared_baseline or Baseline(value, self._cached_contents(value))
                 baseline.is_optional = is_optional or (self._may_have_clients and not is_data(baseline.contents))
-                baselines[id(value)] = baseline
-            elif fresh is not None and fresh.is_complete:
+                registered[id(value)] = baseline
+            elif prepared_baseline is not None and prepared_baseline.is_complete:
                 # This step tracks the object in full, but the existing baseline may be only a sample. Complete it now,
                 # before this step can change the object.
                 baseline.complete()
@@ -288,27 +291,32 @@ class ArgumentWatch:
         changed = self._scan_for_changes()
         is_other_step_recording = any(watch.is_awaiting_delivery for baseline in changed for watch in baseline.watches)
         self.is_awaiting_delivery = True
-        if is_other_step_recording:
-            return self._encode_changes(changed, room_bytes=0, problem=NOT_YET_RECORDED)
-        return self._encode_changes(changed, room_bytes, TOO_LARGE)
+        return self._encode_changes(changed, room_bytes, defers_patches=is_other_step_recording)
 
     def record(self, room_bytes: int) -> bytes:
         """Return the encoded changes to the arguments, or empty bytes if nothing has changed."""
-        return self._encode_changes(self._scan_for_changes(), room_bytes, TOO_LARGE)
+        return self._encode_changes(self._scan_for_changes(), room_bytes, defers_patches=False)
 
-    def _encode_changes(self, changed: list[Baseline], room_bytes: int, problem: str) -> bytes:
-        """Encode the changes. If they exceed ``room_bytes``, encode only their hash, with ``problem`` as the reason."""
+    def _encode_changes(self, changed: list[Baseline], room_bytes: int, *, defers_patches: bool) -> bytes:
+        """Encode the changes, or only their hash if the patches are deferred or exceed ``room_bytes``."""
         if not changed:
             return b""
         patches = self._build_patches(changed)
-        is_shared = any(watch.has_started and watch is not self for baseline in changed for watch in baseline.watches)
+        may_include_other_steps = any(
+            watch.has_started and watch is not self for baseline in changed for watch in baseline.watches
+        )
         digest = _digest(patches)
-        data = _encode(RecordedChanges(digest, patches, is_shared))
-        if len(data) <= room_bytes:
+        data = _encode(RecordedChanges(digest, patches, may_include_other_steps))
+        if not defers_patches and len(data) <= room_bytes:
             return data
-        # The patches do not fit. That fails a replay only if it may not skip them all.
-        is_needed = not all(patch.is_optional for patch in patches)
-        return _encode(RecordedChanges(digest, [], is_shared, problem if is_needed else ""))
+
+        if all(patch.is_optional for patch in patches):
+            problem = ""  # A replay can do without these patches.
+        elif defers_patches:
+            problem = NOT_YET_RECORDED
+        else:
+            problem = TOO_LARGE
+        return _encode(RecordedChanges(digest, [], may_include_other_steps, problem))
 
     def _build_patches(self, changed: list[Baseline]) -> list[ObjectPatch]:
         writer = EditWriter(self._objects_by_path(), self._cached_contents)
@@ -345,10 +353,15 @@ class ArgumentWatch:
     # -- after recording or restoring ----------------------------------------------------------------------------------
 
     def advance(self) -> None:
-        """Update the snapshots that concurrent steps also use, so that those steps do not record the same changes."""
+        """Update the snapshots that concurrent steps also use, so that those steps do not record the same changes.
+
+        Call this after ``record`` or ``restore``. It uses the contents that they have cached, so that a later change by
+        another step's thread still shows as a difference.
+        """
         self._rebuild_sets()
         for baseline in list(self._paths):
-            if len(baseline.watches) == 1 or not baseline.is_complete:
+            has_no_other_watch = len(baseline.watches) == 1
+            if has_no_other_watch or not baseline.is_complete:
                 continue
             contents = self._cached_contents(baseline.value)
             if is_same(baseline.contents, contents):
@@ -365,7 +378,8 @@ class ArgumentWatch:
 
         Those had no path when the steps began, so they get the path (None, serial number).
         """
-        for _, added in self._register_baselines([((), part, container.is_optional) for part in objects]):
+        roots: list[_Unvisited] = [((), part, container.is_optional) for part in objects]
+        for _, added in self._register_baselines(roots, prepared=None):
             for watch in container.watches:
                 if added not in watch._paths:
                     watch._added_object_count += 1
@@ -404,7 +418,9 @@ class ArgumentWatch:
             if patch.problem == UNTRACKED and _path_and_new_size(patch) in repeated:
                 continue
             try:
-                self._apply(patch, known, reader, is_shared=recorded.is_shared)
+                has_changed = self._apply(patch, known, reader)
+                if has_changed and recorded.may_include_other_steps and not patch.is_optional:
+                    self._entangle_other_steps(known[patch.path])
             except EDIT_ERRORS as error:
                 if not patch.is_optional:
                     raise Unrestorable(str(error)) from None
@@ -414,8 +430,8 @@ class ArgumentWatch:
         # more reads exactly those objects into the cache, so the result is not needed.
         self._build_patches(self._scan_for_changes())
 
-    def _apply(self, patch: ObjectPatch, known: KnownObjects, reader: EditReader, *, is_shared: bool) -> None:
-        """Apply one recorded patch, and keep the changes that the job's own code has made. Raises ``EDIT_ERRORS``."""
+    def _apply(self, patch: ObjectPatch, known: KnownObjects, reader: EditReader) -> bool:
+        """Apply one recorded patch, and return whether that has changed the object. Raises ``EDIT_ERRORS``."""
         if patch.problem:
             raise ValueError(patch.problem)
         baseline = known[patch.path]
@@ -426,24 +442,22 @@ class ArgumentWatch:
         if kind_of(value).name != patch.kind or has_other_size:
             raise ValueError(OTHER_ARGUMENTS)
 
-        # This is a three-way merge. Since ``before``, the job's code has made ``present``, and the step ``target``.
         present = contents_of(value)
-        target = reader.edited(before, msgspec.msgpack.decode(patch.edit))
-        if kind_of(value) is not ObjectKind.BUFFER and not is_same(present, before):
-            if isinstance(target, dict):
-                target = _with_values_set_by_job(before, present, target)
-            else:
-                target = _with_items_added_by_job(before, present, target)
-        if is_same(present, target) or (kind_of(value) is ObjectKind.SET and present == target):
-            return
+        recorded = reader.edited(before, msgspec.msgpack.decode(patch.edit))
+        merged = _merge(kind_of(value), before, present, recorded)
+        # ``is_same`` also compares the order, which does not matter in a set.
+        if is_same(present, merged) or (kind_of(value) is ObjectKind.SET and present == merged):
+            return False
         if self._objects.parent is not None and self._objects.parent.is_shared(value):
             raise ValueError("the step around it shares them with a concurrent step")
-        set_contents(value, target)
-        # The patch may include changes by the other steps that share the object, so those must not run again.
-        if is_shared and not patch.is_optional:
-            for watch in baseline.watches:
-                if watch is not self and baseline not in watch._from_abandoned_steps:
-                    watch.is_entangled = True
+        set_contents(value, merged)
+        return True
+
+    def _entangle_other_steps(self, baseline: Baseline) -> None:
+        """Keep the other steps that share a restored object from running again: it may have their changes already."""
+        for watch in baseline.watches:
+            if watch is not self and baseline not in watch._from_abandoned_steps:
+                watch.is_entangled = True
 
     # -- ending the watch ----------------------------------------------------------------------------------------------
 
@@ -509,6 +523,20 @@ def _refill_set(value: set[Any], members: list[Any]) -> None:
 def _path_and_new_size(patch: ObjectPatch) -> tuple[Any, ...]:
     _, new_size = patch.sizes
     return *patch.path, new_size
+
+
+def _merge(kind: ObjectKind, before: Contents, present: Contents, target: Contents) -> Contents:
+    """Return the recorded contents ``target``, combined with the changes that the job's own code has made in a replay.
+
+    For example, a list was ``[a]`` ``before`` the step, and the job has appended ``b``, so ``present`` is ``[a, b]``.
+    If ``target`` is ``[a, copy of b, c]``, the result is ``[a, b, c]``.
+    """
+    # A buffer holds only bytes, and so no objects that the job could refer to.
+    if kind is ObjectKind.BUFFER or is_same(present, before):
+        return target
+    if isinstance(target, dict):
+        return _with_values_set_by_job(before, present, target)
+    return _with_items_added_by_job(before, present, target)
 
 
 def _with_values_set_by_job(before: Any, present: Any, target: dict[Any, Any]) -> dict[Any, Any]:
