@@ -328,7 +328,13 @@ class ReadClock(dict[str, int]):
 
 
 class Versioned:
-    """Reads and writes versioned bytes in this node's copies. ``consistency.py`` builds the levels on this."""
+    """Reads and writes versioned bytes in this node's copies. ``consistency.py`` builds the levels on this.
+
+    A write replaces the values that its writer has seen, and the writer's own earlier values. For example, A, B and C
+    are present. The writer has read A, and wrote B itself, so only C stays as a sibling of the new value.
+
+    zmesh keeps one entry per replica in a vector clock. A program may add its own, which are called *user entries*.
+    """
 
     def __init__(self, store: WeakStore) -> None:
         self._store = store
@@ -361,8 +367,7 @@ class Versioned:
     ) -> DistributedState:
         """Write a value in place of those that the writer has ``seen``.
 
-        If ``seen`` is None, all present values are replaced, except for siblings under the policy ``KEEP_ALL``.
-        The earlier values of the same writer are replaced in any case: see ``_earlier_writes``.
+        ``state.vector_clock`` does not count as seen. It only helps to recognize the writer's own earlier values.
 
         ``causes`` and ``archive`` are the encoded causal history of a CAUSAL value. Raises ``ConcurrentWrites`` if the
         key has ``MAX_SIBLINGS`` concurrent values that this write would not replace.
@@ -371,20 +376,7 @@ class Versioned:
             raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
 
         present = crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())
-        # The write replaces the values that ``clock`` covers. For example, A, B and C are present. The writer has seen
-        # A, and wrote B itself. ``clock`` then covers A, ``own`` has B, and only C stays beside the new value.
-        if seen is not None:
-            clock = joined_clocks(seen)
-            # A program may increment this node's entry of the vector clock itself. The clock would then cover the new
-            # write too, and mark it as replaced. So limit the entry to the writes that exist.
-            if shard.replica_id in clock:
-                clock[shard.replica_id] = min(clock[shard.replica_id], shard.last_counter)
-        elif self._policy_of(key) is Resolution.KEEP_ALL and len(present) > 1:
-            clock = {}  # It covers none, because the writer has not read them.
-        else:
-            clock = None  # It covers all.
-
-        # The write also replaces the writer's ``own`` values. The rest stay as its siblings.
+        clock = self._clock_to_replace(shard, key, seen, has_siblings=len(present) > 1)
         node = writer_of(shard.replica_id)
         own = []
         if clock is not None:
@@ -407,6 +399,22 @@ class Versioned:
         self._store.wrote(self._store.use_of(key), key)
         return self._state_of(key, item)
 
+    def _clock_to_replace(
+        self, shard: Shard, key: str, seen: Sequence[DistributedState] | None, *, has_siblings: bool
+    ) -> dict[str, int] | None:
+        """Return a clock that covers the values that count as seen, or None if the write replaces all values."""
+        if seen is None:
+            # A blind write replaces everything, except siblings that the policy keeps until a reader merges them.
+            keeps_siblings = self._policy_of(key) is Resolution.KEEP_ALL and has_siblings
+            return {} if keeps_siblings else None
+
+        clock = joined_clocks(seen)
+        # A program may increment this node's entry of the vector clock itself. The clock would then cover the new
+        # write too, and mark it as replaced. So limit the entry to the writes that exist.
+        if shard.replica_id in clock:
+            clock[shard.replica_id] = min(clock[shard.replica_id], shard.last_counter)
+        return clock
+
     def _earlier_writes(self, node: str, state: DistributedState, present: list[CrdtItem]) -> list[Dot]:
         """Return the dots of this writer's own earlier values, which a write of ``state`` replaces."""
         basis = state.vector_clock
@@ -416,22 +424,18 @@ class Versioned:
             return [] if last is None else [last]
 
         # The program has built ``state`` itself, so it replaces what the same agent has written on this node.
-        earlier = []
-        for item in present:
-            if writer_of(item.dot.replica_id) != node:
-                continue
-            # Without an agent id, only the clock entries that the program maintains can tell writers apart.
-            if not state.agent_id and not _is_later_by_user_entries(basis, item):
-                continue
-            if self._state_of(state.state_id, item).agent_id != state.agent_id:
-                continue
+        own = [item for item in present if self._has_same_writer(node, state, item)]
+        if basis:
             # A merged value bears the id of one agent, but may contain writes that this state has not seen.
-            has_unseen_writes = basis and not all(
-                crdt_values.covers(basis, dot) or writer_of(dot.replica_id) == node for dot in item.clock
-            )
-            if not has_unseen_writes:
-                earlier.append(item.dot)
-        return earlier
+            own = [item for item in own if _covers_other_nodes_writes(basis, item, node)]
+        return [item.dot for item in own]
+
+    def _has_same_writer(self, node: str, state: DistributedState, item: CrdtItem) -> bool:
+        if writer_of(item.dot.replica_id) != node:
+            return False
+        # Without an agent id, only the user entries can tell writers apart.
+        is_identified = bool(state.agent_id) or _is_later_by_user_entries(state.vector_clock, item)
+        return is_identified and self._state_of(state.state_id, item).agent_id == state.agent_id
 
     def siblings(self, shard: Shard, key: str) -> list[DistributedState]:
         """All concurrent values, the latest last."""
@@ -490,8 +494,13 @@ def is_replica_id(name: str) -> bool:
     return "~" in name
 
 
+def _covers_other_nodes_writes(clock: dict[str, int], item: CrdtItem, node: str) -> bool:
+    """Whether ``clock`` covers every write in the item's history, apart from those of ``node``."""
+    return all(crdt_values.covers(clock, dot) or writer_of(dot.replica_id) == node for dot in item.clock)
+
+
 def _is_later_by_user_entries(clock: dict[str, int], item: CrdtItem) -> bool:
-    """Whether ``clock`` is later than the item's clock, judging only by the entries that the program maintains."""
+    """Whether ``clock`` is ahead in at least one of the item's user entries, and behind in none."""
     differences = [
         clock.get(dot.replica_id, 0) - dot.counter for dot in item.clock if not is_replica_id(dot.replica_id)
     ]

@@ -103,6 +103,6 @@ class BroadcastTopic(PublishedTopic):
     def is_waiting_for_peers(self) -> bool:
         return super().is_waiting_for_peers or self._trees.waiting_bytes >= self._runtime.window_bytes
 
-    def _credit(self) -> int:
+    def _refresh_credit(self) -> int:
         """Return how many bytes may be sent now. Frames that wait in the trees count against the window too."""
-        return min(super()._credit(), self._runtime.window_bytes - self._trees.waiting_bytes)
+        return min(super()._refresh_credit(), self._runtime.window_bytes - self._trees.waiting_bytes)

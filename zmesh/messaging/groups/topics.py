@@ -162,11 +162,11 @@ class PublishedTopic(SendQueue):
     2. ``flush`` sends the frame to other nodes, and queues it in ``_undelivered``.
     3. ``send_and_deliver`` delivers the queued frames to local agents, from a callback of the event loop.
 
-    Stage 2 has two shortcuts. ``send_pending`` skips the queue if no local agent needs the frame, and
-    ``try_send_in_batch`` adds the frame to a batch of many topics.
+    ``TopicFlusher.flush`` runs stages 2 and 3 for all topics. It has two shortcuts for stage 2:
+    ``flush_and_queue_if_needed``, and ``try_send_in_batch``, which adds the frame to a batch of many topics.
 
-    The *budget* is the part of the credit that one frame may use. A frame starts with ``budget == budget_base``, and
-    each message lowers ``budget``, so their difference is the pending size. Both are inherited from ``SendQueue``.
+    The *budget* is the credit that one frame may use, at most ``frame_bytes``. A frame starts with ``budget ==
+    budget_base``, and each message lowers ``budget``, so their difference is the pending size (see ``SendQueue``).
     """
 
     __slots__ = (
@@ -400,7 +400,7 @@ class PublishedTopic(SendQueue):
     def send_and_deliver(self) -> None:
         """Send the pending messages, and deliver them to local agents. This runs once per event loop iteration."""
         if self._record_groups:
-            self.send_pending()
+            self.flush_and_queue_if_needed()
         undelivered = self._undelivered
         self._undelivered = []
         self.undelivered_bytes = 0
@@ -408,13 +408,11 @@ class PublishedTopic(SendQueue):
             unhandled_bytes = self._parts.members.deliver(self.topic, self.origin, frame, self, is_own=True)
             self.release(frame.size - unhandled_bytes)
 
-    def send_pending(self) -> None:
+    def flush_and_queue_if_needed(self) -> None:
         """Like ``flush``, but the frame is queued for local delivery only if an agent may need it."""
         if self._undelivered or self._parts.members.count(self.topic):
             self.flush()
-            return
-        frame = self._send_frame()
-        if frame is not None:
+        elif self._send_frame() is not None:
             self._reset_budget()
 
     def _queue_for_local_agents(self, frame: PublishedMessages) -> None:
@@ -423,6 +421,7 @@ class PublishedTopic(SendQueue):
         self.undelivered_bytes += frame.size
         self._local_backlog_bytes += frame.size
         self._reset_budget()
+        # The coalescer may delay the flush that it has scheduled, but local agents need one in the next iteration.
         if self._parts.flusher.pace.is_scheduled:
             self._parts.flusher.schedule_flush()
 
@@ -447,8 +446,12 @@ class PublishedTopic(SendQueue):
         data = self._encode(frame, record_groups)
         frame.size = size = len(data)
         if group is not None:
-            self._enlist_retain_and_offer(group, frame)
+            if not machine.was_published_to:
+                for node_id in parts.patterns.matching(group):
+                    self.enlist(node_id)
+            self._retain_and_conflate(group, frame)
 
+        # Update the state that the next frame depends on: the order of urgent frames, and its size limit.
         if frame.priority >= HIGH:
             self._last_urgent_number = first
             if frame.priority > HIGH:
@@ -494,31 +497,26 @@ class PublishedTopic(SendQueue):
 
     def _encode(self, frame: PublishedMessages, record_groups: list[TopicRecordGroup]) -> bytes | LargeFrame:
         """Encode a frame behind its topic. A large payload is kept apart, so that it is not copied."""
-        # ``append`` gives a large payload a frame of its own, so only the first payload can be large.
+        # A large payload also exceeds ``MAX_BURST_BYTES``, so ``append`` has given it a frame of its own.
         body = record_groups[0].payloads[0]
         is_large = len(body) > LAST_CHUNK_BYTES
         wire_groups = [replace(record_groups[0], payloads=[b""])] if is_large else record_groups
+        incarnation = self._runtime.incarnation
         if frame.options is None:
-            encoded = encode(
-                TopicFrame(WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp, wire_groups)
-            )
+            encoded = encode(TopicFrame(WIRE_VERSION, incarnation, frame.first, frame.timestamp, wire_groups))
         else:
-            fields = WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp
+            fields = WIRE_VERSION, incarnation, frame.first, frame.timestamp
             encoded = encode(TopicFrameWithOptions(*fields, wire_groups, frame.options))
         if is_large:
             return LargeFrame(frame.first, frame.priority, self.topic + encoded, body)
         return self.topic + encoded
 
-    def _enlist_retain_and_offer(self, group: str, frame: PublishedMessages) -> None:
-        """Enlist wildcard subscribers at the first frame. Retain each frame, and offer it to ``newest=True`` ones."""
-        parts = self._parts
-        if not self.machine.was_published_to:
-            for node_id in parts.patterns.matching(group):
-                self.enlist(node_id)
+    def _retain_and_conflate(self, group: str, frame: PublishedMessages) -> None:
+        """Keep a frame's messages for agents that join later, and for ``newest=True`` subscribers."""
         if self.retained is not None:
             self._retain(self.retained, frame)
-        if parts.conflating_publisher.buffers and not frame.is_durable:
-            parts.conflating_publisher.offer(group, self.receipt_prefix, frame)
+        if self._parts.conflating_publisher.buffers and not frame.is_durable:
+            self._parts.conflating_publisher.offer(group, self.receipt_prefix, frame)
 
     @property
     def _burst_bytes(self) -> int:
@@ -593,7 +591,7 @@ class PublishedTopic(SendQueue):
         is_received_here = self._undelivered or parts.members.members_of(self.topic)
         if is_received_here or self.retained is not None or parts.conflating_publisher.buffers:
             frame = PublishedMessages(record_groups, first, batch.timestamp, size)
-            self._enlist_retain_and_offer(group, frame)
+            self._retain_and_conflate(group, frame)
             if is_received_here:
                 self._queue_for_local_agents(frame)
                 return False
@@ -642,8 +640,9 @@ class PublishedTopic(SendQueue):
         Returns the numbers of the first message that it should get, and of the oldest that can still be sent.
         """
         start = self.machine.rewind(self._runtime.clock(), node_id, since, first, frames)
-        # There is nothing to send, but the call schedules the check for unacknowledged messages.
-        self.notify_subscribers(())
+        if self not in self._parts.awaiting_acks:
+            self._parts.awaiting_acks[self] = 0.0
+            self._runtime.timers.wake(TimerGroup.TOPICS)
         return start
 
     def notify_subscribers(self, effects: Iterable[PublisherEffect], priority: int = NORMAL) -> None:
@@ -782,18 +781,17 @@ class PublishedTopic(SendQueue):
 
         The agent's own messages are skipped. So are messages that the agent is about to receive anyway.
         """
-        retained = self.retained
-        if retained is None:
+        if self.retained is None:
             return []
         end = self._undelivered[0].first if self._undelivered else self.machine.next_record
-        wanted = [r for r in retained.last_records(last) if r.number < end and r.from_agent != agent_id]
+        wanted = [r for r in self.retained.last_records(last) if r.number < end and r.from_agent != agent_id]
         origin = Origin(self.origin.node_id, self.origin.id_prefix, self.origin.group, is_retained=True)
         return list(retained_messages(opened_records(self._runtime, origin, wanted), origin))
 
     # -- flow control --------------------------------------------------------------------------------------------------
 
-    def _credit(self) -> int:
-        """Return the number of bytes that flow control allows to be sent now.
+    def _refresh_credit(self) -> int:
+        """Return the bytes that flow control allows to be sent now. If there are any, renew the urgent allowance.
 
         Urgent messages may exceed a full window by a limited allowance. A result of -1024 means that 1024 urgent bytes
         were sent beyond the window. Ordinary messages never make the result negative, so they cannot use up the
@@ -810,7 +808,7 @@ class PublishedTopic(SendQueue):
 
     def _reset_budget(self) -> None:
         """Reset ``budget``, the bytes that the next frame may take, from the remaining flow control credit."""
-        credit = self._credit()
+        credit = self._refresh_credit()
         self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
         if self._receipts.waiting:
             self.request_positions()
@@ -824,7 +822,7 @@ class PublishedTopic(SendQueue):
             return
         if self._receipts.waiting:
             self._receipts.acknowledge(self.acked)
-        self.update_credit(self._credit())
+        self.update_credit(self._refresh_credit())
 
     def release(self, size: int) -> None:
         """Release the flow control credit for ``size`` bytes that local agents have finished with."""
@@ -872,7 +870,7 @@ class PublishedTopic(SendQueue):
     @property
     def has_reserve(self) -> bool:
         """Whether an urgent message may still exceed the window."""
-        return self._take_reserve(HIGH, 0)
+        return self._take_reserve(HIGH, size=0)
 
     @property
     def undelivered_count(self) -> int:
@@ -967,11 +965,13 @@ class FlushBatch:
 
 
 class TopicFlusher:
-    """Flushes all topics that have new messages, at most once per event loop iteration."""
+    """Flushes all topics that have new messages, at most once per event loop iteration.
+
+    ``add`` leaves the time of the flush to ``StreamCoalescer``. In a dense stream, that sets ``pace.is_scheduled``, and
+    may wait for more messages (``pace.is_coalescing``). ``schedule_flush`` forces a flush in the next iteration.
+    """
 
     def __init__(self, runtime: NodeRuntime, links: LinkTable, positions: PositionRequests) -> None:
-        # ``StreamCoalescer`` keeps its state here. ``pace.is_scheduled`` means that it will cause a flush.
-        # With ``pace.is_coalescing``, it first waits a moment for more messages to share the frames.
         self.pace = QueuePace()
         self._positions = positions
         self._runtime = runtime
@@ -1009,7 +1009,7 @@ class TopicFlusher:
             return
         for topic in self._batch_unsent():
             self._undelivered[topic] = None
-            topic.send_pending()
+            topic.flush_and_queue_if_needed()
 
     def flush(self) -> None:
         """Send pending messages, and deliver them to local agents. Only a callback of the event loop may call this."""

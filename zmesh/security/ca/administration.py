@@ -697,7 +697,7 @@ class _PolicySequence:
         method            term  position
         enforce           2     900       the time, so that the latest policy of any CA wins
         observe           2     701       the smallest step, so that a dry run displaces no policy of another CA
-        void_policies_of  3     701       the same text in a new term, above all that a former delegate has signed
+        void_policies_of  3     700       the same text in a new term, above all that a former delegate has signed
 
     Another CA may have signed a policy at position 800 of term 2, unknown to the root CA. The new term outranks that
     policy too, so its signer calls ``carry_over``, which signs it again at position 800 of term 3.
@@ -708,14 +708,19 @@ class _PolicySequence:
         self._rulings = rulings
         self._writer = writer
 
+    @property
+    def _is_root_ca(self) -> bool:
+        return self._authority.share is None
+
     def enforce(self, text: bytes, now_ms: int) -> PolicyOrder:
         """Replace the enforced policy. An empty text removes it."""
-        # The numbers wrap around. ``terms.outranks`` says when a lower number can replace a higher one.
+        # Normally, ``lowest`` is in the begun term. But older versions know no terms, so their policy may have any
+        # number: one in a later term, or even ``MAX_NUMBER``, after which the numbers wrap (see ``terms.outranks``).
         lowest = _number_after(self._rulings.policy) % (MAX_NUMBER + 1)
         begun_term = current_term(self._rulings.book())
         term = max(begun_term, term_of(lowest))
         number = term * TERM_SIZE + max(now_ms, position_of(lowest))
-        if term > begun_term and self._authority.share is None:
+        if term > begun_term and self._is_root_ca:
             # Without a ruling that begins this term, no delegate could sign the next policy.
             self._writer.begin_term(number, delegate=b"", now_ms=now_ms)
         return self._writer.issue_policy(number, text, now_ms, is_observed=False)
@@ -746,7 +751,7 @@ class _PolicySequence:
 
     def may_have_live_policies(self, keys: KeyNames) -> bool:
         """Whether ``keys`` may have signed a policy that no later term has voided. Always False on a delegate."""
-        if self._authority.share is not None:
+        if not self._is_root_ca:
             return False
         policy = self._rulings.policy
         if policy is not None and policy.signer is not None and _are_same_keys(policy.signer, keys):
@@ -757,7 +762,8 @@ class _PolicySequence:
         if ruling.standing is Standing.AUTHORITY:
             return True
         # The ruling may have ended a delegation. Its policies are void only if a new term was begun for that reason.
-        return not term_starts(self._rulings.book(), keys)
+        voiding_terms = term_starts(self._rulings.book(), delegate=keys)
+        return not voiding_terms
 
     def void_policies_of(self, delegate: KeyNames, now_ms: int) -> PolicyOrder | None:
         """Begin a new term, which voids a delegate's policies, and sign the current policy again with the root CA key.
@@ -772,16 +778,19 @@ class _PolicySequence:
         if current is None or current_number == MAX_NUMBER:
             return None
 
-        # An order that enforces nothing (a removed policy, or a dry run) stays in its old term. In the new term it
-        # would outrank, and so lift, restrictions that this machine has not heard of.
         enforced, _ = texts_of(current.order)
-        new_number = current_number + 1
-        if enforced:
-            new_number = max(term_start, new_number)
-        self._writer.write_policy(replace(current.order, number=new_number, by=self._writer.own_name, at_ms=now_ms))
+        if not enforced:
+            # A removed policy or a dry run stays in its old term. In the new term it would outrank, and so lift,
+            # restrictions that this machine has not heard of.
+            self._sign_again(current.order, current_number + 1, now_ms)
+            return None
 
+        self._sign_again(current.order, max(term_start, current_number + 1), now_ms)
         signed_by = current.order.by if current.signer is None else self._rulings.name_of(current.signer)
-        return replace(current.order, text=enforced, by=signed_by) if enforced else None
+        return replace(current.order, text=enforced, by=signed_by)
+
+    def _sign_again(self, order: PolicyOrder, number: int, now_ms: int) -> None:
+        self._writer.write_policy(replace(order, number=number, by=self._writer.own_name, at_ms=now_ms))
 
     def _start_of_next_term(self, policy_number: int) -> int:
         """Return the number at which the next term begins, given the number of the current policy.
@@ -800,20 +809,23 @@ class _PolicySequence:
         current = self._rulings.policy
         if current is None:
             return None
+        term, position = divmod(current.order.number, TERM_SIZE)
+        for order in self._own_changes():
+            was_missed = term_of(order.number) < term and position_of(order.number) > position
+            if was_missed:
+                number = term * TERM_SIZE + position_of(order.number)
+                return self._writer.write_policy(replace(order, number=number, text=comment_out_new_rules(order.text)))
+        return None
+
+    def _own_changes(self) -> list[PolicyOrder]:
+        """Return the valid orders with which this CA has changed the enforced policy, the newest first."""
         share = self._authority.share
         own_certificate = share.certificate if share is not None else b""
         _, signer = signer_of(own_certificate, *self._rulings.mesh)
         book = self._rulings.book()
         past = self._rulings.past_policies()
-        # Find this machine's policies that are newer than the current one by position, but belong to an earlier term.
-        own = {policy.order.number for policy in past if policy.signer == signer and is_valid(policy, book)}
-        term, position = divmod(current.order.number, TERM_SIZE)
-        for order in changes_among(policy.order for policy in past):
-            was_missed = term_of(order.number) < term and position_of(order.number) > position
-            if order.number in own and was_missed:
-                number = term * TERM_SIZE + position_of(order.number)
-                return self._writer.write_policy(replace(order, number=number, text=comment_out_new_rules(order.text)))
-        return None
+        own_numbers = {policy.order.number for policy in past if policy.signer == signer and is_valid(policy, book)}
+        return [order for order in changes_among(policy.order for policy in past) if order.number in own_numbers]
 
 
 def _number_after(current: SignedPolicy | None) -> int:

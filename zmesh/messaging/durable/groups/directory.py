@@ -3,12 +3,13 @@
 The *directory* lists the mesh's durable queue groups, so that publishers also store events for groups that have no
 running member. It has one *record* (``DurableGroup``) per group, under the ``Key`` (topic pattern, queue name).
 
-``GroupDirectory`` makes, merges and passes on changes. It has four parts:
+``GroupDirectory`` makes, merges and passes on changes. It has five parts:
 
 - ``DirectoryKeepers`` chooses and asks the keepers, and knows whether this node may have missed groups.
 - ``StoredDirectory`` keeps the records in the journal.
 - ``_ServedGroups`` keeps the records of this node's own groups up to date.
 - ``_GroupSignatures`` signs records, and checks those of other nodes against the policy.
+- ``_MeshSizeTracker`` counts the machines while the mesh has no directory yet.
 """
 
 from __future__ import annotations
@@ -116,13 +117,12 @@ class GroupDirectory:
         self._listeners: dict[str, int] = {}
         # This task ends when all changes so far are stored and passed on.
         self._last_propagation: asyncio.Task[None] | None = None
-        # Once any node has a directory, a timer runs ``_check``. Until then, a change of the mesh only schedules
-        # ``_count_machines``.
-        self._is_checking = False
-        self._is_count_due = False
+        # Once any node has a directory, a timer runs ``_check``. Until then, only ``_mesh_size`` updates the quorum.
+        self._mesh_size = _MeshSizeTracker(plane.runtime, registry, self._quorum)
 
         plane.dispatcher.register_control(ShareGroups, self._receive_groups)
         plane.dispatcher.register_control(AskGroups, self._receive_question)
+        # Changes may have been lost with a session, or refused under the old policy, so exchange the tables again.
         plane.links.on_renewed.append(lambda node_id: self.keepers.forget_exchanges([node_id]))
         plane.dispatcher.on_session_lost.append(lambda node_id, *_: self.keepers.forget_exchanges([node_id]))
         self._runtime.access.on_policy.append(lambda: self.keepers.forget_exchanges(list(self.keepers.followed)))
@@ -233,10 +233,12 @@ class GroupDirectory:
 
     def _pass_on(self, merged: list[DurableGroup], source: str | None) -> None:
         """Send changed records to the nodes that need them, and begin to store them."""
-        # Listeners get every change. A change from a keeper goes to the other keepers only if this node is one too.
         self._prune_listeners()
         receivers = dict.fromkeys(self._listeners)
-        if source not in self.keepers.chosen or self._node_id in self.keepers.chosen:
+        # Keepers pass changes among themselves, so other nodes need not tell them what one of them has sent.
+        is_keeper = self._node_id in self.keepers.chosen
+        is_from_keeper = source in self.keepers.chosen
+        if is_keeper or not is_from_keeper:
             receivers |= dict.fromkeys(self.keepers.followed)
         if source is not None:
             receivers.pop(source, None)
@@ -291,32 +293,21 @@ class GroupDirectory:
     # -- background checks ---------------------------------------------------------------------------------------------
 
     def _notice_change(self, node_id: str) -> None:
-        """Schedule an update of the quorum, because a node has joined, left or changed its record.
-
-        Even a node that uses no durable group tracks its quorum. It may publish after its next restart, and must then
-        know how large the mesh should be.
-        """
+        """Handle a node that has joined, left or changed its record. The first with a directory starts ``_check``."""
         node = self._registry.table.nodes.get(node_id)
-        if self._is_checking or (node is not None and node.record.client):
+        if self._mesh_size.is_stopped or (node is not None and node.record.client):
             return
         if node is not None and node.record.has_durable_groups:
-            self._is_checking = True
+            self._mesh_size.stop()
             self._runtime.timers.add(self._check, CHECK_S)
-        elif not self._is_count_due and machine_of(node_id) != machine_of(self._node_id):
-            self._is_count_due = True
-            self._runtime.tasks.spawn(self._count_machines())
-
-    async def _count_machines(self) -> None:
-        await asyncio.sleep(COUNT_S_PER_MEMBER * self._registry.table.count())
-        self._is_count_due = False
-        if not self._is_checking:
-            self._quorum.update((), is_confirmed=False)
-            self._quorum.save_soon(may_be_in_minority=False)
+        else:
+            self._mesh_size.notice_change(node_id)
 
     def _check(self, now: float) -> float:
         """Follow new keepers, keep this node's groups alive, and end the groups that they replace.
 
-        Returns when to call this again. The timer turns ``now`` into its shortest interval, ``CHECK_S``.
+        The timer calls this after events such as a change of the members, and at the returned time. ``now`` means
+        after ``CHECK_S``, and ``inf`` means only after the next event.
         """
         self.keepers.refresh()
         if self.stored.is_announced:
@@ -334,6 +325,36 @@ class GroupDirectory:
         return now + seen_s / 2
 
 
+class _MeshSizeTracker:
+    """Keeps the quorum's list of machines up to date, until the mesh has a directory.
+
+    A node that uses no durable group may publish after its next restart, and must then know how large the mesh was.
+    """
+
+    def __init__(self, runtime: NodeRuntime, registry: Registry, quorum: GroupQuorum) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self._quorum = quorum
+        self.is_stopped = False
+        self._is_count_due = False
+
+    def notice_change(self, node_id: str) -> None:
+        if not self._is_count_due and machine_of(node_id) != machine_of(self._runtime.node_id):
+            self._is_count_due = True
+            self._runtime.tasks.spawn(self._count_machines())
+
+    async def _count_machines(self) -> None:
+        """After a delay, have the quorum count the registry's machines, and store the result."""
+        await asyncio.sleep(COUNT_S_PER_MEMBER * self._registry.table.count())
+        self._is_count_due = False
+        if not self.is_stopped:
+            self._quorum.update(keepers=(), is_confirmed=False)
+            self._quorum.save_soon(may_be_in_minority=False)
+
+    def stop(self) -> None:
+        self.is_stopped = True
+
+
 class _FollowedKeeper(NamedTuple):
     incarnation: int
     first_exchange: asyncio.Task[None]
@@ -348,8 +369,11 @@ class DirectoryKeepers:
     A node is cut off in three cases:
 
     - It has lost its *quorum*: too many of the machines that it remembers are unreachable (``quorum.py``).
-    - It is new, so it remembers nothing, but a keeper reports having no quorum. It may have joined a minority.
+    - It has never *seen the whole mesh*, and a keeper reports having no quorum. It may have joined a minority.
     - It has asked the keepers, and none has answered.
+
+    A node has seen the whole mesh, for good, once a keeper reports a quorum (``_ask``), or ``learn`` ends while the
+    node is not cut off. It may also remember that from an earlier run.
 
     A keeper passes through three stages. ``refresh`` puts it into ``chosen``. ``follow`` sends it this node's directory
     and a question, and adds it to ``followed``. Its answer, which comes after its own directory, adds it to
@@ -382,8 +406,6 @@ class DirectoryKeepers:
         self._reported_quorums: dict[str, bool | None] = {}
 
         self._has_finished_discovery = False
-        # This becomes true, for good, once the node has reason to believe that it sees the whole mesh. A node that
-        # remembers no keepers from an earlier run must first ask some.
         self._has_seen_whole_mesh = quorum.remembers_whole_mesh
 
     async def learn(self) -> None:
@@ -392,6 +414,7 @@ class DirectoryKeepers:
             has_met_all = await self._peers.wait_until_complete()
             self._has_finished_discovery = True
             if not has_met_all:
+                # The nodes that discovery has not reached may know further groups.
                 self._quorum.expect_another_machine()
                 self._chosen_at_version = None
         # The keepers may change during the wait, which starts further exchanges.
@@ -440,18 +463,14 @@ class DirectoryKeepers:
         """
         # Revoking or forgetting an absent machine can restore the quorum, without a change of the member table.
         have_rulings_changed = self._quorum.is_lost and self._quorum.admitted.refresh()
-        if have_rulings_changed:
-            self._chosen_at_version = None
         has_waited_too_long = self._quorum.is_overdue and self._peers.is_complete()
+        has_mesh_changed = have_rulings_changed or self._chosen_at_version != self._registry.table.version
 
-        if self._chosen_at_version != self._registry.table.version:
-            self._choose_and_update_quorum(is_confirmed=is_confirmed)
-        elif has_waited_too_long:
-            # The absent machines have not returned in time. Continue with those that are present.
+        # Stop waiting for the absent machines, unless a change may just have restored the quorum.
+        if has_waited_too_long and not has_mesh_changed:
             self._quorum.give_up()
+        if has_mesh_changed or has_waited_too_long or is_confirmed:
             self._choose_and_update_quorum(is_confirmed=is_confirmed)
-        elif is_confirmed:
-            self._choose_and_update_quorum(is_confirmed=True)
 
     def _choose_and_update_quorum(self, *, is_confirmed: bool) -> None:
         member_table = self._registry.table
