@@ -102,7 +102,7 @@ class AdmittedMachines:
     def __init__(self, home: QuorumHome, node_id: str) -> None:
         self._home = home
         self._node_id = node_id
-        self.names: set[str] | None = None  # None means that they are not known.
+        self.machine_names: set[str] | None = None  # None means that they are not known.
         self._digest_at_last_read = 0
 
     @cached_property
@@ -126,10 +126,10 @@ class AdmittedMachines:
         # A machine that has joined a mesh, but has met no other one yet, knows nothing about the members.
         other_machines = certificates.keys() - {machine_of(self._node_id)}
         if other_machines or (certificates and self._home.has_authority()):
-            self.names = {name for name, chain in certificates.items() if not verifier.revocation_of(chain)}
+            self.machine_names = {name for name, chain in certificates.items() if not verifier.revocation_of(chain)}
 
     def forget(self) -> None:
-        self.names = None
+        self.machine_names = None
         self._digest_at_last_read = 0
 
 
@@ -205,7 +205,7 @@ class GroupQuorum:
         ``keepers`` are the current keepers' node ids. ``is_confirmed`` says that one has just reported a quorum.
         """
         census = _take_census(self._registry)
-        known = self._known if self.admitted.names is None else self._known.among(self.admitted.names)
+        known = self._known if self.admitted.machine_names is None else self._known.among(self.admitted.machine_names)
         may_regain = is_confirmed or census.has_most_of(known)
         if self.is_lost and not may_regain:
             return
