@@ -7,9 +7,10 @@ import pytest
 import zmesh
 from tests.messaging.durable.test_sender import Sender, Worker, numbers
 from tests.support.directed import directed
-from tests.support.real_meshes import node_of
+from tests.support.real_meshes import in_loop, node_of
 from zmesh import MessageState
 from zmesh.messaging.durable.groups.table import SEEN_MS
+from zmesh.messaging.durable.recipients import GroupDelivery
 from zmesh.messaging.protocol.durable.work_queue import MIN_PREFETCH
 
 pytestmark = pytest.mark.computes
@@ -382,3 +383,15 @@ async def test_the_former_node_of_an_absent_member_does_not_end_its_membership(m
     await sender.handled(await sender.publish(GROUP))
     await go_away(mesh, c, nine, sender)
     assert await copies_after_restart(a) == 2
+
+
+@in_loop
+async def test_unexpected_error_of_a_copy_is_not_reported_as_success():
+    class BrokenDelivery:
+        async def handled(self, _number):
+            raise RuntimeError("broken")
+
+    copy = zmesh.Receipt(BrokenDelivery(), 0)
+    receipt = zmesh.Receipt(GroupDelivery([copy]), 0)
+    with pytest.raises(RuntimeError, match="broken"):
+        await receipt.handled()

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import Capability, Encoding, MessageState
 from zmesh.base.wildcards import matches
-from zmesh.errors import JournalError, NetworkError, Refused, UnknownAgent, UsageError
+from zmesh.errors import JournalError, Refused, UnknownAgent, UsageError
 from zmesh.messaging.durable.forwarding.proofs import certificate_of, has_proof
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.held import HeldEvents
@@ -578,7 +578,7 @@ class GroupDelivery:
     async def _all(self, wait: Callable[[Receipt], Awaitable[None]]) -> None:
         outcomes = await asyncio.gather(*(wait(copy) for copy in self._copies), return_exceptions=True)
         for outcome in outcomes:
-            if isinstance(outcome, NetworkError):
+            if isinstance(outcome, BaseException):
                 raise outcome
 
     def cause_of(self, _number: int) -> str:
