@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -29,6 +30,7 @@ from zmesh.transport.unix_sockets import (
     LISTEN_AGAIN_S,
     MAGIC,
     WELCOME,
+    UnixSubscribers,
     abstract_name,
 )
 from zmesh.transport.zeromq import NoMoreFiles
@@ -347,3 +349,21 @@ async def test_without_descriptors_nodes_meet_as_soon_as_there_are_some(tmp_path
         with no_more_files(), pytest.raises(NoMoreFiles):
             a.open_to(b)
         await a.connect(b)
+
+
+def test_topic_is_forgotten_when_its_last_subscriber_unsubscribes() -> None:
+    subscribers = UnixSubscribers()
+    subscribers.start(Mock())
+    topic = b"news\0"
+    first = Mock()
+    last = Mock()
+    subscribers.subscribe(first, topic)
+    subscribers.subscribe(last, topic)
+
+    subscribers.unsubscribe(first, topic)
+    subscribers.publish(topic)
+    last.publish.assert_called_once_with(topic)
+
+    subscribers.unsubscribe(last, topic)
+    subscribers.unsubscribe(last, b"unknown\0")
+    assert not subscribers._by_topic

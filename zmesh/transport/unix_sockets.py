@@ -796,7 +796,10 @@ class UnixSubscribers:
             self._by_topic.setdefault(topic, {})[connection] = None
 
     def unsubscribe(self, connection: _IncomingUnix, topic: bytes) -> None:
-        self._by_topic.get(topic, {}).pop(connection, None)
+        connections = self._by_topic.get(topic, {})
+        connections.pop(connection, None)
+        if not connections:
+            self._by_topic.pop(topic, None)
 
     def publish(self, data: bytes) -> None:
         """Send to all subscribers of the topic that ``data`` begins with."""
