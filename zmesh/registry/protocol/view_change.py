@@ -520,10 +520,14 @@ class _IgnoredAccusers:
         return now < self._until.get((accuser, accused), 0.0)
 
     def back_off(self, accuser: str, accused: str, now: float) -> None:
-        backoff_s = ACCUSER_BACKOFF.longer(self._backoff_s.get((accuser, accused), 0.0))
-        if len(self._until) < MAX_IGNORED_ACCUSERS:
-            self._until[accuser, accused] = now + backoff_s
-            self._backoff_s[accuser, accused] = backoff_s
+        # Reinserting the pair keeps the least recently refuted one first.
+        backoff_s = ACCUSER_BACKOFF.longer(self._backoff_s.pop((accuser, accused), 0.0))
+        self._until[accuser, accused] = now + backoff_s
+        self._backoff_s[accuser, accused] = backoff_s
+        if len(self._backoff_s) > MAX_IGNORED_ACCUSERS:
+            oldest = next(iter(self._backoff_s))
+            del self._until[oldest]
+            del self._backoff_s[oldest]
 
 
 # -- proposing changes -------------------------------------------------------------------------------------------------

@@ -34,7 +34,7 @@ from zmesh.registry.protocol.messages import (
 )
 from zmesh.registry.protocol.self_state import CONTACT_GAP_S, SelfState
 from zmesh.registry.protocol.view import View, ViewStore
-from zmesh.registry.protocol.view_change import Proposals, ViewLeader
+from zmesh.registry.protocol.view_change import MAX_IGNORED_ACCUSERS, Proposals, ViewLeader, _IgnoredAccusers
 from zmesh.testing.environment.control_plane import SimulatedSignatures, SimulatedSigner
 
 SEALS = SimulatedSignatures()
@@ -540,3 +540,17 @@ def test_a_node_that_stalls_after_learning_of_its_removal_waits_for_contact_with
     machine.receive(now, "n1", notice)
     machine.handle_timeout(now)
     assert machine.own.life == 1
+
+
+def test_full_table_of_ignored_accusers_evicts_the_least_recently_refuted() -> None:
+    ignored = _IgnoredAccusers()
+    for number in range(MAX_IGNORED_ACCUSERS):
+        ignored.back_off(f"n{number}", "accused", now=0.0)
+
+    ignored.back_off("n0", "accused", now=1.0)
+    ignored.back_off("new", "accused", now=1.0)
+
+    assert ignored.is_ignored("new", "accused", now=2.0)
+    assert ignored.is_ignored("n0", "accused", now=10.0)
+    assert not ignored.is_ignored("n1", "accused", now=2.0)
+    assert ignored.is_ignored("n2", "accused", now=2.0)
