@@ -696,6 +696,8 @@ class Metadata(dict[str, str]):
         return found
 
     def popitem(self) -> tuple[str, str]:
+        if not self:
+            raise KeyError("popitem(): the agent's metadata is empty")
         key = next(reversed(self))
         return key, self.pop(key)
 

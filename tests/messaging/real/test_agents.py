@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from zmesh import AgentMessage, Capability, ConfigurationError, UnknownAgent, UsageError
+from zmesh.messaging.agent import Metadata
 from zmesh.testing import Place, Simulation, direct, inspect_node
 
 Program = Callable[[Place], Coroutine[Any, Any, None]]
@@ -208,3 +209,9 @@ async def test_arguments_of_another_kind_are_named(home: Path) -> None:
         ):
             with pytest.raises(UsageError, match=says):
                 await call()
+
+
+def test_popitem_of_empty_metadata_raises_key_error() -> None:
+    metadata = Metadata({}, change=lambda **_: None)
+    with pytest.raises(KeyError, match="empty"):
+        metadata.popitem()
