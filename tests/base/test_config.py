@@ -490,3 +490,8 @@ def test_own_timings_apply_to_small_meshes_and_to_large_ones_where_they_are_long
     assert chosen == MembershipSettings(near=near, wide=wide, forget_after_s=60.0)
     slow = membership_settings(Timings(5.0, 30.0, 60.0))
     assert (slow.wide, slow.takeover_s) == (HeartbeatTimings(5.0, 30.0, 60.0), 5.0 * chosen.takeover_s)
+
+
+def test_error_for_an_invalid_consul_port_names_the_address() -> None:
+    with pytest.raises(ConfigurationError, match="a Consul address must be HOST"):
+        NetworkConfig(discover=("consul://a:0",))

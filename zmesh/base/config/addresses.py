@@ -313,7 +313,7 @@ def _parse_consul_address(address: str) -> ConsulAddress:
     match = _CONSUL.fullmatch(address)
     if match is None:
         raise ConfigurationError(f"a Consul address must have the form {_CONSUL_FORM}")
-    host, port = _parse_server(match["host"], _CONSUL_PORT, "a Consul", _CONSUL_FORM)
+    host, port = _parse_server(match["host"], _CONSUL_PORT, "a Consul address", _CONSUL_FORM)
     scheme = "https" if match["scheme"] == "consuls" else "http"
     return ConsulAddress(f"{scheme}://{host}:{port}", unquote(match["token"] or ""), _tls_files(match))
 
