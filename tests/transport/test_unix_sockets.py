@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import multiprocessing
 import os
 import socket
 import struct
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
@@ -355,15 +357,19 @@ def test_topic_is_forgotten_when_its_last_subscriber_unsubscribes() -> None:
     subscribers = UnixSubscribers()
     subscribers.start(Mock())
     topic = b"news\0"
+    references = sys.getrefcount(topic)
     first = Mock()
     last = Mock()
     subscribers.subscribe(first, topic)
     subscribers.subscribe(last, topic)
 
     subscribers.unsubscribe(first, topic)
-    subscribers.publish(topic)
-    last.publish.assert_called_once_with(topic)
+    subscribers.publish(b"news\0text")
+    last.publish.assert_called_once_with(b"news\0text")
 
     subscribers.unsubscribe(last, topic)
     subscribers.unsubscribe(last, b"unknown\0")
-    assert not subscribers._by_topic
+    subscribers.start(Mock())  # The first mock has recorded the topic.
+    gc.collect()
+    remaining = sys.getrefcount(topic)
+    assert remaining == references

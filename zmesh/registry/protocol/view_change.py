@@ -194,7 +194,7 @@ class ViewLeader:
         self.left: dict[str, Left] = {}
         self.suspects: dict[str, Suspect] = {}
         self.conflicts: dict[str, NameConflict] = {}
-        self._ignored_accusers = _IgnoredAccusers()
+        self._ignored_accusers = IgnoredAccusers()
         self._rank = _LeaderRank()
         # The oldest waiting ``Alive`` or ``Left`` has been waiting since this time.
         self._batch_started_at = FOREVER
@@ -508,7 +508,7 @@ class ViewLeader:
         return self.state.is_current_life(alive.node_id, alive.incarnation, alive.life)
 
 
-class _IgnoredAccusers:
+class IgnoredAccusers:
     """Remembers whose accusations of which node are ignored. Each further refutation makes that last longer."""
 
     def __init__(self) -> None:

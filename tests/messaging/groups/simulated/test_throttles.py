@@ -10,7 +10,7 @@ import zmesh
 from tests.support import directed as support
 from tests.support.real_meshes import node_of
 from zmesh import Overflow
-from zmesh.messaging.groups.backpressure.throttles import KEEPS_UP, _BacklogSurvey
+from zmesh.messaging.groups.backpressure.throttles import KEEPS_UP, BacklogSurvey
 from zmesh.messaging.protocol.topic_codec import BacklogQuery, BacklogReport
 
 directed = partial(support.directed, longest_s=600)
@@ -425,7 +425,7 @@ async def test_a_subscriber_with_a_brief_backlog_is_reported_as_keeping_up(mesh,
 
 def test_three_rounds_of_a_survey_reach_all_of_90_nodes():
     names = [f"n{number}" for number in range(90)]
-    survey = _BacklogSurvey()
+    survey = BacklogSurvey()
     for _ in range(2):
         rounds = [survey.begin_round(names, can_answer=names, busy=()) for _ in range(3)]
         assert [len(asked) for asked in rounds] == [32, 32, 32]

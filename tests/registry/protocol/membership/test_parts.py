@@ -34,7 +34,7 @@ from zmesh.registry.protocol.messages import (
 )
 from zmesh.registry.protocol.self_state import CONTACT_GAP_S, SelfState
 from zmesh.registry.protocol.view import View, ViewStore
-from zmesh.registry.protocol.view_change import MAX_IGNORED_ACCUSERS, Proposals, ViewLeader, _IgnoredAccusers
+from zmesh.registry.protocol.view_change import MAX_IGNORED_ACCUSERS, IgnoredAccusers, Proposals, ViewLeader
 from zmesh.testing.environment.control_plane import SimulatedSignatures, SimulatedSigner
 
 SEALS = SimulatedSignatures()
@@ -543,7 +543,7 @@ def test_a_node_that_stalls_after_learning_of_its_removal_waits_for_contact_with
 
 
 def test_full_table_of_ignored_accusers_evicts_the_least_recently_refuted() -> None:
-    ignored = _IgnoredAccusers()
+    ignored = IgnoredAccusers()
     for number in range(MAX_IGNORED_ACCUSERS):
         ignored.back_off(f"n{number}", "accused", now=0.0)
 

@@ -59,7 +59,7 @@ class _Throttle(Struct):
     is_granted: bool = False
 
 
-class _BacklogSurvey:
+class BacklogSurvey:
     """What the publisher knows about the fastest subscriber on each node that receives a group."""
 
     def __init__(self) -> None:
@@ -96,7 +96,7 @@ class _BacklogSurvey:
 class _SlowGroup(Struct):
     """A group or pattern that has a slow subscriber. It is forgotten once it has neither throttles nor busy nodes."""
 
-    survey: _BacklogSurvey
+    survey: BacklogSurvey
     survey_at: float = 0.0
     # Each key is a node id and an agent id.
     throttles: dict[tuple[str, int], _Throttle] = {}
@@ -210,7 +210,7 @@ class Throttles:
     def _get_or_add_group(self, group: str | None) -> _SlowGroup | None:
         """Return a group's state, and survey the group if it is new. Returns None if there are too many groups."""
         if group not in self.groups and len(self.groups) < MAX_SLOW_GROUPS:
-            slow = self.groups[group] = _SlowGroup(_BacklogSurvey())
+            slow = self.groups[group] = _SlowGroup(BacklogSurvey())
             if group is not None:
                 self._index.add(group, group)
             slow.survey.awaited = dict.fromkeys(self._ask_for_backlogs(group, slow))
