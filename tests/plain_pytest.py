@@ -32,7 +32,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         terminalreporter.write_line(QUICK_TIER_NOTE)
 
 
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> None:
-    """Replace pytest's advice to install a plugin. Only the test's author knows which clock it needs."""
-    if inspect.iscoroutinefunction(pyfuncitem.obj):
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Name the decorators before pytest misses a fixture ``mesh``. Only the author knows which clock a test needs."""
+    if isinstance(item, pytest.Function) and inspect.iscoroutinefunction(item.obj):
         pytest.fail(NEEDS_DECORATOR, pytrace=False)

@@ -34,7 +34,7 @@ def run_pytest(directory, *arguments):
         "pytest.ini": "[pytest]\nmarkers = quick",
         "conftest.py": CONFTEST,
         "test_listed.py": LISTED,
-        "test_unlisted.py": "async def test_async(): ...",
+        "test_unlisted.py": "async def test_async(mesh): ...",
     }
     for name, text in files.items():
         (directory / name).write_text(text, encoding="utf-8")
