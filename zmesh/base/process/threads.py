@@ -16,7 +16,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from typing import Any, Final, ParamSpec, Protocol, TypeVar
+from typing import Any, Final, Generic, ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
 P = ParamSpec("P")
@@ -50,6 +50,45 @@ async def in_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) 
             raise
         result = asyncio.wrap_future(start_thread(lambda: context.run(work, *args, **kwargs)))
     return await result
+
+
+class BlockingResource(Generic[T]):
+    """Opens a resource in a thread, and owns it from then on.
+
+    A thread cannot be cancelled. If the task that awaits it is, the opened file would be lost, and stay locked. Here,
+    the next ``open`` returns it, or ``close`` closes it.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._resource: T | None = None
+        self._was_requested = False
+        self._is_closed = False
+
+    async def open(self, open_resource: Callable[[], T]) -> T | None:
+        """Return the resource, and open it first if necessary. Returns None once it is closed."""
+
+        def open_once() -> T | None:
+            with self._lock:
+                if self._resource is None and not self._is_closed:
+                    self._resource = open_resource()
+                return self._resource
+
+        self._was_requested = True
+        return await in_thread(open_once)
+
+    async def close(self, close_resource: Callable[[T], None]) -> None:
+        """Wait for any thread that is opening the resource, and then close it."""
+
+        def close_if_open() -> None:
+            with self._lock:
+                if self._resource is not None:
+                    close_resource(self._resource)
+                    self._resource = None
+
+        self._is_closed = True
+        if self._was_requested:
+            await in_thread(close_if_open)
 
 
 def start_thread(work: Callable[[], T], name: str = "zmesh-work") -> Future[T]:

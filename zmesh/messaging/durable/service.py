@@ -32,7 +32,7 @@ from zmesh.base.model import (
     MessageState,
 )
 from zmesh.base.process.loop import wait_for_callback
-from zmesh.base.process.threads import in_thread
+from zmesh.base.process.threads import BlockingResource, in_thread
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent
 from zmesh.messaging.durable.acks import DurableBatchAcks
@@ -98,6 +98,7 @@ ONLY_HERE_WARNING: Final = (
     "and %d dead letters. They exist only in %s, and are lost with it: start the node again while a permanent machine "
     "with zmesh 0.8 or later is up, and replay the dead letters with 'zmesh dead-letters replay --all --everywhere'"
 )
+HAS_LEFT: Final = "this node has left the mesh: join again, then send"
 AT_ABSENT_SENDER: Final = (
     "this ephemeral machine's node stops with %d unhandled durable messages from node %s, which has kept them but is "
     "not running: start that node to deliver them"
@@ -111,6 +112,12 @@ class MemberCopy(NamedTuple):
     ttl_ms: int = 0
     # If any member of a queue may handle the copy, this is the encoded queue.
     target: str = ""
+
+
+class _LoadedJournal(NamedTuple):
+    journal: MessageJournal
+    outbox: DurableOutbox
+    inbox: DurableInbox
 
 
 class DurableMessages:
@@ -186,6 +193,7 @@ class DurableMessages:
         # If batches have arrived but the journal cannot be opened, this says why.
         self._open_error = ""
         self._opening = asyncio.Lock()
+        self._journal_file: BlockingResource[_LoadedJournal] = BlockingResource()
         self._is_closed = False
         self._ready_agents: dict[int, None] = {}
         self._pending = PendingBatches()
@@ -219,7 +227,7 @@ class DurableMessages:
     async def _open(self) -> tuple[DurableOutbox, DurableInbox]:
         async with self._opening:
             if self._is_closed:
-                raise NotJoined("this node has left the mesh: join again, then send")
+                raise NotJoined(HAS_LEFT)
             if self.outbox is not None and self.inbox is not None:
                 return self.outbox, self.inbox
             if self._storage is None:
@@ -228,7 +236,10 @@ class DurableMessages:
                     ": send without durable=True",
                 ).with_case("no_journal")
             on_ephemeral = is_ephemeral(self._registry.certificate_of(self._runtime.node_id))
-            self._journal, outbox, inbox = await in_thread(self._load_journal, self._storage, on_ephemeral)
+            loaded = await self._journal_file.open(partial(self._load_journal, self._storage, on_ephemeral))
+            if loaded is None or self._is_closed:
+                raise NotJoined(HAS_LEFT)
+            self._journal, outbox, inbox = loaded
             self._guard_against_lost_disks(outbox, inbox, on_ephemeral)
             self.outbox = outbox
             self.inbox = inbox
@@ -271,9 +282,7 @@ class DurableMessages:
             outbox.divert = self._forwarder.take
         self._take_pending()
 
-    def _load_journal(
-        self, storage: MessageStorage, on_ephemeral: bool
-    ) -> tuple[MessageJournal, DurableOutbox, DurableInbox]:
+    def _load_journal(self, storage: MessageStorage, on_ephemeral: bool) -> _LoadedJournal:
         """Open the file, and read both halves. This blocks, so it runs in a thread."""
         journal = storage.open(self._runtime.tasks.caller(self._runtime.loop, "journal of messages"), self._on_loss)
         acks = DurableBatchAcks(self._runtime, self.locator, self._link_to, self._receive_own_ack)
@@ -304,7 +313,7 @@ class DurableMessages:
         except BaseException:
             journal.close()
             raise
-        return journal, outbox, inbox
+        return _LoadedJournal(journal, outbox, inbox)
 
     def _on_loss(self, loss: JournalLoss) -> None:
         kind = IncidentKind(loss.cause)
@@ -386,6 +395,8 @@ class DurableMessages:
         while self._pending and self.inbox is None and not self._is_closed:
             try:
                 await self._open()
+            except NotJoined:
+                return
             except JournalError as error:
                 self._open_error = str(error)
                 reason = f"cannot store durable messages: {error}"
@@ -658,8 +669,7 @@ class DurableMessages:
         if self.outbox is not None:
             self.outbox.flush()
         self.outbox = self.inbox = None
-        if self._journal is not None:
-            await in_thread(self._journal.close)
+        await self._journal_file.close(lambda loaded: loaded.journal.close())
 
     async def _log_remaining(self) -> None:
         if self.outbox is None or self.inbox is None or self.inbox.reporter is None or self._loss_warnings is None:
