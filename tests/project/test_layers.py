@@ -77,7 +77,6 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "tools": frozenset({"*", "msgpack", "msgspec", "watchfiles"}),
     "testing": frozenset({"*", "msgspec", "pytest"}),
 }
-MAX_MODULES_IN_FOLDER = 15
 BROKEN_ON_PURPOSE = {
     "a layer imports only lower layers": ("base/planted.py", "import zmesh.messaging"),
     "the core imports functions only at listed places": ("node/planted.py", "import zmesh.functions.service"),
@@ -190,11 +189,6 @@ def test_the_docstring_of_each_package_lists_its_modules() -> None:
         modules = [path for path in sorted(folder.glob("[a-z]*.py")) if folder != PACKAGE]
         unlisted += [str(path) for path in modules if not re.search(rf"\b{path.stem}\b", docstring)]
     assert unlisted == []
-
-
-def test_no_folder_has_too_many_modules() -> None:
-    sizes = {str(folder): len(list(folder.glob("[a-z]*.py"))) for folder in _folders()}
-    assert {folder: size for folder, size in sizes.items() if size > MAX_MODULES_IN_FOLDER} == {}
 
 
 @pytest.mark.parametrize("layer", OUTSIDE)

@@ -3,13 +3,17 @@
 import signal
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
+from types import CodeType
 
 from tests.tools.programs import Program, environment
 
-# These count the modules of zmesh, with about 2 % to spare for files that are split.
-MAX_NODE_MODULES = 568
-MAX_SCRIPT_MODULES = 76
+# The loaded bytecode of zmesh, with about 4 % to spare. Splitting a file or writing a docstring hardly adds any.
+MAX_NODE_BYTES = 3_702_000
+MAX_SCRIPT_BYTES = 305_000
+# Each version of Python compiles to another size, so the budgets apply to the oldest supported one, which CI uses.
+HAS_BUDGETS = sys.version_info[:2] == (3, 11)
 
 NODE = """
 import sys
@@ -29,8 +33,13 @@ print(*(name for name, module in list(sys.modules.items()) if getattr(module, "_
 """
 
 
-def own_modules(loaded: set[str]) -> list[str]:
-    return sorted(name for name in loaded if name.partition(".")[0] == "zmesh")
+def size_of(code: CodeType) -> int:
+    return len(code.co_code) + sum(size_of(each) for each in code.co_consts if isinstance(each, CodeType))
+
+
+def own_bytecode_bytes(loaded: set[str]) -> int:
+    names = [name for name in loaded if name.partition(".")[0] == "zmesh"]
+    return sum(size_of(spec.loader.get_code(spec.name)) for spec in map(find_spec, names))
 
 
 def test_a_plain_node_and_a_script_that_publishes_stay_within_their_budgets(tmp_path: Path) -> None:
@@ -45,11 +54,13 @@ def test_a_plain_node_and_a_script_that_publishes_stay_within_their_budgets(tmp_
 
     by_node = set(errors.split())
     assert "zmesh.node.assembly" in by_node
-    assert len(own_modules(by_node)) <= MAX_NODE_MODULES
     assert by_node.isdisjoint(["zmesh.functions.jobs.execution", "zmesh.functions.actors.host"])
     assert by_node.isdisjoint(["zmesh.client.async_client", "zmesh.client.blocking"])
     assert by_node.isdisjoint(["aiohttp", "cryptography", "numpy", "pydantic", "spake2", "starlette", "zoneinfo"])
 
     by_script = set(script.stdout.split())
-    assert len(own_modules(by_script)) <= MAX_SCRIPT_MODULES
     assert by_script.isdisjoint(["asyncio", "logging", "shutil", "zmq", "zmesh.api", "zmesh.node.context"])
+
+    if HAS_BUDGETS:
+        assert own_bytecode_bytes(by_node) <= MAX_NODE_BYTES
+        assert own_bytecode_bytes(by_script) <= MAX_SCRIPT_BYTES
