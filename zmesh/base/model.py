@@ -582,6 +582,12 @@ def payload_fields(payload: bytes) -> dict[str, object]:
         return {"payload": base64.b64encode(payload).decode(), "encoding": "base64"}
 
 
+def has_generated_name(node_id: str) -> bool:
+    """Whether a node has one of the names that a machine gives out in the order of the starts: desk, desk/2, ..."""
+    _machine, slash, name = node_id.partition("/")
+    return not slash or (name.isdecimal() and name != "1" and not name.startswith("0"))
+
+
 def is_store_node(node_id: str) -> bool:
     _machine, _, name = node_id.partition("/")
     return name == STORE_NODE

@@ -35,6 +35,7 @@ The modules, in the order of a message's path:
 - ``expiry``: TTLs, which do not change when the clock is set
 - ``tables``: the journal's outbox, inbox and schema, built from the parts in ``storage/``
 - ``stopped_node``: the dead letters and waiting messages of a node that is not running
+- ``siblings/``: the journals of the machine's other nodes
 - ``idempotency``: ``once``, with which a handler recognizes a redelivered message
 
 The I/O-free state machines of both sides are in ``zmesh.messaging.protocol.durable``.

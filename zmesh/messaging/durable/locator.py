@@ -149,6 +149,9 @@ class AgentLocator(Protocol):
     def end_state_of(self, target: Target, topic: str = "") -> GroupState | None:
         """DELETED or REPLACED if the target is a durable group that needs no copies (of this topic) any more."""
 
+    def is_cut_off(self) -> bool:
+        """Whether durable groups may exist that this node cannot learn of now."""
+
     # -- nodes, and what their versions support ------------------------------------------------------------------------
 
     def may_serve(self, node_id: str) -> bool:

@@ -413,6 +413,9 @@ class Recipients:
             return None
         return self._directory.table.end_state_of(target, topic)
 
+    def is_cut_off(self) -> bool:
+        return self._directory.keepers.is_cut_off
+
     def workers(self, work: StoredSpan) -> list[int]:
         """Return the present agents that can take these work items: a queue's members, or those with a capability."""
         target = decode_target(work.target)

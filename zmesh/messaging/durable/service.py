@@ -19,7 +19,7 @@ import logging
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from typing import Final, NamedTuple
 
@@ -48,6 +48,8 @@ from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
 from zmesh.messaging.durable.locator import AgentLocator, encode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox, new_producer_id
 from zmesh.messaging.durable.receiver import NOT_HANDLED, DurableInbox
+from zmesh.messaging.durable.siblings.stopped import MachineJournals, StoppedSiblings
+from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize
 from zmesh.messaging.durable.stopped_node import (
     dead_letter_report,
     waits_at_receiver,
@@ -133,6 +135,8 @@ class DurableMessages:
 
     # ``AgentManager`` sets this. It is created after this object, but before ``start``.
     locator: AgentLocator
+    # The node sets this before ``start``, if it shares its home directory with other nodes.
+    machine: MachineJournals | None = None
 
     def __init__(
         self,
@@ -332,6 +336,22 @@ class DurableMessages:
         """Open the journal if necessary, and return its outbox. Raises ``JournalError``, ``NotJoined``."""
         outbox, _ = await self._open()
         return outbox
+
+    # -- the other nodes of this machine -------------------------------------------------------------------------------
+
+    @cached_property
+    def _stopped_siblings(self) -> StoppedSiblings:
+        return StoppedSiblings(self.locator)
+
+    def can_progress(self, node_id: str, summary: JournalSummary) -> bool:
+        """Whether a stopped node of this machine, whose journal has this summary, should run now."""
+        return self._stopped_siblings.can_progress(node_id, summary)
+
+    async def summary(self) -> JournalSummary:
+        """Summarize this node's journal. The result is empty unless that is open. Raises ``JournalError``."""
+        if self._journal is None or self._is_closed:
+            return JournalSummary([], [], {})
+        return await wait_for_callback(partial(self._journal.submit, summarize))
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from typing import Any, Final, TypeVar
 
 from zmesh.base.sqlite.files import JOURNAL_ID_BYTES, JournalLoss
 from zmesh.base.sqlite.journal import IDLE_S, Done, JournalTask, Row, Sink
 from zmesh.errors import JournalError
+from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.testing.storage.commit_log import DISK_FULL_MESSAGE, CommitLog, Record
 from zmesh.testing.world import Host
@@ -49,6 +51,16 @@ class RecordingConnection(sqlite3.Connection):
         self.close()
 
 
+def _replayed(changes: Iterable[Record]) -> RecordingConnection:
+    connection = RecordingConnection()
+    for statement in MESSAGES_FILE.tables:
+        connection.execute(statement)
+    for sql, parameters in changes:
+        connection.execute(sql, parameters)
+    connection.changes.clear()
+    return connection
+
+
 class SimulatedJournal:
     """The ``MessageJournal`` of a simulated node. Raises ``JournalError`` if the disk is full, or fails.
 
@@ -64,9 +76,6 @@ class SimulatedJournal:
         # These tasks are being committed, and have found these losses.
         self._committing: list[JournalTask[Any]] = []
         self._losses: list[JournalLoss] = []
-        self._connection = RecordingConnection()
-        for statement in MESSAGES_FILE.tables:
-            self._connection.execute(statement)
         self._log = CommitLog(host, MESSAGES_NAME)
         if not self._log.records:
             self._log.records.append([host.random("journal").randbytes(JOURNAL_ID_BYTES)])
@@ -75,9 +84,7 @@ class SimulatedJournal:
         # The first record has the journal's id, and each later one has an SQL statement.
         id_record, *changes = self._log.records
         (self.journal_id,) = id_record
-        for sql, parameters in changes:
-            self._connection.execute(sql, parameters)
-        self._connection.changes.clear()
+        self._connection = _replayed(changes)
 
     def _check_created(self, is_committed: bool) -> None:
         if not is_committed:
@@ -188,3 +195,9 @@ class SimulatedMessages:
 
     def open(self, call: Callable[..., object], on_loss: Callable[[JournalLoss], None]) -> SimulatedJournal:
         return SimulatedJournal(self._host, call, on_loss)
+
+    def summary(self) -> JournalSummary:
+        """Summarize the journal while its node is stopped. Raises ``JournalError``."""
+        records = CommitLog(self._host, MESSAGES_NAME).records if self.exists() else []
+        with closing(_replayed(records[1:])) as connection:
+            return summarize(connection)

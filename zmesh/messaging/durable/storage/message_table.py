@@ -396,7 +396,7 @@ class SequenceNumbers:
 
     def read(self, connection: sqlite3.Connection) -> None:
         """Read the last number of each sequence. Raises ``Unreadable`` if both copies of one are damaged."""
-        original, copy = (self._read_copy(connection, table) for table in self._tables)
+        original, copy = (self.read_copy(connection, table) for table in self._tables)
         for sequence_id in sorted(original.keys() | copy.keys()):
             undamaged = [entry for entry in (original.get(sequence_id), copy.get(sequence_id)) if entry is not None]
             best = max(undamaged, key=lambda entry: entry.last, default=None)
@@ -481,7 +481,7 @@ class SequenceNumbers:
             connection.execute(statement, (sequence_id, key, last, _sequence_checksum(sequence_id, key, last)))
 
     @staticmethod
-    def _read_copy(connection: sqlite3.Connection, table: str) -> dict[int, _StoredNumber | None]:
+    def read_copy(connection: sqlite3.Connection, table: str) -> dict[int, _StoredNumber | None]:
         """The key and the last number of each sequence, or None if its checksum is wrong."""
         found: dict[int, _StoredNumber | None] = {}
         query = f"SELECT stream, key, last, checksum FROM {table}"  # noqa: S608  # a name of the schema's
@@ -596,3 +596,21 @@ class ProducerTable:
 
 
 _starts_decoder: Final = msgpack.Decoder(list[tuple[int, int]])
+
+
+class SequenceEnd(NamedTuple):
+    """What a receiver needs to recognize a sequence's duplicates."""
+
+    last: int
+    producers: list[tuple[int, int]]  # These are the ``starts`` of a ``ProducerHistory``.
+
+
+def read_sequence_ends(connection: sqlite3.Connection, table: str) -> dict[bytes, SequenceEnd]:
+    """Read the end of each sequence by its key, without repairing anything. Damaged entries are left out."""
+    ends = {}
+    for key, last in filter(None, SequenceNumbers.read_copy(connection, f"{table}_streams").values()):
+        name = f"epochs:{table}:{key.hex()}"
+        for value, checksum in connection.execute("SELECT value, checksum FROM meta WHERE name = ?", (name,)):
+            if isinstance(value, bytes) and crc32(name.encode() + value) == checksum:
+                ends[key] = SequenceEnd(last, _starts_decoder.decode(value))
+    return ends

@@ -1,0 +1,7 @@
+"""Durable messages across the *siblings* of a node, which are the other nodes of its machine.
+
+A journal belongs to a node's name, but a program without a fixed name may get another one at each start.
+
+- ``summary``: what waits in a journal, in a form whose size does not depend on the backlog
+- ``stopped``: decides when a stopped sibling must run briefly
+"""

@@ -1,0 +1,54 @@
+"""``StoppedSiblings``: decides when a stopped node of this machine must run briefly, for its durable messages."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Protocol
+
+import msgspec
+
+from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
+from zmesh.messaging.durable.siblings.summary import JournalSummary
+from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.protocol.durable.work_queue import Reachability
+
+
+class MachineJournals(Protocol):
+    """The journals of the other nodes in this node's home directory."""
+
+    async def journals(self) -> Mapping[str, JournalSummary | None]:
+        """Map each other node with a generated name and a journal to its summary, or to None while it is running."""
+
+    def check_soon(self) -> None:
+        """Ask ``DurableMessages.can_progress`` about the stopped nodes again, and run those that are needed."""
+
+
+class StoppedSiblings:
+    """Compares the journals of stopped nodes with the agents that are present."""
+
+    def __init__(self, locator: AgentLocator) -> None:
+        self._locator = locator
+
+    def can_progress(self, node_id: str, summary: JournalSummary) -> bool:
+        """Whether a node with this journal could pass on any message now."""
+        if any(map(self._can_send, summary.outbox)):
+            return True
+        return any(self._can_pass_on(node_id, span) for span in summary.inbox)
+
+    def _can_send(self, span: StoredSpan) -> bool:
+        if span.to_agent == HELD:
+            return not self._locator.is_cut_off()
+        if self._locator.reachability(span.to_agent) is Reachability.PRESENT:
+            return True
+        if not span.target:
+            return False
+        return self._has_worker(span) or self._locator.end_state_of(decode_target(span.target)) is not None
+
+    def _can_pass_on(self, node_id: str, span: StoredSpan) -> bool:
+        return self._has_worker(span)
+
+    def _has_worker(self, span: StoredSpan) -> bool:
+        try:
+            return bool(self._locator.workers(span))
+        except msgspec.DecodeError:  # The messages have no target.
+            return False
