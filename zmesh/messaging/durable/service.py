@@ -19,7 +19,7 @@ import logging
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
@@ -27,6 +27,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.lazy import cached_property
 from zmesh.base.model import (
     Capability,
     MessageState,
