@@ -11,6 +11,7 @@ VERSIONS = {
     "5c7896a0": "0.6.0",
     "fa555892": "0.7.0",
     "946fe9f2": "0.8.0",
+    "2e01442d": "0.9.0",
 }
 RELEASES = [Path(__file__).with_name(commit) for commit in VERSIONS]
 COMMITS_WITH_JOBS = list(VERSIONS)[2:]

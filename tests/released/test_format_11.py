@@ -20,8 +20,8 @@ ORDERS = 200
 pytestmark = pytest.mark.slow
 
 
-def open_node(home, name):
-    settings = {"listen": "tcp://127.0.0.1:0", "mdns": False, "preset": "patient", "grace_period_s": 0.1}
+def open_node(home, name, **settings):
+    settings |= {"listen": "tcp://127.0.0.1:0", "mdns": False, "preset": "patient", "grace_period_s": 0.1}
     config = zmesh.NetworkConfig(home=home, mesh="kept", node_id=name, voter=name == "vault", **settings)
     return zmesh.AgentNetwork(config)
 

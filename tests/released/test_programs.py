@@ -79,6 +79,15 @@ async def check_program(commit, folder, client, first_worker, second_worker):
     assert (folder / "output.txt").read_text() == (frozen / "output.txt").read_text()
 
 
+async def check_script(commit, version, folder, name):
+    """Run a frozen program that starts its own nodes."""
+    script = Path(__file__).with_name(commit) / f"{name}.py"
+    source = ROOT if version == "today" else source_of(commit, folder)
+    async with asyncio.timeout(3 * PATIENCE_S), python(source, folder, "output.txt", script) as program:
+        assert await program.wait() == 0
+    assert (folder / "output.txt").read_text() == script.with_suffix(".txt").read_text()
+
+
 @pytest.mark.parametrize("commit", VERSIONS)
 @in_loop
 async def test_the_expected_output_is_that_of_the_release(tmp_path, commit):
@@ -122,8 +131,11 @@ async def test_todays_client_attaches_to_a_released_node(tmp_path, commit):
 @in_loop
 async def test_a_slow_analyser_does_not_hold_back_the_viewer_of_a_camera(tmp_path, monkeypatch, commit, version):
     monkeypatch.delenv("ZMESH_PRESET")
-    frozen = Path(__file__).with_name(commit)
-    source = ROOT if version == "today" else source_of(commit, tmp_path)
-    async with asyncio.timeout(3 * PATIENCE_S), python(source, tmp_path, "camera.txt", frozen / "camera.py") as program:
-        assert await program.wait() == 0
-    assert (tmp_path / "camera.txt").read_text() == (frozen / "camera.txt").read_text()
+    await check_script(commit, version, tmp_path, "camera")
+
+
+@pytest.mark.parametrize("version", ["today", "released"])
+@pytest.mark.parametrize("commit", ["2e01442d"])
+@in_loop
+async def test_restarted_programs_keep_their_names_and_named_nodes_their_mail(tmp_path, commit, version):
+    await check_script(commit, version, tmp_path, "names")
