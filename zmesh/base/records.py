@@ -264,6 +264,11 @@ class NodeRecord(Struct, array_like=True, frozen=True):
         return self.protocol_revision >= 9
 
     @property
+    def is_revision_10(self) -> bool:
+        """Whether the node speaks the protocols of version 0.10."""
+        return self.protocol_revision >= 10
+
+    @property
     def is_truncated(self) -> bool:
         """Whether a node older than 0.4 has forwarded this record, and dropped the fields that it does not know."""
         _, _, version = self.software.rpartition(" ")

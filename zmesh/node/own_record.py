@@ -89,7 +89,7 @@ class OwnRecord:
             supports_durable_spans=True,
             places_by_machine=True,
             supports_observers=True,
-            protocol_revision=9,  # Version 0.N of zmesh has revision N.
+            protocol_revision=10,  # Version 0.N of zmesh has revision N.
         )
         self.current = replace(record, max_unicast_bytes=self._config.max_message_bytes)
         host = self.current.hosts[0] if self.current.hosts else ""
