@@ -13,7 +13,9 @@ sys.path.extend([str(Path(__file__).parents[2]), str(Path(__file__).parents[2] /
 
 from harness.runner import above_zero, at_least, loop_names, run_script
 
-from tests.crashes import durable_messages, queue_group, shared_state
+from tests.crashes import durable_messages, queue_group, restarts, shared_state
+from tests.crashes.restarts import command as restarts_command
+from tests.crashes.restarts.model import FEATURES
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
@@ -24,7 +26,6 @@ def parse(argv: list[str]) -> argparse.Namespace:
         text = (description or "").replace("``", "`")
         test = tests.add_parser(name, description=text, formatter_class=argparse.RawDescriptionHelpFormatter)
         test.add_argument("--seed", type=int, default=1, help="random seed (default: 1)")
-        test.add_argument("--loop", choices=["uvloop", "asyncio"], help="the event loop (default: uvloop if installed)")
         return test
 
     state = add_test("state", shared_state.__doc__)
@@ -37,13 +38,25 @@ def parse(argv: list[str]) -> argparse.Namespace:
     durable.add_argument("--ephemeral", action="store_true", help="send from ephemeral machines, through a server")
     queue = add_test("queue", queue_group.__doc__)
     queue.add_argument("--messages", type=at_least(1), required=True, help="the number of messages to publish")
+    for test in state, durable, queue:
+        test.add_argument("--loop", choices=["uvloop", "asyncio"], help="the event loop (default: uvloop if installed)")
+    restart = add_test("restarts", restarts.__doc__)
+    restart.add_argument("--seeds", type=at_least(1), default=1, help="run this many consecutive seeds (default: 1)")
+    restart.add_argument("--machines", type=int, choices=[1, 2, 3], help="default: depends on the seed; 1 without root")
+    restart.add_argument("--steps", type=at_least(0), default=8, help="the number of random steps (default: 8)")
+    restart.add_argument("--kills", action="store_true", help="end some programs with SIGKILL")
+    restart.add_argument("--named", action="store_true", help="give two programs of each machine fixed node names")
+    restart.add_argument("--without", nargs="+", default=[], choices=FEATURES, help="features to leave out")
+    restart.add_argument("--keep", type=Path, metavar="DIRECTORY", help="keep the homes and logs in this new directory")
     return parser.parse_args(argv)
 
 
 def main(argv: list[str]) -> int:
     options = parse(argv)
-    (loop,) = loop_names(options.loop)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if options.test == "restarts":
+        return restarts_command.run(options)
+    (loop,) = loop_names(options.loop)
     if options.test == "state":
         return shared_state.run(options, loop)
     if options.test == "queue":

@@ -1,0 +1,10 @@
+"""Starts and stops the programs of up to three machines in a seeded order, and checks that their data lasts.
+
+Run: ``python -m tests.crashes restarts --seed 1``.
+
+The programs use keys at every consistency level, CRDTs, retained values, a lock, durable messages and durable queue
+groups. While each machine runs a node, no operation may fail, and the first read must return what was confirmed. Each
+message must be handled once, in its sender's order. After a kill, recovery may take time, and messages may repeat.
+
+Several real machines are network namespaces, which need root.
+"""
