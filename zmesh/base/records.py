@@ -30,6 +30,8 @@ MAX_HOSTS: Final = 16
 MAX_RELAYS: Final = 4
 MAX_AGENTS: Final = 10_000
 MAX_WEIGHT: Final = 65_535
+# A frame names at most this many of its sender's newest agents.
+MAX_RECENT_AGENTS: Final = 32
 # One agent may be a member of this many queue groups.
 MAX_QUEUES: Final = 1024
 # A record lists at most this many subscriptions, and as many publications. Wildcards shorten longer lists.
@@ -148,6 +150,24 @@ class AgentRecord(Struct, array_like=True, frozen=True):
     since_ms: Count = 0
 
 
+class Registration(Struct, array_like=True, frozen=True):
+    """An agent, with the ``NodeRecord.agents_version`` since which it has had these capabilities."""
+
+    version: Count
+    agent_id: Unsigned
+    capabilities: Annotated[tuple[Label, ...], Meta(max_length=1024)]
+
+
+class RecentAgents(Struct, array_like=True, frozen=True):
+    """A node's newest agents, which its frames name because they can arrive before its record."""
+
+    incarnation: Count
+    version: Count
+    # The list has every agent with a higher version than this.
+    complete_after: Count
+    agents: Annotated[tuple[Registration, ...], Meta(max_length=MAX_RECENT_AGENTS)]
+
+
 class NodeRecord(Struct, array_like=True, frozen=True):
     """A node's description of itself. Only the node itself changes it, and increases ``version`` each time.
 
@@ -247,6 +267,8 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     has_durable_groups: bool = False
     # A placement epoch is *full* if the mesh has more nodes than it can list. This node is one of those listed.
     is_in_full_epoch: bool = False
+    # This grows with each registration of an agent. The node's frames state it too (``registry/registrations.py``).
+    agents_version: Count = 0
 
     @property
     def is_revision_7(self) -> bool:
@@ -285,6 +307,7 @@ class RecordChanges(TypedDict, total=False):
     """The fields of its record that a node may change while it runs."""
 
     agents: tuple[AgentRecord, ...]
+    agents_version: int
     hosts: tuple[str, ...]
     certificate: bytes
     maintenance: bool

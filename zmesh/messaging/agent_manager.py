@@ -42,7 +42,7 @@ from zmesh.base.model import (
     encoded_answer,
 )
 from zmesh.base.process.loop import LoopThread
-from zmesh.base.records import AgentRecord
+from zmesh.base.records import AgentRecord, RecentAgents
 from zmesh.errors import (
     AgentExists,
     MessageFailed,
@@ -95,6 +95,7 @@ from zmesh.messaging.validation import (
 )
 from zmesh.registry.health import HealthCheck, HealthMonitor
 from zmesh.registry.initial_sync import InitialSync
+from zmesh.registry.registrations import ExpectedRecords
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.sealing import Sealer, purpose_of_message
 from zmesh.security.crypto.session_keys import KEY_LIFETIME_S, MAX_SESSION_PAYLOAD_BYTES, SessionKey
@@ -177,7 +178,9 @@ class AgentManager:
         self.pacer = plane.links.pacer
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}
-        self._homes = _AgentHomes(runtime, registry, self._agents)
+        self._homes = _AgentHomes(runtime, registry, self._agents, peers.expected_records)
+        runtime.on_agents_version = self._note_agents_version
+        peers.expected_records.ask_for_agents = plane.links.ask_for_agents
         self.recipients = Recipients(
             plane, registry, self.router, self.groups, durable, directory, self._agents, member_absence_s
         )
@@ -341,24 +344,35 @@ class AgentManager:
         agent = self._agents.get(agent_id)
         if agent is None:
             self._announcer.remove(agent_id)
+            self._runtime.registrations.remove(agent_id)
         else:
             self._announcer.update(agent_id, agent, is_healthy=self.health.is_well(agent_id))
+            if not self.health.is_starting(agent_id):
+                self._runtime.registrations.add(agent_id, agent.capabilities)
         self.forget_routes()
         self._announcer.announce_soon()
 
     def forget_routes(self) -> None:
         """Discard all cached routes and access decisions, because the mesh has changed."""
         self._runtime.access.mesh_changed()
-        for agent in self._agents_with_routes:
-            agent.forget_routes()
-        self._agents_with_routes.clear()
-        self._message_routes.clear()
+        self._clear_route_caches()
         if self._homes.unlisted:
             self._homes.forget_listed()
         self.router.mesh_changed()
         self.queues.sender.templates.clear()
         self.recipients.forget_plans()
         self.durable.mesh_changed()
+
+    def _clear_route_caches(self) -> None:
+        for agent in self._agents_with_routes:
+            agent.forget_routes()
+        self._agents_with_routes.clear()
+        self._message_routes.clear()
+
+    def _note_agents_version(self, node_id: str, incarnation: int, version: int, recent: RecentAgents | None) -> None:
+        # Only the slow paths know about agents that the registry does not list yet.
+        if self._initial_sync.expected_records.heard(node_id, incarnation, version, recent):
+            self._clear_route_caches()
 
     def policy_changed(self) -> None:
         """Apply the new policy to routes, groups, and messages that wait in mailboxes."""
@@ -913,7 +927,10 @@ class _UnlistedSender(NamedTuple):
 class _AgentHomes:
     """Finds an agent's *home*, the node that it runs on, even if the registry lags behind the agent's messages."""
 
-    def __init__(self, runtime: NodeRuntime, registry: Registry, own_agents: Collection[int]) -> None:
+    def __init__(
+        self, runtime: NodeRuntime, registry: Registry, own_agents: Collection[int], expected: ExpectedRecords
+    ) -> None:
+        self._expected_records = expected
         self._runtime = runtime
         self._registry = registry
         self._own_agents = own_agents
@@ -943,8 +960,8 @@ class _AgentHomes:
             self._registry.check_alive(node_id)
 
     def home_of(self, agent_id: int) -> str | None:
-        """Return the node that hosts an agent: from the registry, or else from a recent message of that agent."""
-        node_id = self._registry.home_of(agent_id)
+        """Return the node that hosts an agent: from the registry, or else from a recent frame of that node."""
+        node_id = self._registry.home_of(agent_id) or self._expected_records.home_of(agent_id)
         if node_id is None and agent_id in self.unlisted:
             node_id, expires_at = self.unlisted[agent_id]
             if expires_at < self._runtime.clock():

@@ -14,10 +14,12 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.lazy import cached_property
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.timers import IDLE_INTERVAL_S, Timers
+from zmesh.base.records import RecentAgents
 from zmesh.base.statistics import Counters, DurationCounter
 from zmesh.errors import ProtocolViolation, Refused
 from zmesh.messaging.losses import Losses
 from zmesh.messaging.tracing import Tracing
+from zmesh.registry.registrations import OwnRegistrations
 from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl, EmptyDirectory
 from zmesh.transport.interfaces import Transports
@@ -76,6 +78,9 @@ class NodeRuntime:
         self.history = HistoryRecorder(self.clock, self.wall_ms)
         self.loop_delays = DurationCounter()
         self.losses = Losses(node_id, self.statistics, self.wall_ms)
+        self.registrations = OwnRegistrations()
+        # This gets the sender, incarnation, agents version and newest agents of a frame: see ``ExpectedRecords.heard``.
+        self.on_agents_version: Callable[[str, int, int, RecentAgents | None], None] = lambda *_: None
         self.tracing = Tracing(node_id)
         self._sdk_first_seen_at = inf
         self.incidents = incidents

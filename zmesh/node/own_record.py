@@ -101,6 +101,7 @@ class OwnRecord:
         """Change fields of the record, and announce the new version."""
         # Every version has the current agents, because a change of them may be waiting to be announced.
         changes.setdefault("agents", self._agent_records())
+        changes["agents_version"] = self._plane.runtime.registrations.version
         serves_functions = any(DESCRIPTION_HASH_KEY in agent.metadata for agent in changes["agents"])
         if serves_functions and not self.current.serves_functions:
             changes["serves_functions"] = True

@@ -12,6 +12,7 @@ notices, and are applied to a table of which every node has its own copy. So loo
 - ``events``: ``RegistryEvent``, and ``RegistryView``, which rebuilds the table from events
 - ``event_stream``: a snapshot and all later events, for any number of watchers
 - ``initial_sync``: lets a node that has just started wait until it knows the others
+- ``registrations``: keeps messages from overtaking the registration of an agent
 - ``health``: health checks of this node's agents
 - ``control_events``: the notices that the control thread sends to the event loop
 - ``protocol``: membership, handshakes and the choice of relays, without I/O

@@ -9,6 +9,7 @@ from typing import Final
 
 from zmesh.base.model import Capability, NodeStatus
 from zmesh.registry import named_nodes
+from zmesh.registry.registrations import ExpectedRecords
 from zmesh.registry.registry import Registry
 
 # Expected nodes count as absent if they have not answered this long after this node's start.
@@ -46,7 +47,8 @@ class InitialSync:
     longer, for as long as ``undiscovered`` names a node.
 
     Agents are also missing for a while when a supervisor (``zmesh-node --workers``) starts or replaces its worker
-    processes. ``wait_for_reload`` and ``wait_for_subscribers`` bridge that time.
+    processes. ``wait_for_reload`` and ``wait_for_subscribers`` bridge that time. And at any time, a message can arrive
+    before the record that lists its sender's newest agents: see ``expected_records``.
     """
 
     def __init__(
@@ -94,13 +96,14 @@ class InitialSync:
         self._publishing = asyncio.Lock()
         # A supervisor sets this while its first workers are starting.
         self.awaits_workers = False
+        self.expected_records = ExpectedRecords(registry, clock, least_wait_s)
 
     # -- the progress of the sync --------------------------------------------------------------------------------------
 
     @property
     def is_synced(self) -> bool:
         """Whether a hot path can skip ``wait_for_agent``."""
-        return self._was_complete and not self._reloads and not self.awaits_workers
+        return self._was_complete and not (self._reloads or self.awaits_workers or self.expected_records.by_node)
 
     def are_met(self) -> bool:
         """Whether the expected nodes have been met, or have had enough time.
@@ -206,9 +209,29 @@ class InitialSync:
     async def wait_for_agent(self, to: int | Capability, timeout_s: float = inf) -> None:
         """Wait until the agent is known, the expected nodes have named all that they know, or the timeout is over."""
         ends_at = self._clock() + timeout_s
-        await self._wait(lambda: self._is_known(to) or self.is_complete(), timeout_s)
-        self._was_complete = self.is_complete()
+        if not self._was_complete:
+            await self._wait(lambda: self._is_known(to) or self.is_complete(), timeout_s)
+            self._was_complete = self.is_complete()
+        if self.expected_records.by_node:
+            await self._wait_for_record(to, ends_at - self._clock())
         await self.wait_for_reload(to, ends_at - self._clock())
+
+    async def _wait_for_record(self, to: int | Capability, timeout_s: float) -> None:
+        """Wait for a destination that a node may have registered before this node last heard from it."""
+        expected = self.expected_records
+        records = expected.candidates_for(to)
+
+        def is_decided() -> bool:
+            return not any(expected.may_bring(record, to) for record in records) or self._is_addressable(to)
+
+        if not is_decided():
+            expected.ask_for_names(records)
+            await self._wait(is_decided, timeout_s)
+
+    def _is_addressable(self, to: int | Capability) -> bool:
+        """Like ``_is_known``, but not for an agent that is only listed on a dead node."""
+        home = None if isinstance(to, Capability) else self._registry.home_of(to)
+        return self._is_known(to) if home is None else self._registry.is_alive(home)
 
     async def wait_for_reload(self, to: int | Capability, timeout_s: float = inf) -> None:
         """While a supervisor starts or replaces its workers, wait for the agent ``to``, which they may provide."""
@@ -250,4 +273,4 @@ class InitialSync:
             if to.node is not None:
                 return named_nodes.has_active_agent(self._registry, to.name, to.node)
             return bool(self._registry.agents(to.name, NodeStatus.ACTIVE))
-        return self._registry.home_of(to) is not None
+        return self._registry.home_of(to) is not None or self.expected_records.home_of(to) is not None

@@ -337,7 +337,8 @@ class MeshMemberTable:
         node.record = replace(record, agents=())
         self._note_change(node)
         # Users do not see these fields, so a change of them alone causes no event.
-        unlisted = {name: getattr(old, name) for name in ("version", "publishes", "subscriptions", "publications")}
+        names = ("version", "agents_version", "publishes", "subscriptions", "publications")
+        unlisted = {name: getattr(old, name) for name in names}
         if replace(node.record, **unlisted) != old:
             self._emit(self._event(node, RegistryEventKind.NODE_CHANGED))
         self._replace_agents(node, record.agents, has_new_port=old.introduction_port != record.introduction_port)
@@ -526,6 +527,10 @@ class MeshMemberTable:
         except TimeoutError:
             return False
         return True
+
+    def wake_waiters(self) -> None:
+        """Make the calls that wait check their conditions, although the table has not changed."""
+        self._changed.set()
 
     def _snapshot(self) -> list[RegistryEvent]:
         events = []

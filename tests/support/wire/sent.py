@@ -9,6 +9,7 @@ from zmesh.messaging.protocol.frames import (
     BundleFrame,
     EncodedRecordGroup,
     EncodedTopicRecordGroup,
+    FeatureFrame,
     Frame,
     JobRecordGroup,
     MultiTraceRecordGroup,
@@ -46,6 +47,9 @@ def _record_group_as_sent(record_group: JobRecordGroup) -> RecordGroup:
 def frame_as_sent(frame: Frame) -> Frame:
     """Without its features, its bundle and its age, too, if it has none."""
     fields = replace(frame, record_groups=[_record_group_as_sent(record_group) for record_group in frame.record_groups])
+    if fields.recent_agents is not None:
+        return fields
+    fields = FeatureFrame(*astuple(fields)[:-1])
     if fields.takes_interleaved:
         return fields
     fields = BundleFrame(*astuple(fields)[:-1])
@@ -63,7 +67,10 @@ def _topic_group_as_sent(record_group: EncodedTopicRecordGroup) -> TopicRecordGr
 
 def topic_frame_as_sent(frame: TopicFrame) -> TopicFrame:
     record_groups = list(map(_topic_group_as_sent, frame.record_groups))
-    *fields, options, _age_ms = astuple(replace(frame, record_groups=record_groups))
+    frame = replace(frame, record_groups=record_groups)
+    if frame.agents_version:
+        return frame
+    *fields, options, _age_ms, _agents_version = astuple(frame)
     return TopicFrame(*fields) if options is None else TopicFrameWithOptions(*fields, options)
 
 

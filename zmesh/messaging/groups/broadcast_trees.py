@@ -309,6 +309,8 @@ class BroadcastTrees:
             # Skip this node's own frames. The publishing code delivers them to the local agents.
             return
         topic_frame = data.topic_frame
+        if topic_frame.agents_version:
+            self._runtime.on_agents_version(frame.origin, frame.incarnation, topic_frame.agents_version, None)
         published = PublishedMessages(
             topic_frame.record_groups, frame.first, topic_frame.timestamp, frame.size, options_of(topic_frame)
         )

@@ -139,6 +139,7 @@ class PeerSubscription:
         # ``arrivals.socket`` and ``arrivals.link`` describe the last frame that came by each of the two paths.
         self.arrivals = FrameArrivals()
         self.last_frame_at = -inf
+        self.agents_version = 0  # No frame of the peer has stated a higher one.
         # Until this time, the peer's frames get prompt reports, because the peer has asked for an acknowledgement.
         self.prompt_until = -inf
         # The peer may have published since a local agent joined, but before it learned of that. This task asks for the

@@ -183,6 +183,9 @@ class Subscriptions:
         if frame.incarnation != peer.incarnation:
             statistics.dropped_stale += 1
             return
+        if frame.agents_version > peer.agents_version:
+            peer.agents_version = frame.agents_version
+            self._runtime.on_agents_version(peer.node_id, peer.incarnation, frame.agents_version, None)
         now = self._runtime.clock()
         path.published_at_ms = frame.timestamp
         path.arrived_at = now

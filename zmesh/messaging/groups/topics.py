@@ -71,11 +71,10 @@ from zmesh.messaging.protocol.frames import (
     RetainedRecord,
     TopicControl,
     TopicControlKind,
-    TopicFrame,
-    TopicFrameWithOptions,
     TopicRecordGroup,
     TracedTopicRecordGroup,
     TraceHeaders,
+    VersionedTopicFrame,
     encode,
     trace_of,
 )
@@ -501,12 +500,12 @@ class PublishedTopic(SendQueue):
         body = record_groups[0].payloads[0]
         is_large = len(body) > LAST_CHUNK_BYTES
         wire_groups = [replace(record_groups[0], payloads=[b""])] if is_large else record_groups
-        incarnation = self._runtime.incarnation
-        if frame.options is None:
-            encoded = encode(TopicFrame(WIRE_VERSION, incarnation, frame.first, frame.timestamp, wire_groups))
-        else:
-            fields = WIRE_VERSION, incarnation, frame.first, frame.timestamp
-            encoded = encode(TopicFrameWithOptions(*fields, wire_groups, frame.options))
+        runtime = self._runtime
+        wire_frame = VersionedTopicFrame(
+            WIRE_VERSION, runtime.incarnation, frame.first, frame.timestamp, wire_groups, frame.options
+        )
+        wire_frame.agents_version = runtime.registrations.version
+        encoded = encode(wire_frame)
         if is_large:
             return LargeFrame(frame.first, frame.priority, self.topic + encoded, body)
         return self.topic + encoded
@@ -570,7 +569,9 @@ class PublishedTopic(SendQueue):
         count = self._next_number - first
         now = batch.now
         runtime = self._runtime
-        data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups))
+        wire_frame = VersionedTopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups)
+        wire_frame.agents_version = runtime.registrations.version
+        data = self.topic + encode(wire_frame)
         size = len(data)
         machine.published(now, count, data)
         parts.history.add(HeldFrame(first, count, data, now, group))

@@ -57,6 +57,7 @@ from zmesh.messaging.protocol.frames import (
     record_count,
     with_bundle,
     with_features,
+    with_recent_agents,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import (
@@ -138,6 +139,7 @@ class Link(FrameOutbox):
         "__weakref__",
         "_ack_waiters",
         "_ack_wanted",
+        "_agents_version",
         "_clock",
         "_congestion",
         "_dispatcher",
@@ -221,6 +223,7 @@ class Link(FrameOutbox):
         # This counts the bytes of resent publish/subscribe frames that congestion control has not been told about yet.
         self._uncounted_repair_bytes = 0
         self.sent_below = 1
+        self._agents_version = 0  # This session has named the node's agents up to this version.
         # ``release`` notes both sessions' positions here. While neither moves, an idle connection is closed early.
         self._next_record_at_release = NO_RECORD
         self._received_below_at_release = NO_RECORD
@@ -478,6 +481,11 @@ class Link(FrameOutbox):
             frame = with_bundle(frame, bundle)
         elif not record_groups:
             frame = with_features(frame, takes_bundles=inbound.takes_bundles())
+        registrations = self._runtime.registrations
+        # Only a frame with records is sure to arrive, and to do so before all later records.
+        if registrations.version != self._agents_version and record_groups:
+            self._agents_version = registrations.version
+            frame = with_recent_agents(frame, registrations.recent(self._runtime.incarnation))
         return encode(frame)
 
     def _resend(self, frames: tuple[UnacknowledgedFrame, ...]) -> None:

@@ -182,6 +182,10 @@ class LinkTable:
         if inbound is not None and not inbound.is_over and inbound.number >= self._incarnations.get(node_id, 0):
             self.link_to_node(node_id)
 
+    def ask_for_agents(self, node_id: str) -> None:
+        """Make a peer send a record. Its frame names the peer's newest agents, unless an earlier one has."""
+        self.link_to_node(node_id).request_outcome(NO_RECORD)
+
     def report_renewed(self, node_id: str) -> None:
         for callback in self.on_renewed:
             callback(node_id)
@@ -254,6 +258,9 @@ class LinkTable:
         # If the peer's clock was reported as differing from this machine's, check whether it still does.
         if node_id in self._clocks.skews_ms:
             self._clocks.compare(node_id, frame)
+        recent = frame.recent_agents
+        if recent is not None and frame.first == link.received_below:
+            self.runtime.on_agents_version(link.node_id, recent.incarnation, recent.version, recent)
         now = self.runtime.clock()
         try:
             is_settled = link.receive(now, frame, size, attachment)

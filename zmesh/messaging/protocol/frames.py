@@ -36,6 +36,7 @@ from zmesh.base.limits import (
     WIRE_VERSION,
 )
 from zmesh.base.model import Encoding, is_number
+from zmesh.base.records import RecentAgents
 from zmesh.errors import ProtocolViolation, UsageError
 from zmesh.messaging.protocol.progress import Progress as Progress
 
@@ -319,7 +320,13 @@ class FeatureFrame(BundleFrame):
     takes_interleaved: bool = False
 
 
-class ReceivedFrame(FeatureFrame):
+class RegistrationFrame(FeatureFrame):
+    """The first frame with records after its sender has registered an agent. Older nodes ignore ``recent_agents``."""
+
+    recent_agents: RecentAgents | None = None
+
+
+class ReceivedFrame(RegistrationFrame):
     """The type that incoming frames are decoded to. It includes all optional fields."""
 
     record_groups: list[JobRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
@@ -330,6 +337,13 @@ def with_bundle(frame: Frame, sizes: list[int]) -> BundleFrame:
     bundled = BundleFrame(*msgspec.structs.astuple(frame))
     bundled.bundle = sizes
     return bundled
+
+
+def with_recent_agents(frame: Frame, recent_agents: RecentAgents) -> RegistrationFrame:
+    """Return a copy of the frame that names this node's newest agents."""
+    naming = RegistrationFrame(*msgspec.structs.astuple(frame))
+    naming.recent_agents = recent_agents
+    return naming
 
 
 def with_features(frame: Frame, *, takes_bundles: bool) -> FeatureFrame:
@@ -559,9 +573,15 @@ class TopicFrameWithOptions(TopicFrame):
     options: BroadcastOptions | None = None
 
 
-class ReceivedTopicFrame(TopicFrameWithOptions):
-    record_groups: list[EncodedTopicRecordGroup]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+class VersionedTopicFrame(TopicFrameWithOptions):
+    """A frame that states its publisher's ``NodeRecord.agents_version``, which older nodes ignore."""
+
     age_ms: WireNumber = 0  # A retransmitted broadcast has used up this much of its TTL.
+    agents_version: WireNumber = 0
+
+
+class ReceivedTopicFrame(VersionedTopicFrame):
+    record_groups: list[EncodedTopicRecordGroup]  # type: ignore[assignment]  # as in ``ReceivedFrame``
 
 
 _topic_decoder = LateDecoder(ReceivedTopicFrame)

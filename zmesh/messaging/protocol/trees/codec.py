@@ -17,7 +17,7 @@ from zmesh.base.records import (
     Name,
 )
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.protocol.frames import TopicFrame, decode_topic_frame
+from zmesh.messaging.protocol.frames import VersionedTopicFrame, decode_topic_frame
 from zmesh.messaging.protocol.trees.plumtree import (
     MAX_SENT_HOPS,
     BroadcastFrame,
@@ -49,7 +49,7 @@ class SignedFrame(Struct):
 
     published: bytes
     signature: bytes
-    topic_frame: TopicFrame | None
+    topic_frame: VersionedTopicFrame | None
 
 
 class _Gossip(Struct, array_like=True, frozen=True, tag=0):
