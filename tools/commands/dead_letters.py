@@ -17,11 +17,8 @@ stopped node, or None if that node has never stored a message.
 
 from __future__ import annotations
 
-import os
-import signal
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -46,7 +43,6 @@ from zmesh.tools.framework.options import (
     whole_number,
 )
 from zmesh.tools.framework.output import clock_time, damage_reports, payload_text, unreached_reports
-from zmesh.tools.workers.names import DELIVERY_PID_FILE
 
 if TYPE_CHECKING:
     from zmesh import (
@@ -58,7 +54,6 @@ if TYPE_CHECKING:
 
 # An error message lists at most this many numbers of dead letters.
 MAX_NAMED: Final = 20
-EXIT_POLL_S: Final = 0.05
 # These tables of a journal are empty until the node stores its first message.
 USED_TABLES: Final = ("outbox_streams", "inbox_streams", "dead_letters")
 EVERYWHERE_ADVICE: Final = "'zmesh dead-letters list --everywhere' covers all nodes of the mesh"
@@ -300,11 +295,12 @@ def _with_journal(
 
     Damage found in the file is reported first. Raises ``UsageError``, ``JournalError``.
     """
-    config = settings.network_config()
-    path = _unlocked_journal_path(keystore_of(config), node)
+    keystore = keystore_of(settings.network_config())
+    name = _stopped_node(keystore, node)
+    path = keystore.journals().get(name)
     if path is None:
         return act(None)
-    with zmesh.StoredDeadLetters(path) as stored:
+    with keystore.node_store.borrowed(name, recalls=True), zmesh.StoredDeadLetters(path) as stored:
         reports = act(stored)
     # The list of losses is complete only after the journal is closed.
     return [*damage_reports(stored.losses, path), *reports]
@@ -378,34 +374,9 @@ def _with_undelivered_messages(
     try:
         return _with_journal(settings, node, act)
     except NodeIsRunning as error:
-        name = error.node_id
-    if not _stop_delivery_process(keystore_of(settings.network_config()), name, settings.timeout):
-        raise UsageError(f"the node {name!r} is running, and --waiting needs a stopped one: stop it first")
-    return _with_journal(settings, name, act)
-
-
-def _stop_delivery_process(keystore: Keystore, name: str, timeout_s: float) -> bool:
-    """Stop the node ``name`` if it runs only to deliver the messages that a former worker has left behind.
-
-    Returns whether the node is now stopped. ``zmesh-node`` restarts such a process after a few seconds.
-    """
-    # Only a delivery process has this file. Without it, ``delivery_pid`` stays 0, which matches no running node.
-    delivery_pid = 0
-    with suppress(KeyError, OSError, ValueError):
-        delivery_pid = int(keystore.journals()[name].with_name(DELIVERY_PID_FILE).read_text())
-    deadline = time.monotonic() + timeout_s
-    is_signalled = False
-    while True:
-        running_pid = _running_pid(keystore, name)
-        if running_pid is None:
-            return True
-        if running_pid != delivery_pid or time.monotonic() > deadline:
-            return False
-        if not is_signalled:
-            is_signalled = True
-            with suppress(ProcessLookupError):
-                os.kill(delivery_pid, signal.SIGTERM)
-        time.sleep(EXIT_POLL_S)
+        raise UsageError(
+            f"the node {error.node_id!r} is running, and --waiting needs a stopped one: stop it first"
+        ) from None
 
 
 def _used_journals(keystore: Keystore) -> dict[str, Path]:
@@ -416,14 +387,14 @@ def _used_journals(keystore: Keystore) -> dict[str, Path]:
     return {name: path for name, path in journals.items() if name in running or may_have_rows(path, *USED_TABLES)}
 
 
-def _unlocked_journal_path(keystore: Keystore, node: str | None) -> Path | None:
-    """The journal of the named node, or of the only node with stored messages. Raises ``NodeIsRunning`` if it runs."""
+def _stopped_node(keystore: Keystore, node: str | None) -> str:
+    """The named node, or the only one with stored messages, or else "". Raises ``NodeIsRunning`` if it runs."""
     running = {process.node_id: process.pid for process in keystore.running()}
     journals = keystore.journals()
     if node is None:
         journals = _used_journals(keystore)
         if not journals:
-            return None
+            return ""
         name = _only_node(journals)
     elif node in journals or node in keystore.names():
         name = node
@@ -433,7 +404,7 @@ def _unlocked_journal_path(keystore: Keystore, node: str | None) -> Path | None:
         )
     if name in running:
         raise NodeIsRunning(name, f"the node {name!r} is running (process {running[name]}): stop it first")
-    return journals.get(name)
+    return name
 
 
 def _only_node(journals: Mapping[str, Path]) -> str:

@@ -8,7 +8,6 @@ a fork server that has imported zmesh, but no user code: they start quickly, and
 - ``pool``: starts, stops and drains the worker processes.
 - ``names``: the names and the settings of workers.
 - ``handover``: moves the subscriptions of the only worker to its successor.
-- ``former_workers``: delivers the durable messages of workers that no longer run.
 - ``process``: the supervisor's handles of the fork server and of one worker.
 - ``channel``: the messages between the supervisor and a worker.
 - ``fork_server``: the program that forks workers, and reports their exits.

@@ -54,8 +54,6 @@ class Join(_Message, frozen=True):
     successors: tuple[str, ...] = ()
     # The previous pattern of each durable subscriber whose pattern has changed.
     former_patterns: dict[str, str] = {}
-    # The worker only delivers the messages in its journal, and then exits.
-    only_delivers: bool = False
 
 
 class HandOver(_Message, frozen=True):

@@ -21,9 +21,6 @@ MAX_PREFIX_CHARS: Final = 18
 # A node without a configured port takes one of the 100 *usual* ports from 7650 on. Only this many workers do so, which
 # leaves room for the machine's other nodes. Further workers listen on port 0, and so get a random port.
 WORKERS_AT_USUAL_PORTS: Final = 65
-# If a worker no longer runs, a *delivery process* sends the durable messages that are left in its journal
-# (``former_workers.py``). This file lies beside the journal while that process has it open.
-DELIVERY_PID_FILE: Final = "delivery.pid"
 
 
 def worker_prefix(node_id: str) -> str:

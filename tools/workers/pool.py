@@ -22,7 +22,6 @@ from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers.channel import Join, Load, Ready, Unhealthy
-from zmesh.tools.workers.former_workers import LeftoverJournals
 from zmesh.tools.workers.handover import Subscribers, former_patterns, hand_over_state, match_subscribers
 from zmesh.tools.workers.monitor import HangMonitor
 from zmesh.tools.workers.names import worker_prefix, worker_settings
@@ -57,7 +56,6 @@ class WorkerPool:
         settings: NodeSettings,
         log: NodeLog,
         stop: StopRequest,
-        leftover_journals: LeftoverJournals,
         *,
         prompt: socket.socket | None,
     ) -> None:
@@ -73,7 +71,6 @@ class WorkerPool:
         self._log = log
         self._stop = stop
         self._has_prompt = prompt is not None
-        self._leftover_journals = leftover_journals
         self.name_prefix = worker_prefix(network.node_id)
         # All workers of a mesh need the same hash seed to replay jobs, so it is derived from a key that they all know.
         hash_seed = seed_of(node_of(network).home.identity.gate_public)
@@ -131,7 +128,6 @@ class WorkerPool:
             monitoring.cancel()
             del self.processes[worker]
             self.started.discard(worker)
-            self._leftover_journals.workers_changed.set()
 
     async def start(
         self,
@@ -147,8 +143,6 @@ class WorkerPool:
         """
         await worker.wait_until_loaded()
         self.has_ever_loaded_code = True
-        # A temporary process may be using this name, to send durable messages that an earlier worker has left behind.
-        await self._leftover_journals.free_name(worker.name)
         worker.send(self._join_order(worker, old_subscribers, replaces_running_worker=replaces_running_worker))
         if old_subscribers is not None:
             # Subscribers that cache values move at once, because calls and health checks may need those values.

@@ -24,7 +24,6 @@ from zmesh.tools.framework.terminal import StopRequest, cancel_and_wait, run_unl
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.workers.channel import Stop, Unhealthy
 from zmesh.tools.workers.fork_server import ORPHAN_POLL_S, ORPHAN_TIMEOUT_S
-from zmesh.tools.workers.former_workers import LeftoverJournals
 from zmesh.tools.workers.handover import Subscribers, TemporarySubscribers, hand_over
 from zmesh.tools.workers.names import worker_number
 from zmesh.tools.workers.pool import RELOAD_GRACE_S, WorkerPool
@@ -114,8 +113,10 @@ class Supervisor:
         # These subscribers collect events while the only worker has stopped, and its successor has not started yet.
         self._temporary_subscribers: TemporarySubscribers | None = None
         # This delivers the durable messages that remain in the journals of worker names that are no longer in use.
-        self._leftover_journals = LeftoverJournals(network, settings, self._is_name_reserved)
-        self.pool = WorkerPool(network, echo, settings, log, stop, self._leftover_journals, prompt=prompt)
+        self.pool = WorkerPool(network, echo, settings, log, stop, prompt=prompt)
+        reviver = node_of(network).reviver
+        if reviver is not None:
+            reviver.is_reserved = self._is_name_reserved
         # This node's own calls and events wait for its first workers, which may be their receivers.
         node_of(network).initial_sync.awaits_workers = True
 
@@ -127,6 +128,8 @@ class Supervisor:
 
     def _is_name_reserved(self, name: str) -> bool:
         """Whether a worker has this name, or may get it in a replacement that is under way."""
+        if not self.is_own_worker(name):
+            return False
         workers = (*self.pool.processes, *self.pool.latest_by_number.values())
         return self._replacement_lock.locked() or any(worker.name == name for worker in workers)
 
@@ -156,7 +159,6 @@ class Supervisor:
                     self._supervise(self.pool.spawn(number))
                 # Announce the workers, so that one membership change can admit them all.
                 node_of(self._network).control.expect_joins([worker.name for worker in self.pool.processes])
-                self._task_group.create_task(self._leftover_journals.run())
                 while True:
                     await self._stop.restart.wait()
                     self._stop.restart.clear()
@@ -496,7 +498,6 @@ class Supervisor:
         async with self._replacement_lock:
             if not self._stop.restart.is_set() and self.pool.unhealthy.isdisjoint(self.pool.latest_by_number.values()):
                 self._echo_agent.metadata.pop(RELOADING_KEY, None)
-        self._leftover_journals.workers_changed.set()
 
     @property
     def _handover_source(self) -> WorkerProcess | None:

@@ -70,7 +70,6 @@ PING_TIMEOUT_S: Final = 5.0
 DRAIN_STEP_S: Final = 3600.0
 # The interval is short, so that a busy worker finds a moment without running work.
 RETIRE_POLL_S: Final = 0.05
-DELIVERY_POLL_S: Final = 0.25
 # The coarsest resolution that file systems have for modification times.
 FRESH_SOURCE_S: Final = 2.0
 
@@ -264,16 +263,8 @@ class WorkerNode:
         threads = AbandonedThreads(network, ThreadPoolExecutor())
         with starting():
             await self._stop.unless_set(network.join_network(network.config.bootstrap))
-        if join.only_delivers:
-            # This worker serves nothing. Its node sends the durable messages that are left in its journal.
-            async with _logging_incidents(network, self._log):
-                await self._stop.unless_set(self._wait_until_journal_is_empty())
-        elif not self._stop.is_set:
+        if not self._stop.is_set:
             await self._serve(join, threads, writer)
-
-    async def _wait_until_journal_is_empty(self) -> None:
-        while not node_of(self._network).durable.is_empty:  # noqa: ASYNC110 - no event marks that
-            await asyncio.sleep(DELIVERY_POLL_S)
 
     async def _serve(self, join: Join, threads: AbandonedThreads, writer: asyncio.StreamWriter) -> None:
         """Run the user's startup code, serve until the order to stop, and then run the shutdown code."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 import base64
 import enum
 import os
+import re
 import time
 import zlib
 from collections.abc import Callable
@@ -586,6 +587,11 @@ def has_generated_name(node_id: str) -> bool:
     """Whether a node has one of the names that a machine gives out in the order of the starts: desk, desk/2, ..."""
     _machine, slash, name = node_id.partition("/")
     return not slash or (name.isdecimal() and name != "1" and not name.startswith("0"))
+
+
+def is_client_name(node_id: str) -> bool:
+    """Whether a node is named like a client: MACHINE/cli-ID."""
+    return re.fullmatch(r".*/cli-[0-9a-f]{8}", node_id) is not None
 
 
 def is_store_node(node_id: str) -> bool:

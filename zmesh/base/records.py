@@ -269,6 +269,10 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     is_in_full_epoch: bool = False
     # This grows with each registration of an agent. The node's frames state it too (``registry/registrations.py``).
     agents_version: Count = 0
+    # The node runs the stopped nodes of its machine whenever the mesh needs their data.
+    revives_siblings: bool = False
+    # The node has stopped, and another one runs it only to hand its data over. It gets no new duties, and is not shown.
+    is_revived: bool = False
 
     @property
     def is_revision_7(self) -> bool:

@@ -22,6 +22,7 @@ method, and with ``assembly`` to see what depends on what.
 - ``administrator``: invitations, revocations and policies, signed with the root CA key or a delegation.
 - ``control/``: the control thread, which runs handshakes and membership.
 - ``admin/``: monitoring and administration across nodes: activity, policy, inventory, audit, pairing.
+- ``revival/``: keeps the data of the machine's stopped nodes available.
 - ``files/``: backup, restore and other work on a machine's files.
 - ``clients/``: accepts attached clients, and carries out their requests.
 """

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -19,10 +20,11 @@ from msgspec.structs import replace
 
 from zmesh.base.config import PORTS_PER_NODE, NetworkConfig, nearest, parse_peer_address
 from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
-from zmesh.base.model import UNREACHABLE_KEY
+from zmesh.base.model import UNREACHABLE_KEY, is_store_node, is_worker_node
 from zmesh.base.process.logs import escape_logs
 from zmesh.base.process.loop import LoopThread, do_all, is_terminating
 from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import idle_interval_s
 from zmesh.base.public import exported_from
 from zmesh.base.records import NodeRecord, StrongPart
@@ -60,11 +62,12 @@ from zmesh.node.files.file_service import FileService
 from zmesh.node.joining import Joiner
 from zmesh.node.own_record import OwnRecord
 from zmesh.node.peer_finder import PeerFinder
+from zmesh.node.revival.reviver import Reviver
 from zmesh.registry.control_events import ControlNotice, PeerNotice, RelaysNotice, RolesNotice, ShortageNotice
 from zmesh.registry.registry import Registry
 from zmesh.security import Verifier, revocations
 from zmesh.security.crypto.sealing import Sealer
-from zmesh.security.policy.enforcer import AccessControl, certified_roles, former_roles
+from zmesh.security.policy.enforcer import AccessControl, certified_roles, former_roles, machine_of
 from zmesh.security.rulings_file import Rulings
 from zmesh.state.channel import Service
 from zmesh.state.lazy_start import LazyStart, load_state
@@ -262,6 +265,7 @@ class Node:
         self._coordination = None if is_state_lazy else self._make_coordination()
         self.drainer = self._make_drainer()
         self._grace_period = GracePeriod(self.plane, self.registry, self.drainer, self._settling_s)
+        self.reviver = self._make_reviver()
 
     def _make_administration(self) -> None:
         """Create the parts that monitor and administer the mesh."""
@@ -351,6 +355,7 @@ class Node:
         )
 
     def _make_group_directory(self) -> GroupDirectory:
+        announce_copy = partial(self.own_record.change, has_durable_groups=True)
         return GroupDirectory(
             self.plane,
             self.registry,
@@ -360,7 +365,7 @@ class Node:
             self.home,
             self._environment.signer,
             absence_s=self.config.durable_absence_s,
-            announce_copy=None if self.config.client else partial(self.own_record.change, has_durable_groups=True),
+            announce_copy=None if self.home.journal is None else announce_copy,
         )
 
     def _make_agent_manager(self) -> AgentManager:
@@ -395,6 +400,24 @@ class Node:
         )
         host.channel.listen(Service.RETAINED, self._receive_retained)
         return host
+
+    def _make_reviver(self) -> Reviver | None:
+        machine = self.home.machine
+        name = self.home.identity.node_id
+        # Workers and store nodes leave this to the node that has started them.
+        if machine is None or self.home.is_revived or is_worker_node(name) or is_store_node(name):
+            return None
+        return Reviver(
+            machine,
+            self.config,
+            self.local_address,
+            self.plane.runtime,
+            self.registry,
+            self.initial_sync,
+            self.state_host.weak,
+            self.durable,
+            self.group_directory,
+        )
 
     def _make_pairing(self) -> Pairing:
         return Pairing(
@@ -488,7 +511,8 @@ class Node:
         # The policy must be in force before the node accepts anything.
         await self.policy.start(self._environment.stored_policy())
         self.peer_finder.join_addresses = addresses
-        self.own_record.register(StrongPart.NONE if self._state_host is None else self._state_host.part)
+        strong_part = StrongPart.NONE if self._state_host is None else self._state_host.part
+        self.own_record.register(strong_part, revives_siblings=self.reviver is not None)
         self._environment.start_control(self.record, self.plane.runtime.timers)
         self.plane.start()
         self.auditor.start()
@@ -505,13 +529,26 @@ class Node:
             self._state_host.start()
         self._files.start()
         if self.config.node_id is None and not self.config.client:
-            # This node has no fixed name, so an earlier run may have left unsent messages under another name.
-            self.plane.runtime.tasks.spawn(report_messages_elsewhere(self.home.idle_journals, self._incidents))
+            # This node has no fixed name, but an earlier run may have left unsent messages under one.
+            self.plane.runtime.tasks.spawn(report_messages_elsewhere(self._journals_of_other_names, self._incidents))
 
         # Only now look for other nodes, and let the programs of this machine find this one.
         await self.peer_finder.start(self.pairing.heard)
         self.own_record.write_address_file()
-        self._start_background_tasks()
+        if not self.home.is_revived:
+            self._start_background_tasks()
+        if self.reviver is not None:
+            self.reviver.start()
+
+    def _journals_of_other_names(self) -> dict[str, Path]:
+        """The journals of the stopped nodes whose messages this node does not deliver. Blocks."""
+        machine = self.home.machine
+        own = machine_of(self.record.node_id)
+        return {
+            name: path
+            for name, path in self.home.idle_journals().items()
+            if machine is None or machine_of(name) != own or machine.is_named_by_user(name)
+        }
 
     def _start_background_tasks(self) -> None:
         identity = self.home.identity
@@ -573,10 +610,12 @@ class Node:
         ``leaving`` is the task that has asked the node to leave. Running message handlers are cancelled, except for
         that task.
         """
-        if is_terminating() and not self.config.client:
+        if is_terminating() and not (self.config.client or self.home.is_revived):
             await self.finish_running_work()
         self.is_leaving = True
         await self._tasks.close()
+        if self.reviver is not None:
+            await self.reviver.close()
         drain_s = self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S)
         if self._coordination is not None:
             await self._coordination.leave(drain_s)
@@ -595,7 +634,7 @@ class Node:
         if self._state_host is not None:
             await self._state_host.leave()
         self.policy.leave()
-        if not self.config.client:
+        if not (self.config.client or self.home.is_revived):
             await self.inventory.leave()
 
         unacknowledged = await flush_links(self.plane, self.registry, drain_s)
@@ -635,6 +674,7 @@ class Node:
         """List what must be closed, in order. None stands for a part that does not exist."""
         error = PeerLost("this node has left the mesh")
         return [
+            None if self.reviver is None else self.reviver.close,
             self._files.close,
             self.peer_finder.stop_peer_cache,
             self.peer_finder.stop_discovery,
@@ -648,6 +688,7 @@ class Node:
             partial(self.agent_manager.close, error),
             # The lambda delays the check for None, because ``_state_host`` may be created lazily during shutdown.
             lambda: None if self._state_host is None else self._state_host.close(error),
+            self._save_holders,
             None if self._lazy_start is None else self._lazy_start.close,
             partial(self.plane.close, leaving),
             self.durable.close,
@@ -655,6 +696,14 @@ class Node:
             self.auditor.close,
             self.registry.close,
         ]
+
+    async def _save_holders(self) -> None:
+        """Record which nodes have this node's shared state. Without that record, a sibling revives this node."""
+        machine = self.home.machine
+        holders = None if self._state_host is None else self._state_host.weak.final_holders
+        if machine is not None and holders is not None:
+            with suppress(KeystoreError):
+                await in_thread(machine.save_holders, holders)
 
     # -- status --------------------------------------------------------------------------------------------------------
 

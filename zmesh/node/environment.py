@@ -22,6 +22,7 @@ from zmesh.base.records import AuthorityPart, NodeRecord, RecordChanges
 from zmesh.base.statistics import ControlStatistics
 from zmesh.messaging.durable.groups.quorum import QuorumHome
 from zmesh.messaging.durable.tables import MessageStorage
+from zmesh.node.revival.machine_home import MachineHome
 from zmesh.registry.control_events import ControlNotice
 from zmesh.registry.discovery.addresses import Announcement
 from zmesh.security import Authority, Identity, RunningNode
@@ -69,6 +70,14 @@ class NodeHome(QuorumHome, Protocol):
     @property
     def state(self) -> StateStorage | None:
         """The storage of the shared state; None if it is not stored."""
+
+    @property
+    def machine(self) -> MachineHome | None:
+        """The directories of the machine's other nodes; None for a client."""
+
+    @property
+    def is_revived(self) -> bool:
+        """Whether another node runs this stopped node, to hand its data over."""
 
     @property
     def audit(self) -> AuditFiles | None:

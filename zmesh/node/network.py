@@ -152,7 +152,8 @@ class AgentNetwork(RemoteFactory, Messenger):
 
         If the home directory has no mesh yet, this creates one. Returns once other nodes can find this node. If
         ``addresses`` are given, it also waits up to 3 s for one of them to answer. Addresses that do not answer are
-        retried for as long as the node runs. ``is_alone`` tells whether any other node was found.
+        retried for as long as the node runs. ``is_alone`` tells whether any other node was found. If only a
+        stopped node of this machine has some shared state, the call first hands that over to the mesh.
 
         If a node of another mesh answers, this raises ``InvitationError``, which says how to join that mesh. With
         ``allow_other_mesh`` the node runs alone instead, and can ask that mesh to admit it: see ``nearby_meshes``.
@@ -181,6 +182,8 @@ class AgentNetwork(RemoteFactory, Messenger):
                     node = await self._start(addresses)
             try:
                 await node.joiner.wait_until_found(addresses, allow_other_mesh=allow_other_mesh)
+                if node.reviver is not None:
+                    await node.reviver.has_recovered.wait()
             except BaseException:
                 if self._is_current(node):
                     await self.leave_network()

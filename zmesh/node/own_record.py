@@ -68,7 +68,7 @@ class OwnRecord:
         self._agent_records = agent_records
         self._is_starting = is_starting
 
-    def register(self, strong: StrongPart) -> None:
+    def register(self, strong: StrongPart, *, revives_siblings: bool) -> None:
         """Complete the first version of the record, and add this node to its own registry.
 
         ``strong`` is the node's role in the Raft store.
@@ -89,6 +89,8 @@ class OwnRecord:
             supports_durable_spans=True,
             places_by_machine=True,
             supports_observers=True,
+            revives_siblings=revives_siblings,
+            is_revived=self._home.is_revived,
             protocol_revision=10,  # Version 0.N of zmesh has revision N.
         )
         self.current = replace(record, max_unicast_bytes=self._config.max_message_bytes)

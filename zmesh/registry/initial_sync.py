@@ -125,6 +125,10 @@ class InitialSync:
             self._is_meeting_over = True
         return self._is_meeting_over
 
+    def give_up(self) -> None:
+        """End both stages, because the node must leave at once."""
+        self._deadline = self._clock()
+
     def _recount(self, now: float) -> None:
         """Count the expected nodes again, because some of them may have left."""
         self._expected, self._are_expected_local = self._count_expected()

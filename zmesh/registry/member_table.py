@@ -58,6 +58,7 @@ class ListedNode:
         "relay",
         "routable",
         "shift",
+        "shown",
     )
 
     def __init__(self, record: NodeRecord, host: str, fingerprint: str, *, is_self: bool = False) -> None:
@@ -84,6 +85,13 @@ class ListedNode:
         self.heard_ms = 0
         # When this node last received the node's list of agents, or 0 if never.
         self.agents_updated_ms = 0
+        # While the record is that of a revived node, users see the node as it was before, or not at all.
+        self.shown: NodeInfo | None = None
+
+    @property
+    def is_hidden(self) -> bool:
+        """Whether this is a revived node, which is neither shown to users nor chosen for any duty."""
+        return self.record.is_revived and not self.is_self
 
     @property
     def status(self) -> NodeStatus:
@@ -227,14 +235,15 @@ class MeshMemberTable:
         return self._why_not_dialled() or (MET_NOBODY if self.has_met_nobody else "")
 
     def records_up(self) -> list[NodeRecord]:
-        """The records of all nodes that are up, this one included."""
+        """The records of all nodes that are up, this one included, but without revived ones."""
         if self._up is None:
-            self._up = [node.record for node in self.nodes.values() if node.liveness is NodeStatus.ACTIVE]
+            up = [node for node in self.nodes.values() if node.liveness is NodeStatus.ACTIVE]
+            self._up = [node.record for node in up if not node.record.is_revived or node.is_self]
         return list(self._up)
 
     def present_records(self) -> list[NodeRecord]:
         """As ``records_up``, with suspected nodes: a report on the whole mesh must not leave those out."""
-        return [node.record for node_id, node in self.nodes.items() if self.is_present(node_id)]
+        return [node.record for node_id, node in self.nodes.items() if self.is_present(node_id) and not node.is_hidden]
 
     def nodes_named(self, name: str) -> Sequence[str]:
         """The listed nodes that a name addresses: see ``names_of``."""
@@ -253,11 +262,13 @@ class MeshMemberTable:
     # -- queries about one node ----------------------------------------------------------------------------------------
 
     def address_of(self, node_id: str) -> str:
-        """The node's address, as "tcp://HOST:PORT"; "" for this node, a client, and a node that is gone."""
+        """The node's address, as "tcp://HOST:PORT"; "" for this node, a client, and a gone or revived node."""
         node = self.nodes.get(node_id)
         if node is None or node.is_self or node.record.client or node.liveness is NodeStatus.DISCONNECTED:
             return ""
-        return endpoint_of(node.host, node.record.introduction_port + node.shift) if node.host else ""
+        if not node.host or node.record.is_revived:
+            return ""
+        return endpoint_of(node.host, node.record.introduction_port + node.shift)
 
     def direct_address_of(self, node_id: str) -> str:
         """As ``address_of``, but "" for a node that is reached through a relay."""
@@ -318,7 +329,11 @@ class MeshMemberTable:
 
     def info(self, node: ListedNode) -> NodeInfo:
         """The node as users see it."""
-        return node.info(self.last_heard_ms(node), self._connection_to(node.fingerprint))
+        return node.shown or node.info(self.last_heard_ms(node), self._connection_to(node.fingerprint))
+
+    def shown_nodes(self) -> list[ListedNode]:
+        """The nodes that users see."""
+        return [node for node in self.nodes.values() if not node.is_hidden or node.shown]
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
@@ -346,8 +361,14 @@ class MeshMemberTable:
     def apply(self, event: MemberEvent, host: str, fingerprint: str, shift: int = 0, relay: str = "") -> None:
         """Apply a change of the membership."""
         record = event.record
-        is_watched = self._events.is_watched
+        is_watched = self._events.is_watched and not record.is_revived
         node = self.nodes.get(record.node_id)
+        if node is not None and record.is_revived and not node.record.is_revived:
+            self._hide(node)
+        elif node is not None and node.record.is_revived and not record.is_revived:
+            if node.shown is None and event.kind is MemberEventKind.RESTARTED:
+                event = replace(event, kind=MemberEventKind.JOINED)
+            node.shown = None
         # A later heartbeat alone is no change, so its time is left out of the comparison below.
         shown_before = node.info(heard_ms=0) if node is not None and is_watched else None
         if node is None:
@@ -371,10 +392,19 @@ class MeshMemberTable:
             self._emit_member_event(node, event, shown_before, is_watched)
             self._replace_agents(
                 node,
-                record.agents,
+                () if record.is_revived else record.agents,
                 has_new_port=old.introduction_port != record.introduction_port,
                 has_restarted=old.incarnation != record.incarnation,
             )
+
+    def _hide(self, node: ListedNode) -> None:
+        """Show the end of a node's last process, because a revived node has its name now."""
+        node_id = node.record.node_id
+        if self.is_present(node_id):
+            node.update_liveness(MemberEventKind.DIED)
+            self._emit(self._event(node, RegistryEventKind.NODE_DIED, "its process has ended"))
+        self.forget_agents(node_id)
+        node.shown = node.info(node.heard_ms)
 
     def _emit_member_event(
         self, node: ListedNode, event: MemberEvent, shown_before: NodeInfo | None, is_watched: bool
@@ -407,7 +437,8 @@ class MeshMemberTable:
         node = self.nodes.pop(node_id, None)
         if node is not None:
             self._note_change(node)
-            self._emit(self._event(node, RegistryEventKind.NODE_FORGOTTEN))
+            if not node.is_hidden or node.shown:
+                self._emit(self._event(node, RegistryEventKind.NODE_FORGOTTEN))
 
     def close(self) -> None:
         """End the watchers, and fail the calls that wait."""
@@ -534,7 +565,7 @@ class MeshMemberTable:
 
     def _snapshot(self) -> list[RegistryEvent]:
         events = []
-        for node in self.nodes.values():
+        for node in self.shown_nodes():
             joined = self._event(node, RegistryEventKind.NODE_JOINED)
             events.append(joined)
             events += self._agent_events(node, RegistryEventKind.AGENT_ADDED, node.agents.values())

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping
 from numbers import Integral
+from operator import attrgetter
 from typing import Final
 
 from zmesh.base.interpreter.moved import former_names
@@ -63,7 +64,7 @@ class Registry:
     def nodes(self, status: NodeStatus | None = None) -> list[NodeInfo]:
         """List the known nodes, including the local node, sorted by name. Pass ``status`` to filter the list."""
         _check_filters(None, status)
-        infos = (self.table.info(self.table.nodes[node_id]) for node_id in sorted(self.table.nodes))
+        infos = sorted(map(self.table.info, self.table.shown_nodes()), key=attrgetter("node_id"))
         return [info for info in infos if status is None or info.status is status]
 
     def agents(
@@ -145,7 +146,9 @@ class Registry:
 
         def are_active() -> bool:
             nodes = self.table.nodes.values()
-            return len(nodes) >= number and sum(node.status is NodeStatus.ACTIVE for node in nodes) >= number
+            if len(nodes) < number:
+                return False
+            return sum(node.status is NodeStatus.ACTIVE and not node.is_hidden for node in nodes) >= number
 
         await self.table.wait(are_active, timeout_s, f"fewer than {number} nodes are active")
 

@@ -5,6 +5,10 @@ a free name, such as ``desk`` or ``desk/2``, and gets a certificate for it. ``No
 directory. The running node holds an ``IdentityLock`` on its name. The operating system releases that lock after a
 crash, so the locks also show which nodes are running.
 
+A process that needs the files of a stopped node *borrows* its name: it takes the lock, and creates the file
+``borrowed.lock``. A starting node *recalls* the name by deleting that file, and waits for the lock. Borrowing therefore
+does not change which name a program gets.
+
 ``Keystore.claim`` ties these steps together, and ``keystore.py`` lists all files.
 """
 
@@ -16,7 +20,8 @@ import re
 import socket
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +30,7 @@ from msgspec import Struct
 from zmesh.base.config import parse_peer_address
 from zmesh.base.model import is_store_node, is_worker_node
 from zmesh.base.public import exported_from
+from zmesh.base.system import open_private
 from zmesh.errors import ConfigurationError, KeystoreError
 from zmesh.security.ca.authority import (
     DAY_MS,
@@ -76,6 +82,9 @@ SERIAL_BYTES = 7
 GUARD = ".lock"
 # Wait at most this long for the ``GUARD`` lock file. A process holds it for only milliseconds, unless it is suspended.
 GUARD_TIMEOUT_S = 10.0
+# A starting node waits this long for a borrowed name. Others wait for the guard meanwhile, so this must be shorter.
+RECALL_TIMEOUT_S = 8.0
+RECALL_POLL_S = 0.005
 # A node's incarnation is normally its start time in ms. If the clock was set back, the new incarnation is the previous
 # one plus this step. The step is large because each run numbers its sessions upward from its incarnation. A small step
 # could make the new run reuse session numbers of the previous run.
@@ -88,6 +97,16 @@ ANNOUNCEMENT = "running.json"
 ADDRESSES = "addresses"
 QUORUM = "quorum.json"
 JOURNAL = "messages.sqlite"
+INCARNATION = "incarnation"
+BORROWED = "borrowed.lock"
+
+
+class NameUse(Enum):
+    """Who has locked a node's name."""
+
+    FREE = auto()
+    RUNNING = auto()
+    BORROWED = auto()
 
 
 @exported_from("zmesh.security")
@@ -194,7 +213,7 @@ class IdentityLock:
         if self._directory is None:
             self.incarnation = next_incarnation(now_ms, above)
             return self.incarnation
-        path = self._directory / "incarnation"
+        path = self._directory / INCARNATION
         data = read_private(path) or b"0"
         if not (data.isdigit() and len(data) < MAX_INCARNATION_DIGITS):
             raise KeystoreError(f"the file {path} is corrupt: remove it")
@@ -303,11 +322,13 @@ class NodeStore:
         # Store ``desk/2`` as ``desk+2``, because a slash would create a subdirectory. Node names never contain "+".
         return self._directory / name.replace("/", "+")
 
-    def names(self) -> list[str]:
-        """The names of the stored nodes, sorted."""
+    def names(self, machine: str | None = None) -> list[str]:
+        """The names of the stored nodes, sorted. With ``machine``, only that name and those below it."""
         make_directory(self._directory)
         with explained("read", self._directory):
             names = [entry.name.replace("+", "/") for entry in self._directory.iterdir()]
+        if machine is not None:
+            names = [name for name in names if name.partition("/")[0] == machine]
         return sorted(
             name for name in names if NAME_PATTERN.fullmatch(name) and is_there(self.path(name) / "identity.msgpack")
         )
@@ -349,10 +370,75 @@ class NodeStore:
         try:
             # A process that crashed may have left behind the file with its pid and addresses.
             remove(directory / ANNOUNCEMENT)
+            _remove_flag(directory / BORROWED)
         except KeystoreError:
             lock.release()
             raise
         return lock
+
+    def lock_or_recall(self, name: str) -> FileLock | None:
+        """Like ``try_lock``, but recall a borrowed name, and wait for it. Call this within ``guard()``."""
+        lock = self.try_lock(name)
+        if lock is not None or not self._is_marked_as_borrowed(name):
+            return lock
+        _remove_flag(self.path(name) / BORROWED)
+        deadline = time.monotonic() + RECALL_TIMEOUT_S
+        while lock is None and time.monotonic() < deadline and not is_there(self.path(name) / ANNOUNCEMENT):
+            time.sleep(RECALL_POLL_S)
+            lock = self.try_lock(name)
+        return lock
+
+    def borrow(self, name: str, *, recalls: bool = False) -> FileLock | None:
+        """Borrow a name, or return None if it is in use. Call this within ``guard()``.
+
+        Do not take the guard again before releasing the lock: a node that recalls the name holds the guard.
+        """
+        lock = self.lock_or_recall(name) if recalls else self.try_lock(name)
+        if lock is not None:
+            path = self.path(name) / BORROWED
+            try:
+                # On a full disk, the file stays empty.
+                with (
+                    explained("write", path),
+                    open(path, "wb", buffering=0, opener=open_private) as file,
+                    suppress(OSError),
+                ):
+                    file.write(b"%d" % os.getpid())
+            except KeystoreError:
+                lock.release()
+                raise
+        return lock
+
+    @contextmanager
+    def borrowed(self, name: str, *, recalls: bool = False) -> Iterator[bool]:
+        """Try to borrow a name for a moment, and yield whether that has succeeded."""
+        with self.guard():
+            lock = self.borrow(name, recalls=recalls)
+        try:
+            yield lock is not None
+        finally:
+            if lock is not None:
+                lock.release()
+
+    def borrowers(self) -> dict[str, int]:
+        """Map each borrowed name to the id of the process that has it."""
+        with self.guard():
+            names = [name for name in self.names() if self.use_of(name) is NameUse.BORROWED]
+            return {name: int(read_private(self.path(name) / BORROWED) or 0) for name in names}
+
+    def is_recalled(self, name: str) -> bool:
+        """Whether another process waits for a name that this one has borrowed."""
+        return not is_there(self.path(name) / BORROWED)
+
+    def use_of(self, name: str) -> NameUse:
+        """Call this within ``guard()``."""
+        if not self._is_locked(name):
+            return NameUse.FREE
+        return NameUse.BORROWED if self._is_marked_as_borrowed(name) else NameUse.RUNNING
+
+    def _is_marked_as_borrowed(self, name: str) -> bool:
+        # The file stays until the name is locked again, and a node before version 0.10 does not delete it even then.
+        return is_there(self.path(name) / BORROWED) and not is_there(self.path(name) / ANNOUNCEMENT)
 
     def announcement(self, name: str) -> RunningNode | None:
         """Read the pid and addresses that this node's process has stored, or return None if there are none yet."""
@@ -407,6 +493,12 @@ class NodeStore:
         return False
 
 
+def _remove_flag(path: Path) -> None:
+    """Delete a file that matters only to running processes, and so without waiting for the disk."""
+    with explained("remove", path):
+        path.unlink(missing_ok=True)
+
+
 # -- names and certificates for the nodes of this machine --------------------------------------------------------------
 
 
@@ -415,6 +507,11 @@ def default_node_name() -> str:
     """Return this machine's host name without the domain, converted to a valid node name."""
     name = re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname().partition(".")[0]).lstrip("._-")
     return name[:MAX_NAME_LENGTH] or "node"
+
+
+def is_named_after(name: str, machine: str) -> bool:
+    """Whether a top-level name is one that the CA generates for a machine, such as ``desk`` or ``desk-2``."""
+    return re.fullmatch(rf"{re.escape(machine)}(-\d+)?", name) is not None
 
 
 def _names_below(machine: str) -> Iterator[str]:
@@ -488,7 +585,7 @@ class NodeIssuer:
     def lock_node(self, node_id: str | None, now_ms: int) -> tuple[StoredNode, FileLock]:
         """Lock a node name and get its certificate. If ``node_id`` is None, use the first free name."""
         for name in self._candidates(node_id, now_ms):
-            lock = self._nodes.try_lock(name)
+            lock = self._nodes.lock_or_recall(name)
             if lock is None:
                 continue
             try:
@@ -524,8 +621,7 @@ class NodeIssuer:
 
     def has_machine_name(self) -> bool:
         """Whether a stored node is named after this machine, such as ``desk`` or ``desk-2`` on machine ``desk``."""
-        pattern = re.compile(rf"{re.escape(self.machine)}(-\d+)?")
-        return any(map(pattern.fullmatch, self.own_names()))
+        return any(is_named_after(name, self.machine) for name in self.own_names())
 
     def is_enrolled(self, at_ms: int) -> bool:
         """Whether this machine has a CA-issued certificate that is valid at the time ``at_ms``."""

@@ -12,6 +12,9 @@ if TYPE_CHECKING:
     from zmesh.state.strong.disk import ReplicaStorage
     from zmesh.state.weak.disk import ShardsStorage
 
+# For each shard of which a node has data, the other nodes that have all that data. Equal entries appear only once.
+Holders = tuple[tuple[str, ...], ...]
+
 
 class StateStorage(NamedTuple):
     """The storage of one node's shared state. Its files need not exist yet."""
@@ -46,6 +49,10 @@ class StateHome(Protocol):
     @property
     def state(self) -> StateStorage | None:
         """The storage of the shared state; None if it is not stored."""
+
+    @property
+    def is_revived(self) -> bool:
+        """Whether another node runs this stopped node, to hand its data over."""
 
     @property
     def voters(self) -> VoterMemory:

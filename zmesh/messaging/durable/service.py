@@ -326,13 +326,6 @@ class DurableMessages:
             self._runtime.statistics.dead_letter_dropped += loss.count
         self._incidents.report(kind, source=str(self._storage), reason=loss.detail)
 
-    @property
-    def is_empty(self) -> bool:
-        """Whether the journal is open, and has no message to send or to deliver. It may have dead letters."""
-        if self.outbox is None or self.inbox is None:
-            return False
-        return not (self.inbox.spans.by_row or self.outbox.backlogs.all or self.outbox.all_stored())
-
     async def open_outbox(self) -> DurableOutbox:
         """Open the journal if necessary, and return its outbox. Raises ``JournalError``, ``NotJoined``."""
         outbox, _ = await self._open()

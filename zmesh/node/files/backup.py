@@ -46,6 +46,8 @@ TRANSIENT: Final = (
     "*.address",
     # These belong to a running process.
     *("lock", "*.lock", "running.json", "gateway.json"),
+    # This describes the files of other machines, which may be restored from older backups.
+    "holders.json",
     # These only reserve disk space.
     *("reserve", "*-reserve"),
     # These are still being written.
@@ -313,6 +315,11 @@ def _connect(
                 f"the node {node.node_id!r} is writing to its files, and did not provide a snapshot of them: {error}. "
                 "Stop the node first"
             )
+    for name, pid in keystore.node_store.borrowers().items():
+        # A revived node serves its files like any other. Other borrowers have them only for a moment.
+        folder = keystore.node_store.path(name)
+        with suppress(NoFileService):
+            clients[folder] = stack.enter_context(closing(FileClient(folder, pid, timeout_s, greeting_s=GREETING_S)))
     return clients, errors
 
 

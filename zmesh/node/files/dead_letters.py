@@ -7,7 +7,7 @@ replays or purges it.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -181,7 +181,7 @@ class MeshDeadLetters:
                     if path is None:
                         letters, count = await self._act_on_own_journal(request)
                     else:
-                        letters, count = await in_thread(_act_on_stopped_journal, path, request)
+                        letters, count = await in_thread(self._act_without_revival, name, path, request)
                 except NetworkError as error:
                     results.append(JournalResult(name, detail=str(error)))
                     continue
@@ -194,6 +194,11 @@ class MeshDeadLetters:
                     result = _change_result(name, count, selected_count=len(request.letters or letters))
                 results.append(result)
         return results
+
+    def _act_without_revival(self, name: str, path: Path, request: AskDeadLetters) -> tuple[list[DeadLetter], int]:
+        machine = self._home.machine
+        with nullcontext() if machine is None else machine.without_revival(name):
+            return _act_on_stopped_journal(path, request)
 
     def _journals(self, wanted: str) -> dict[str, Path | None]:
         """Return the journals that this node handles, by node name, limited to ``wanted`` unless that is "". Blocks.

@@ -31,7 +31,7 @@ class ReplicaPlacement:
     """
 
     def __init__(self, records: Iterable[NodeRecord], access: AccessControl) -> None:
-        # ``up`` has the records of all live nodes, and ``nodes`` only those that are not clients.
+        # ``up`` has the records of all live nodes, and ``nodes`` only those that may run a replica.
         self.up: dict[str, NodeRecord] = {}
         self.nodes: dict[str, NodeRecord] = {}
         # These nodes' records mention the store: a replica, the voters, or a Raft group's id (``strong_group``).
@@ -58,7 +58,7 @@ class ReplicaPlacement:
     def update(self, node_id: str, record: NodeRecord | None) -> None:
         """Take a node's new record, or None if the node is not up."""
         before = self.nodes.get(node_id)
-        node = None if record is None or record.client else record
+        node = None if record is None or record.client or record.is_revived else record
         _set_or_delete(self.up, node_id, record)
         _set_or_delete(self.nodes, node_id, node)
         self._earlier_versions.discard(node_id)

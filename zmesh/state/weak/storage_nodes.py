@@ -1,7 +1,7 @@
 """Which live nodes may store the weak store's shards.
 
-A node is *eligible* if it is up, is not a client, and the access policy lets it store every key. The *candidates* are
-the eligible nodes, normally without those on ephemeral machines, such as short-lived containers.
+A node is *eligible* if it is up, is neither a client nor revived, and the access policy lets it store every key. The
+*candidates* are the eligible nodes, normally without those on ephemeral machines, such as short-lived containers.
 
 From the candidates, the mesh agrees on an *epoch*: a numbered list of the nodes that do store shards. An epoch with at
 least ``MAX_NODES`` nodes is *full*, and leaves out further machines. ``shard_map.py`` applies the epoch.
@@ -17,6 +17,7 @@ from zmesh.base.model import NodeStatus
 from zmesh.base.records import NodeRecord
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.placement import (
     MAX_NODES,
     MachineIds,
@@ -66,6 +67,29 @@ class StorageNodes:
         """Whether the registry lists a node as up. An unresponsive node counts as down."""
         node = self._registry.table.nodes.get(node_id)
         return node is not None and node.liveness is NodeStatus.ACTIVE
+
+    def is_revived(self, node_id: str) -> bool:
+        """Whether a node runs, or last ran, only to hand its data over."""
+        node = self._registry.table.nodes.get(node_id)
+        return node is not None and node.record.is_revived
+
+    def has_reviver(self, node_id: str) -> bool:
+        """Whether another node is up that would revive this one, if a shard needed it."""
+        table = self._registry.table
+        siblings = (name for name in table.nodes_named(machine_of(node_id)) if name != node_id and self.is_up(name))
+        return any(table.nodes[name].record.revives_siblings for name in siblings)
+
+    def is_revivable(self, node_id: str) -> bool:
+        """Whether a node's program has stopped, and a node of its machine can run it."""
+        table = self._registry.table
+        has_stopped = node_id not in table.nodes or table.is_gone(node_id) or self.is_revived(node_id)
+        return has_stopped and self.has_reviver(node_id)
+
+    def is_permanent_holder(self, node_id: str) -> bool:
+        """Whether a node is a running program that keeps its copies on a disk."""
+        if not self.is_up(node_id) or self.is_revived(node_id):
+            return False
+        return not is_ephemeral(self._registry.certificate_of(node_id))
 
     def is_any_silent(self) -> bool:
         """Whether any node is unresponsive but still a member of the mesh. Clients are ignored."""
@@ -177,7 +201,7 @@ class StorageNodes:
         if inputs == self._cache_key:
             return
         self._cache_key = inputs
-        eligible = [record for record in self._registry.records_up() if not record.client]
+        eligible = [record for record in self._registry.records_up() if not (record.client or record.is_revived)]
         if not self._access_check.allows_everything:
             eligible = [record for record in eligible if self._access_check.may_replicate(record.node_id)]
         fields = {record.node_id: _placement_fields(record) for record in eligible}

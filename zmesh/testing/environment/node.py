@@ -19,10 +19,12 @@ from zmesh.base.process.timers import Timers
 from zmesh.base.records import AuthorityPart, NodeRecord
 from zmesh.errors import KeystoreError, UsageError
 from zmesh.node.environment import CertificateIssuer, NodeHome
+from zmesh.node.revival.machine_home import MachineHome, Revival
 from zmesh.registry.control_events import ControlNotice
 from zmesh.security import Authority, Identity, RunningNode
 from zmesh.security.auditing.log import AuditFiles
 from zmesh.security.ca.administration import Administration
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.rulings_file import Rulings
 from zmesh.state.storage import StateStorage, VoterMemory
@@ -48,6 +50,8 @@ SEARCH_INTERVAL_S: Final = 1.0
 # These stand in for two small files of a home directory. Their keys are simulated disks, so they survive restarts.
 _VOTERS: Final[WeakKeyDictionary[object, Sequence[str]]] = WeakKeyDictionary()
 _QUORUMS: Final[WeakKeyDictionary[object, dict[str, bytes]]] = WeakKeyDictionary()
+# The address files of running nodes, by process.
+_ANNOUNCEMENTS: Final[WeakKeyDictionary[object, RunningNode]] = WeakKeyDictionary()
 
 
 class SimulatedHome:
@@ -57,13 +61,26 @@ class SimulatedHome:
     # A simulated node has no audit log, because a thread would write it.
     audit: AuditFiles | None = None
 
-    def __init__(self, host: Host, mesh: str, *, is_client: bool) -> None:
+    def __init__(
+        self,
+        host: Host,
+        mesh: str,
+        *,
+        is_client: bool,
+        machine: MachineHome | None = None,
+        revival: Revival | None = None,
+    ) -> None:
         node_id = host.identity
         self._host = host
         self.incarnation = host.new_incarnation()
-        self.journal = None if is_client else SimulatedMessages(host)
+        self.machine = None if is_client else machine
+        self.is_revived = revival is not None
+        has_journal = not is_client and (revival is None or revival.has_journal)
+        self.journal = SimulatedMessages(host) if has_journal else None
         self.state = None if is_client else StateStorage(SimulatedShards(host), SimulatedReplicaStorage(host))
-        self.voters = VoterMemory(lambda: _VOTERS.get(host.disk, ()), self._remember_voters)
+        # The files that the nodes of a machine share are on the disk of its first host.
+        self._home_disk = host.disk if machine is None else host.world.machine(host.name)[0].disk
+        self.voters = VoterMemory(lambda: _VOTERS.get(self._home_disk, ()), self._remember_voters)
         self._founder = next(iter(host.world.hosts.values())).identity
         self.identity = Identity(
             node_id=node_id,
@@ -83,11 +100,14 @@ class SimulatedHome:
         return self.incarnation
 
     def has_authority(self) -> bool:
-        """Whether this is the first host, on which the mesh was founded."""
+        """Whether this is the first host, on which the mesh was founded, or shares a home directory with it."""
+        if self.machine is not None:
+            return machine_of(self.identity.node_id) == machine_of(self._founder)
         return self.identity.node_id == self._founder
 
     def is_alone(self) -> bool:
-        return len(self._host.world.hosts) == 1
+        world = self._host.world
+        return len(world.hosts) == (1 if self.machine is None else len(world.machine(self._host.name)))
 
     def authority(self) -> Authority:
         raise KeystoreError("a simulated mesh does not use invitations: start another host instead")
@@ -105,7 +125,7 @@ class SimulatedHome:
         return administration_of(self._host, self.identity.mesh)
 
     async def _remember_voters(self, voters: Sequence[str]) -> None:
-        _VOTERS[self._host.disk] = voters
+        _VOTERS[self._home_disk] = voters
 
     def raft_group_and_founder(self) -> tuple[bytes, str]:
         """Return the id of the Raft group, and the name of the node that creates the group."""
@@ -115,8 +135,11 @@ class SimulatedHome:
         return {}
 
     def local_nodes(self) -> Sequence[RunningNode]:
-        """Return no nodes, since simulated nodes find each other only over the network."""
-        return ()
+        """Return the programs of a ``SimulatedMachine``. Other simulated nodes meet only over the network."""
+        if self.machine is None:
+            return ()
+        processes = [host.process for host in self._host.world.machine(self._host.name)]
+        return [_ANNOUNCEMENTS[process] for process in processes if process is not None and process in _ANNOUNCEMENTS]
 
     def remembered(self) -> tuple[str, ...]:
         """Return no addresses, since discovery finds every node that has joined."""
@@ -133,7 +156,8 @@ class SimulatedHome:
             _QUORUMS.setdefault(self._host.disk, {})[self.identity.node_id] = data
 
     def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), one_way_advice: str = "") -> None:
-        pass
+        if self.machine is not None and not self.is_revived:
+            _ANNOUNCEMENTS[self._host.process] = RunningNode(self.identity.node_id, 0, tuple(addresses))
 
     def authority_part(self) -> AuthorityPart:
         return AuthorityPart.NONE
@@ -159,7 +183,8 @@ class SimulatedHome:
         return capacity is not None and self._host.disk.used_bytes >= capacity
 
     def release(self) -> None:
-        pass
+        if self.machine is not None and self._host.process is not None:
+            _ANNOUNCEMENTS.pop(self._host.process, None)
 
 
 class SimulatedDiscovery:
@@ -238,7 +263,7 @@ class OpenSimulatedEnvironment:
         self.process = ControlProcess(host, settings, incarnation, config.client, config.zone, notify, rulings)
         self.control = SimulatedControl(self.process)
         self.listen_host = "*"
-        self.local_address = (host.identity, self.process.record.introduction_port)
+        self.local_address = (host.address, self.process.record.introduction_port)
         # This is true while the control plane runs.
         self.is_serving = False
         self.is_open = True
@@ -298,6 +323,8 @@ class SimulatedPlanes:
         self._host = host
         self._loop = loop
         self._open: OpenSimulatedEnvironment | None = None
+        # A ``SimulatedMachine`` sets this for its hosts.
+        self.machine: MachineHome | None = None
 
     async def claim_home(self, config: NetworkConfig) -> SimulatedHome:
         """Return the node's home. Raises ``UsageError`` if the configuration does not use the host's name."""
@@ -305,7 +332,7 @@ class SimulatedPlanes:
             raise UsageError(
                 f"a node on the simulated host {self._host.identity} must have the host's name, not {config.node_id}"
             )
-        return SimulatedHome(self._host, config.mesh_name, is_client=config.client)
+        return SimulatedHome(self._host, config.mesh_name, is_client=config.client, machine=self.machine)
 
     def open(
         self, config: NetworkConfig, home: NodeHome, notify: Callable[[ControlNotice], None]

@@ -803,6 +803,8 @@ class _ServerCandidates:
         return min(filter(self.can_serve, records), key=rank, default=None)
 
     def can_serve(self, record: NodeRecord) -> bool:
+        if record.is_revived:
+            return False
         is_usable = self._locator.is_up(record.node_id) and record.node_id not in self.avoided_until
         return record.is_revision_8 and is_usable and self._locator.may_serve(record.node_id)
 

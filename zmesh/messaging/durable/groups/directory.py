@@ -206,6 +206,10 @@ class GroupDirectory:
         if groups:
             await asyncio.gather(self._wait_until_propagated(), self.keepers.ask_again())
 
+    def adopt(self, stored: Iterable[bytes]) -> None:
+        """Merge the encoded records from the journal of a stopped node of this machine."""
+        self._merge_and_share([msgpack.decode(row, type=DurableGroup) for row in stored], source=None)
+
     def _sign_and_share(self, groups: Sequence[DurableGroup]) -> None:
         self._merge_and_share(list(map(self._signatures.signed, groups)), source=None)
 
@@ -493,7 +497,7 @@ class DirectoryKeepers:
             access.enforced.allows_some(access.actor_of(record.node_id), act) for act in (Act.PUBLISH, Act.SUBSCRIBE)
         )
         # The directory exists since version 0.7.
-        return record.is_revision_7 and not record.client and uses_topics
+        return record.is_revision_7 and not (record.client or record.is_revived) and uses_topics
 
     # -- following and asking ------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from zmesh.base.sqlite.files import SETTINGS, connect, connect_to_read, with_suffix_added
 from zmesh.errors import JournalError
+from zmesh.messaging.durable.storage.members import read_groups
 from zmesh.messaging.durable.storage.message_table import MAX_ROW, SequenceEnd, read_sequence_ends
 from zmesh.messaging.durable.storage.rows import MAX_NUMBER, StoredSpan, unpack_head
 
@@ -22,6 +23,8 @@ class JournalSummary(NamedTuple):
     inbox: list[StoredSpan]
     # This says how far each sequence of the inbox has been received, even if none of its messages waits.
     received: dict[bytes, SequenceEnd]
+    # The encoded records of the durable queue groups.
+    groups: tuple[bytes, ...] = ()
 
     @property
     def has_messages(self) -> bool:
@@ -54,7 +57,8 @@ def summarize(connection: sqlite3.Connection) -> JournalSummary:
         # A row of the outbox has its target where a row of the inbox has its sender's node.
         span.target = span.from_node
         span.from_node = ""
-    return JournalSummary(outbox, list(_outer_spans(connection, "inbox")), read_sequence_ends(connection, "inbox"))
+    inbox = list(_outer_spans(connection, "inbox"))
+    return JournalSummary(outbox, inbox, read_sequence_ends(connection, "inbox"), read_groups(connection))
 
 
 def _outer_spans(connection: sqlite3.Connection, table: str) -> Iterator[StoredSpan]:

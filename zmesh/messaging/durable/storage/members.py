@@ -91,3 +91,11 @@ class MemberTable:
             else:
                 row = name, value, crc32(name.encode() + value)
                 connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
+
+
+def read_groups(connection: sqlite3.Connection) -> tuple[bytes, ...]:
+    """Read the undamaged records of the directory, without changing the file."""
+    rows = connection.execute("SELECT name, value, checksum FROM meta WHERE name GLOB ?", (f"{_GROUPS}*",))
+    return tuple(
+        value for name, value, checksum in rows if isinstance(value, bytes) and crc32(name + value) == checksum
+    )

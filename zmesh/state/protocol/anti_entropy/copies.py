@@ -343,17 +343,18 @@ class ShardCopy(Struct):
         """Whether that node has reported, in this epoch, that it has all data committed here."""
         return self.is_known_by(node) and self.peers[node].epoch == epoch
 
-    def replicas_lacking_data(self, is_up: Callable[[str], bool]) -> list[str]:
+    def replicas_lacking_data(self, is_up: Callable[[str], bool], *, to_all: bool = False) -> list[str]:
         """The replicas that may still lack data. This node waits for them before it leaves.
 
-        A replica waits for all other replicas, since another one may be about to leave too.
+        A replica waits for all other replicas, since another one may be about to leave too. With ``to_all``, so does
+        any other node.
         """
         live_replicas = [node for node in self.replicas if is_up(node)]
         lacking = [node for node in live_replicas if not self.is_known_by(node)]
         if not self.shard.committed_context:
             return []  # The copy is empty.
         is_only_complete_copy = lacking == live_replicas
-        if self.is_replica or is_only_complete_copy:
+        if self.is_replica or to_all or is_only_complete_copy:
             return lacking
         # One replica has all data of this observer, and passes it on. So the observer waits only for replicas that may
         # still have an item that was removed here.

@@ -383,14 +383,14 @@ class AntiEntropy:
 
     # -- leaving the mesh ----------------------------------------------------------------------------------------------
 
-    def hand_over(self, is_up: Callable[[str], bool]) -> list[Effect]:
+    def hand_over(self, is_up: Callable[[str], bool], *, to_all: bool = False) -> list[Effect]:
         """Ask replicas to fetch the data that they may lack, before this node leaves.
 
         Call it repeatedly until ``has_handed_over`` returns true.
         """
         asked: dict[str, list[ShardCopy]] = {}
         for copy in self.copies.values():
-            for node in copy.replicas_lacking_data(is_up):
+            for node in copy.replicas_lacking_data(is_up, to_all=to_all):
                 if node in self._placement.fallback_replicas.get(copy.number, ()) and node not in copy.awaited_digests:
                     # The node may not know yet that it is a fallback replica.
                     self._effects.send(node, KeepCopy(copy.number))

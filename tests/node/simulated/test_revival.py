@@ -1,0 +1,321 @@
+"""A machine keeps its data, in whatever order its programs start and stop."""
+
+import asyncio
+from itertools import permutations
+
+import pytest
+
+import zmesh
+from tests.support.directed import DirectedNode, directed
+from tests.support.real_meshes import node_of
+from zmesh import ConsistencyLevel, NodeStatus, RegistryEventKind
+from zmesh.testing.environment.machine import SimulatedMachine
+
+QUORUM = ConsistencyLevel.QUORUM
+
+
+class Program(DirectedNode):
+    """A program on a ``SimulatedMachine``, which has the name that the machine has given it."""
+
+    async def stop(self):
+        await self.leave()
+        await asyncio.sleep(0.01)
+        self.host.kill()
+
+    def put(self, key, data, level=ConsistencyLevel.EVENTUAL):
+        return self.call(self.network.state.put, key, data, consistency=level)
+
+    async def get(self, key, level=ConsistencyLevel.EVENTUAL):
+        state = await self.call(self.network.state.get, key, consistency=level)
+        return state and state.data
+
+    async def count(self):
+        counter = await self.call(lambda: self.network.state.counter("visits"))
+        await self.call(counter.add)
+        return await self.call(counter.value)
+
+    def problems(self):
+        return [(problem.kind, problem.source) for problem in self.network.problems()]
+
+
+async def start(mesh, machine, name=None):
+    program = Program(mesh, "")
+    program._joined = asyncio.get_running_loop().create_future()
+    program.name = (await machine.start(program._main, name)).name
+    await program._joined
+    return program
+
+
+async def strand(mesh, machine, level=ConsistencyLevel.EVENTUAL):
+    """Leave the latest value of "plan" only with the machine's second node."""
+    first = await start(mesh, machine)
+    await first.put("plan", b"open", level)
+    second = await start(mesh, machine)
+    await asyncio.sleep(4)
+    await first.stop()
+    await second.put("plan", b"done", level)
+    await second.stop()
+
+
+def revived(machine):
+    return [revival.name for revival in machine.revivals]
+
+
+@pytest.mark.parametrize("level", list(ConsistencyLevel))
+@directed
+async def test_first_read_has_the_write_of_the_program_that_ended_last(mesh, level):
+    desk = SimulatedMachine(mesh, "desk")
+    await strand(mesh, desk, level)
+    reader = await start(mesh, desk)
+    assert (reader.name, await reader.get("plan", level)) == ("desk", b"done")
+
+
+@pytest.mark.parametrize("level", [ConsistencyLevel.EVENTUAL, QUORUM])
+@directed
+async def test_stranded_node_is_revived_only_once(mesh, level):
+    desk = SimulatedMachine(mesh, "desk")
+    await strand(mesh, desk, level)
+    for _ in range(3):
+        reader = await start(mesh, desk)
+        assert await reader.get("plan", level) == b"done"
+        await asyncio.sleep(1.5)
+        assert desk.revived_by == {}
+        await reader.stop()
+    assert revived(desk) == ["desk/2"]
+
+
+@directed
+async def test_programs_that_end_beside_a_running_one_are_not_revived(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    await (await start(mesh, desk)).count()
+    for uses_state in (True, False, True, False):
+        visitor = await start(mesh, desk)
+        if uses_state:
+            await visitor.count()
+        await visitor.stop()
+        await asyncio.sleep(1)
+    assert (list(desk.hosts), desk.revivals) == (["desk", "desk/2"], [])
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("order", list(permutations(range(4))), ids=lambda order: "".join(map(str, order)))
+@directed
+async def test_machine_that_restarts_alone_never_counts_backwards(mesh, order):
+    machines = [SimulatedMachine(mesh, name) for name in ("desk", "lamp")]
+    programs = [await start(mesh, machines[number // 2]) for number in range(4)]
+    await asyncio.sleep(2)
+    last_counts = {}
+    for number in order:
+        last_counts[machines[number // 2]] = await programs[number].count()
+        await programs[number].stop()
+    for machine, last_count in last_counts.items():
+        alone = await start(mesh, machine)
+        assert await alone.count() > last_count
+        await alone.stop()
+
+
+@directed
+async def test_programs_that_start_together_all_wait_for_the_stranded_state(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    planner = await start(mesh, desk, "desk/planner")
+    await planner.put("plan", b"done")
+    await planner.stop()
+
+    async def read():
+        return await (await start(mesh, desk)).get("plan")
+
+    assert await asyncio.gather(*(read() for _ in range(5))) == [b"done"] * 5
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.002, 0.01, 0.05, 0.2])
+@directed
+async def test_program_that_starts_while_the_other_stops_reads_its_writes(mesh, delay_s):
+    desk = SimulatedMachine(mesh, "desk")
+    old = await start(mesh, desk)
+    await old.put("plan", b"done")
+
+    async def stop():
+        await asyncio.sleep(delay_s)
+        await old.stop()
+
+    stopping = asyncio.ensure_future(stop())
+    assert await (await start(mesh, desk)).get("plan") == b"done"
+    await stopping
+
+
+@directed
+async def test_client_that_waits_for_a_node_gets_no_old_value(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    await strand(mesh, desk)
+    client = Program(mesh, "lamp/cli-00000001")
+    await client.start(client=True)
+    reading = asyncio.ensure_future(client.get("plan"))
+    await asyncio.sleep(3)
+    desk.hosts["desk/2"].slow_down(0.05)
+    await start(mesh, desk)
+    assert await reading == b"done"
+
+
+@pytest.mark.parametrize("names", [["desk"], ["desk", "lamp"], ["desk", "lamp", "shed"]], ids=len)
+@directed
+async def test_normal_stops_fail_no_quorum_operation(mesh, names):
+    machines = [SimulatedMachine(mesh, name) for name in names]
+    programs = [await start(mesh, machine) for machine in machines]
+    await asyncio.sleep(3)
+    await programs[0].put("plan", b"", QUORUM)
+    await asyncio.sleep(3)
+    for number in range(3):
+        successors = [await start(mesh, machine) for machine in machines]
+        stopping = asyncio.gather(*(program.stop() for program in programs))
+        for _ in range(8):
+            await successors[0].put("plan", b"%d" % number, QUORUM)
+            await asyncio.sleep(0.3)
+        await stopping
+        programs = successors
+    await asyncio.gather(*(program.stop() for program in programs))
+    programs = [await start(mesh, machine) for machine in machines]
+    assert await programs[-1].get("plan", QUORUM) == b"2"
+
+
+@directed
+async def test_quorum_continues_after_the_only_replica_is_killed(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    first = await start(mesh, desk)
+    await first.agent(7)
+    await first.put("plan", b"done", QUORUM)
+    second = await start(mesh, desk)
+    await asyncio.sleep(0.5)
+    first.host.kill()
+    await asyncio.sleep(1)
+    assert await second.get("plan", QUORUM) == b"done"
+    await mesh.until(lambda: not desk.revived_by, 10)
+    assert await second.get("plan", QUORUM) == b"done"
+
+
+@pytest.mark.parametrize("has_sibling", [False, True])
+@directed
+async def test_causal_write_that_a_killed_program_has_lost_blocks_no_key(mesh, has_sibling):
+    causal = ConsistencyLevel.CAUSAL
+    desk = SimulatedMachine(mesh, "desk")
+    reader = await start(mesh, desk if has_sibling else SimulatedMachine(mesh, "lamp"))
+    writer = await start(mesh, desk, "desk/writer")
+    await writer.put("plan", b"open", causal)
+    sender = await writer.agent(1)
+    await reader.agent(2, handler=lambda _message: writer.host.pause())
+    await asyncio.sleep(2)
+    await writer.call(writer.network.ping, reader.name)
+    before = writer.host.disk.snapshot()
+
+    async def write_and_tell():
+        node_of(writer.network).state_host.weak.committer.is_scheduled = True  # The commit never begins.
+        await writer.network.state.put("plan", b"lost", consistency=causal)
+        await sender.send(2, b"")
+
+    await writer.call(write_and_tell)
+    await mesh.until(lambda: writer.host.is_paused, 1)
+    writer.host.kill()
+    assert writer.host.disk.snapshot() == before
+    host = reader if has_sibling else await start(mesh, desk)
+    await asyncio.sleep(8)
+    assert await reader.get("plan", causal) == b"open"
+    assert len(host.incidents("causal_write_lost")) == 1
+
+
+@pytest.mark.parametrize("was_listed", [False, True])
+@directed
+async def test_revived_node_shows_in_no_list_or_watch(mesh, was_listed):
+    desk = SimulatedMachine(mesh, "desk")
+    lamp = SimulatedMachine(mesh, "lamp")
+    watcher = await start(mesh, lamp) if was_listed else None
+    planner = await start(mesh, desk, "desk/planner")
+    await planner.put("plan", b"done")
+    await asyncio.sleep(2)
+    planner.host.kill()
+    await asyncio.sleep(8)
+    watcher = watcher or await start(mesh, lamp)
+    registry = watcher.network.registry
+    events = []
+
+    async def watch():
+        async for event in registry.watch():
+            if event.node.node_id == "desk/planner":
+                events.append(event.kind)  # noqa: PERF401 - the watch does not end
+
+    def listed():
+        return [node for node in registry.nodes() if node.node_id == "desk/planner"]
+
+    watcher.call(watch)
+    await asyncio.sleep(0.1)
+    events.clear()
+    before = listed()
+    assert [node.status for node in before] == [NodeStatus.DISCONNECTED] * was_listed
+    await start(mesh, desk)
+    await asyncio.sleep(2)
+    assert registry.is_alive("desk/planner")
+    assert (listed(), events) == (before, [])
+    with pytest.raises(zmesh.RequestTimeout):
+        await watcher.call(registry.wait_for_nodes, 3, 0.1)
+
+    # The program gets its name at once, and is shown again.
+    began = mesh.now
+    await start(mesh, desk, "desk/planner")
+    assert mesh.now - began < 1
+    await asyncio.sleep(2)
+    assert [node.status for node in listed()] == [NodeStatus.ACTIVE]
+    assert events[0] is RegistryEventKind.NODE_JOINED or was_listed
+
+
+@pytest.mark.parametrize(("name", "arrives"), [(None, True), ("desk/worker-2", True), ("desk/planner", False)])
+@directed
+async def test_messages_of_a_stopped_sender_are_delivered_unless_the_user_has_named_it(mesh, name, arrives):
+    desk = SimulatedMachine(mesh, "desk")
+    receiver = await start(mesh, desk)
+    sender = await start(mesh, desk, name)
+    for number in range(3):
+        await sender.call(sender.network.send, 9, b"%d" % number, durable=True)
+    await sender.stop()
+    await asyncio.sleep(13)
+    assert receiver.problems() == []
+    await asyncio.sleep(6)
+    assert (desk.revivals, receiver.problems()) == ([], [("messages_elsewhere", sender.name)] * arrives)
+
+    received = []
+    await receiver.agent(9, handler=lambda message: received.append(message.payload))
+    await asyncio.sleep(2)
+    assert received == [b"0", b"1", b"2"] * arrives
+    assert (desk.revived_by, receiver.problems()) == ({}, [])
+
+
+@directed
+async def test_backlog_is_loaded_only_when_its_receiver_is_present(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    first = await start(mesh, desk)
+    sender = await start(mesh, desk)
+    await first.stop()
+    await sender.put("plan", b"done")
+    await sender.call(sender.network.send, 9, b"order", durable=True)
+    await asyncio.sleep(1)
+    sender.host.kill()
+    receiver = await start(mesh, desk)
+    assert [revival.has_journal for revival in desk.revivals] == [False]
+    received = []
+    await receiver.agent(9, handler=lambda message: received.append(message.payload))
+    await asyncio.sleep(2)
+    assert received == [b"order"]
+
+
+@directed
+async def test_durable_group_of_a_stopped_program_gets_the_first_event(mesh):
+    def subscribe(program):
+        return program.call(lambda: program.network.topic("orders", str).subscribe(queue="billing", durable=True))
+
+    desk = SimulatedMachine(mesh, "desk")
+    billing = await start(mesh, desk, "desk/billing")
+    await subscribe(billing)
+    await billing.stop()
+    shop = await start(mesh, desk)
+    await shop.call(lambda: shop.network.topic("orders", str).publish("tea", durable=True))
+    await shop.stop()
+    billing = await start(mesh, desk, "desk/billing")
+    orders = await subscribe(billing)
+    assert (await billing.call(orders.receive, 10)).value == "tea"

@@ -1,0 +1,83 @@
+"""The interface between a node and the directories of its siblings, the other nodes of its machine."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Hashable
+from contextlib import AbstractContextManager
+from typing import NamedTuple, Protocol
+
+from msgspec import Struct, field
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.incidents import Incident
+from zmesh.messaging.durable.siblings.summary import JournalSummary
+from zmesh.security.node_identities import NameUse
+from zmesh.state.storage import Holders
+
+
+class NodeDirectory(NamedTuple):
+    """What a node's directory reveals without opening its databases."""
+
+    name: str
+    use: NameUse
+    is_named_by_user: bool = False
+    has_state: bool = False
+    # The nodes that had its shared state when it last stopped. None means that it was killed, or ran an older version.
+    holders: Holders | None = None
+    # A value that changes with its journal of durable messages, or None if it has no journal.
+    journal_version: Hashable = None
+    # Why the directory cannot be read.
+    error: str = ""
+
+
+class Revival(Struct, eq=False):
+    """One run of a stopped node. Two threads share this object, and each field has only one writer."""
+
+    name: str
+    config: NetworkConfig
+    # Without its journal, the node neither loads nor delivers its durable messages.
+    has_journal: bool
+
+    # The reviving node writes these fields.
+    must_move_shards: bool = False
+    must_stop: bool = False
+
+    # The revived node writes these fields.
+    has_handed_over: bool = False
+    summary: JournalSummary | None = None
+    incidents: list[Incident] = field(default_factory=list)
+
+
+class MachineHome(Protocol):
+    """A node's access to the other nodes in its home directory. All methods may raise ``KeystoreError``."""
+
+    def is_only_node(self) -> bool:
+        """Whether no other node of this home directory runs. Blocks."""
+
+    def scan(self, skipped: Container[str], *, whole_home: bool) -> list[NodeDirectory]:
+        """Describe the siblings that have data, except the ``skipped`` ones. Blocks.
+
+        A home can have further certified names, such as "planner" beside "reporter", which the mesh treats as separate
+        machines. ``whole_home`` includes those that are not revoked.
+        """
+
+    def is_named_by_user(self, name: str) -> bool:
+        """Whether a node gets this name only by asking for it. Blocks."""
+
+    def summarize_journal(self, name: str) -> JournalSummary | None:
+        """Read a stopped node's journal, or return None if its name is in use. Blocks. Raises ``JournalError``."""
+
+    def without_revival(self, name: str) -> AbstractContextManager[object]:
+        """End any revival of a node, and prevent another one while the caller uses its files. Blocks."""
+
+    async def revive(self, revival: Revival) -> bool:
+        """Run a stopped node until it has left again. Returns False at once if its name is in use.
+
+        A revoked node counts as having run. Raises ``NetworkError``.
+        """
+
+    def is_recalled(self) -> bool:
+        """Whether another process waits for the name of this revived node."""
+
+    def save_holders(self, holders: Holders) -> None:
+        """Record which nodes have this node's shared state. The record is valid until its next start. Blocks."""

@@ -1,0 +1,63 @@
+"""``SiblingProblems``: reports the stopped nodes whose files cannot be used, or whose messages cannot be delivered."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import is_worker_node
+from zmesh.node.revival.machine_home import Revival
+from zmesh.node.revival.siblings import Sibling
+
+# Messages that have waited for this long are reported.
+OVERDUE_S: Final = 15.0
+
+
+class SiblingProblems:
+    """Keeps one ongoing incident of each kind for each stopped node that has such a problem."""
+
+    def __init__(self, incidents: IncidentLog) -> None:
+        self._incidents = incidents
+        self._waiting_since: dict[str, float] = {}
+        self._reasons: dict[tuple[IncidentKind, str], str] = {}
+
+    def update(self, now: float, siblings: Mapping[str, Sibling], is_reserved: Callable[[str], bool]) -> None:
+        waiting = [name for name, sibling in siblings.items() if _has_messages(sibling) and not is_reserved(name)]
+        self._waiting_since = {name: self._waiting_since.get(name, now) for name in waiting}
+        reasons = {}
+        for name, since in self._waiting_since.items():
+            if now - since >= OVERDUE_S:
+                what = "former worker" if is_worker_node(name) else "stopped node"
+                reasons[IncidentKind.MESSAGES_ELSEWHERE, name] = (
+                    f"the {what} {name} has durable messages that cannot be delivered yet: start their receivers. "
+                    f"'zmesh dead-letters list --waiting --node {name}' shows those that it has to send"
+                )
+        for name, sibling in siblings.items():
+            if sibling.error:
+                reasons[IncidentKind.JOURNAL_FAILED, name] = (
+                    f"the mesh may lack data of the stopped node {name}, whose files are kept and will be tried again: "
+                    f"{sibling.error}"
+                )
+        for kind, name in self._reasons:
+            if (kind, name) not in reasons:
+                self._incidents.end(kind, source=name)
+        for (kind, name), reason in reasons.items():
+            if reason != self._reasons.get((kind, name)):
+                self._incidents.begin(kind, source=name, reason=reason)
+        self._reasons = reasons
+
+    def forward(self, revival: Revival) -> None:
+        """Report the incidents of a revived node, which has no user of its own."""
+        while revival.incidents:
+            incident = revival.incidents.pop(0)
+            reason = f"on the stopped node {revival.name}: {incident.reason}"
+            self._incidents.report(IncidentKind(incident.kind), source=incident.source, reason=reason, always=True)
+
+
+def _has_messages(sibling: Sibling) -> bool:
+    summary = sibling.summary
+    if summary is None or not sibling.delivers:
+        return False
+    # The inbox of a program normally waits for its next start, whereas a former worker may never return.
+    return summary.has_messages if is_worker_node(sibling.directory.name) else bool(summary.outbox)

@@ -1,0 +1,141 @@
+"""``KeystoreMachine``: implements ``MachineHome`` with a key directory, and runs each revived node on a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Callable, Container, Coroutine, Hashable
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec import DecodeError, Struct, json
+
+from zmesh.base.model import has_generated_name, is_worker_node, now_ms
+from zmesh.base.process.loop import loop_factory
+from zmesh.base.process.threads import new_runner, start_thread, use_daemon_threads
+from zmesh.base.sqlite.files import with_suffix_added
+from zmesh.errors import KeystoreError
+from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize_file
+from zmesh.node.revival.machine_home import NodeDirectory, Revival
+from zmesh.security import IdentityLock, Keystore, StateFiles
+from zmesh.security.crypto.keys import explained, is_there, read_private, write_private
+from zmesh.security.node_identities import INCARNATION, JOURNAL, NameUse
+from zmesh.security.policy.enforcer import machine_of
+from zmesh.state.storage import Holders
+
+HOLDERS_FILE: Final = "holders.json"
+
+
+class _HoldersFile(Struct):
+    # Every version of zmesh stores a new incarnation at each start, which makes this record invalid.
+    incarnation: int
+    holders: Holders
+
+
+class KeystoreMachine:
+    """The other nodes of a key directory. ``MachineHome`` documents the methods.
+
+    A revived node has its own thread and event loop. It thus frees its name for a starting program even while the
+    user's code blocks the loop of the node that has revived it.
+    """
+
+    def __init__(
+        self, keystore: Keystore, claim: IdentityLock, run: Callable[[IdentityLock, Revival], Coroutine[Any, Any, None]]
+    ) -> None:
+        """``claim`` is that of this node. ``run`` runs a revived node under the given claim."""
+        self._keystore = keystore
+        self._nodes = keystore.node_store
+        self._claim = claim
+        self._own = claim.identity.node_id
+        self._run = run
+
+    def is_only_node(self) -> bool:
+        others = [name for name in self._nodes.names() if name != self._own]
+        if not others:
+            return True
+        with self._nodes.guard():
+            return all(self._nodes.use_of(name) is NameUse.FREE for name in others)
+
+    def scan(self, skipped: Container[str], *, whole_home: bool) -> list[NodeDirectory]:
+        names = self._nodes.names(machine=None if whole_home else machine_of(self._own))
+        directories = (self._describe(name) for name in names if name != self._own and name not in skipped)
+        return [directory for directory in directories if directory is not None]
+
+    def _describe(self, name: str) -> NodeDirectory | None:
+        path = self._nodes.path(name)
+        try:
+            has_state = is_there(StateFiles.of(path).weak)
+            if not has_state and not is_there(path / JOURNAL):
+                return None
+            if machine_of(name) != machine_of(self._own) and self._keystore.is_revoked(name):
+                return None
+            with self._nodes.guard():
+                return NodeDirectory(
+                    name,
+                    self._nodes.use_of(name),
+                    is_named_by_user=self.is_named_by_user(name),
+                    has_state=has_state,
+                    holders=_read_holders(path),
+                    journal_version=_version_of(path / JOURNAL),
+                )
+        except KeystoreError as error:
+            return NodeDirectory(name, NameUse.FREE, error=str(error))
+
+    def is_named_by_user(self, name: str) -> bool:
+        if "/" in name:
+            return not (has_generated_name(name) or is_worker_node(name))
+        return not self._keystore.gives_out(name)
+
+    def summarize_journal(self, name: str) -> JournalSummary | None:
+        with self._nodes.borrowed(name) as is_borrowed:
+            return summarize_file(self._nodes.path(name) / JOURNAL) if is_borrowed else None
+
+    def without_revival(self, name: str) -> AbstractContextManager[object]:
+        return self._nodes.borrowed(name, recalls=True)
+
+    async def revive(self, revival: Revival) -> bool:
+        def run() -> bool:
+            return contextvars.Context().run(self._claim_and_run, revival)
+
+        return await asyncio.wrap_future(start_thread(run, f"zmesh-revived-{revival.name}"))
+
+    def _claim_and_run(self, revival: Revival) -> bool:
+        if self._keystore.is_revoked(revival.name):
+            return True
+        claim = self._keystore.borrow(revival.name, now_ms())
+        if claim is None:
+            return False
+        try:
+            with new_runner(loop_factory()) as runner:
+                use_daemon_threads(runner.get_loop())
+                runner.run(self._run(claim, revival))
+        finally:
+            claim.release()
+        return True
+
+    def is_recalled(self) -> bool:
+        return self._nodes.is_recalled(self._own)
+
+    def save_holders(self, holders: Holders) -> None:
+        content = _HoldersFile(self._claim.incarnation, holders)
+        write_private(self._nodes.path(self._own) / HOLDERS_FILE, json.encode(content))
+
+
+def _read_holders(directory: Path) -> Holders | None:
+    # A missing or damaged record only costs a revival, which writes a new one.
+    with suppress(DecodeError, UnicodeDecodeError, KeystoreError):
+        stored = json.decode(read_private(directory / HOLDERS_FILE) or b"", type=_HoldersFile)
+        if read_private(directory / INCARNATION) == b"%d" % stored.incarnation:
+            return stored.holders
+    return None
+
+
+def _version_of(journal: Path) -> Hashable:
+    """A value that changes when a process writes to a journal. A killed one may leave only a write-ahead log."""
+    version = []
+    for path in (journal, with_suffix_added(journal, "-wal")):
+        with explained("read", path), suppress(FileNotFoundError):
+            status = path.stat()
+            version.append((status.st_size, status.st_mtime_ns))
+    return tuple(version) or None

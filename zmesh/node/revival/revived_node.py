@@ -1,0 +1,92 @@
+"""What a node does while it is revived: it joins, hands its shared state over, and stays until it is told to stop.
+
+Its durable messages and its part in quorums need no code here, because it is an ordinary node in those respects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, get_args
+
+from zmesh.base.incidents import Incident, IncidentKind
+from zmesh.base.process.loop import finished
+from zmesh.base.process.tasks import race
+from zmesh.base.process.threads import in_thread
+from zmesh.base.sqlite.files import Cause
+from zmesh.errors import JournalError
+from zmesh.node.assembly import Node
+from zmesh.node.environment import Environment, NodeHome
+from zmesh.node.revival.machine_home import MachineHome, Revival
+
+POLL_S: Final = 0.05
+SUMMARY_S: Final = 0.2
+# The shutdown gets this long, because a program may be waiting to start or to end. What remains stays in the files.
+LEAVE_S: Final = 2.0
+# These incidents concern the node's data. The reviving node sees all other kinds for itself.
+FORWARDED: Final = frozenset(
+    {
+        *get_args(Cause),
+        IncidentKind.CAUSAL_WRITE_LOST,
+        IncidentKind.DEAD_LETTER,
+        IncidentKind.DEAD_LETTER_DROPPED,
+        IncidentKind.DISK_SET_BACK,
+        IncidentKind.INTERNAL_ERROR,
+    }
+)
+
+
+async def run_revived(revival: Revival, environment: Environment, home: NodeHome, machine: MachineHome) -> None:
+    """Run the node of ``home`` until it must stop, or another process needs its name. Raises ``NetworkError``."""
+
+    def report(incident: Incident) -> None:
+        if incident.kind in FORWARDED:
+            revival.incidents.append(incident)
+
+    node = Node(revival.config, environment, home, report)
+    try:
+        await node.start(())
+    except BaseException:
+        await finished(node.abandon())
+        raise
+    try:
+        await race(_hand_over(node, revival, machine), _watch_journal(node, revival), _wait_for_end(revival, machine))
+    finally:
+        node.initial_sync.give_up()
+        try:
+            await race(node.finish(None), asyncio.sleep(LEAVE_S))
+        finally:
+            await finished(node.close(None))
+
+
+async def _hand_over(node: Node, revival: Revival, machine: MachineHome) -> None:
+    weak = node.state_host.weak
+    await node.initial_sync.wait_until_complete()
+    if weak.is_stored or revival.must_move_shards:
+        await weak.open()
+        _check_files(node)
+        await in_thread(machine.save_holders, await weak.hand_over_to_all())
+    revival.has_handed_over = True
+    while not revival.must_move_shards:  # noqa: ASYNC110 - another thread sets the field
+        await asyncio.sleep(POLL_S)
+    await weak.open()
+    await weak.epochs.replace_stopped_nodes()
+
+
+async def _watch_journal(node: Node, revival: Revival) -> None:
+    while True:
+        _check_files(node)
+        if revival.has_journal:
+            revival.summary = await node.durable.summary()
+        await asyncio.sleep(SUMMARY_S)
+
+
+def _check_files(node: Node) -> None:
+    """Raise ``JournalError`` if a file cannot be used. An ordinary node would continue without that file."""
+    for problem in node.problems():
+        if problem.kind in (IncidentKind.JOURNAL_FAILED, IncidentKind.STATE_NOT_STORED):
+            raise JournalError(problem.reason)
+
+
+async def _wait_for_end(revival: Revival, machine: MachineHome) -> None:
+    while not revival.must_stop and not machine.is_recalled():  # noqa: ASYNC110 - no event crosses processes
+        await asyncio.sleep(POLL_S)

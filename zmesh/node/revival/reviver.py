@@ -1,0 +1,336 @@
+"""``Reviver``: decides which stopped nodes of this machine must run, and for how long."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from zmesh.base.config import NetworkConfig, endpoint_of, parse_advertised, parse_listen
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import in_thread
+from zmesh.errors import KeystoreError, NetworkError
+from zmesh.messaging.durable.groups.directory import GroupDirectory
+from zmesh.messaging.durable.service import DurableMessages
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.node.revival.coverage import stranded_nodes
+from zmesh.node.revival.machine_home import MachineHome, Revival
+from zmesh.node.revival.problems import SiblingProblems
+from zmesh.node.revival.siblings import Attempts, Sibling, Siblings
+from zmesh.registry.initial_sync import InitialSync
+from zmesh.registry.registry import Registry
+from zmesh.security.node_identities import NameUse
+
+if TYPE_CHECKING:
+    from zmesh.state.weak.store import WeakStore
+
+logger = logging.getLogger("zmesh.node")
+
+# The directories are read at the first interval while a reader may be waiting, and at the second during a revival.
+RECOVERY_POLL_S: Final = 0.05
+REVIVAL_POLL_S: Final = 0.2
+# Otherwise they are read after this many idle intervals. A command may replay a stopped node's dead letters, and a
+# short program may end before it has met this node.
+IDLE_INTERVALS: Final = 2
+IDLE_INTERVALS_ALONE: Final = 5
+# A start, and the first read of a shard, wait at most this long for the state of stopped nodes.
+RECOVERY_S: Final = 30.0
+# A killed node stays this long, so that its peers can remind it of CAUSAL writes that it has announced and lost.
+AFTER_KILL_S: Final = 6.0
+# At most this many stranded nodes hand over their state at a time, because each loads all of it.
+MAX_HANDING_OVER: Final = 4
+
+
+class _Run(NamedTuple):
+    revival: Revival
+    task: asyncio.Task[None]
+    stays_until: float
+
+
+class Reviver:
+    """Makes the data of the machine's stopped nodes available to the mesh. Used on the event loop's thread.
+
+    A stopped node is needed in four cases:
+
+    - It is *stranded*: no running node has its shared state (``coverage.py``).
+    - A shard has no majority without it.
+    - A CAUSAL operation waits for one of its writes.
+    - Its journal has durable messages whose receivers are present.
+
+    Every program of the machine runs this class. They need no agreement, because only one can lock a node's name.
+    """
+
+    def __init__(
+        self,
+        machine: MachineHome,
+        config: NetworkConfig,
+        local_address: tuple[str, int],
+        runtime: NodeRuntime,
+        registry: Registry,
+        initial_sync: InitialSync,
+        weak: WeakStore,
+        durable: DurableMessages,
+        groups: GroupDirectory,
+    ) -> None:
+        self._machine = machine
+        self._config = config
+        self._local_address = local_address
+        self._runtime = runtime
+        self._clock = runtime.clock
+        self._table = registry.table
+        self._initial_sync = initial_sync
+        self._weak = weak
+        self._durable = durable
+        self._siblings = Siblings(machine, runtime.node_id, groups, runtime.clock)
+        self._problems = SiblingProblems(runtime.incidents)
+        self._checks = Tasks(runtime.incidents)
+        self._runs: dict[str, _Run] = {}
+        self._scan_at = 0.0
+        # While reads wait for the state of stopped nodes, this is their deadline.
+        self._recovery_ends_at = inf
+        self._was_any_stranded = False
+        # This event is set once the mesh has the state of the nodes that had stopped before this one started.
+        self.has_recovered = asyncio.Event()
+        # A supervisor sets this, to tell whether one of its workers is about to take a name.
+        self.is_reserved: Callable[[str], bool] = lambda _name: False
+        durable.machine = self._siblings
+        weak.replicator.on_placement.append(self._siblings.check_soon)
+        registry.table.on_change.append(self._member_changed)
+        self._hold_reads()
+
+    def start(self) -> None:
+        self._checks.supervise("revival of stopped nodes", self._check_forever)
+
+    async def close(self) -> None:
+        """Let the revived nodes leave, and revive no more. This may be called again."""
+        with suppress(ValueError):
+            self._table.on_change.remove(self._member_changed)
+        await self._checks.close()
+        self._release_reads()
+        for run in self._runs.values():
+            run.revival.must_stop = True
+        if self._runs:
+            await asyncio.wait([run.task for run in self._runs.values()])
+
+    # -- when to check -------------------------------------------------------------------------------------------------
+
+    def _member_changed(self, name: str) -> None:
+        siblings = self._siblings
+        siblings.check_soon()
+        node = self._table.nodes.get(name)
+        if node is None or node.is_self or node.record.client or not siblings.is_on_machine(name):
+            return
+        if self._is_running(name):
+            siblings.running.add(name)
+        elif name in siblings.running:
+            siblings.running.remove(name)
+            # The sibling may have left before it could hand its state to this node.
+            if node.has_left:
+                self._hold_reads()
+            self._scan_soon()
+
+    def _is_running(self, name: str) -> bool:
+        node = self._table.nodes.get(name)
+        return node is not None and self._table.is_present(name) and not node.record.is_revived
+
+    def _scan_soon(self) -> None:
+        self._scan_at = 0.0
+        self._siblings.changed.set()
+
+    async def _check_forever(self) -> None:
+        try:
+            with suppress(KeystoreError):
+                self._siblings.includes_whole_home = await in_thread(self._machine.is_only_node)
+            while True:
+                self._siblings.changed.clear()
+                while self._clock() >= self._scan_at:
+                    self._scan_at = inf
+                    await self._siblings.scan()
+                await self._check()
+                self._scan_at = min(self._scan_at, self._next_scan_at())
+                try:
+                    async with asyncio.timeout(self._scan_at - self._clock()):
+                        await self._siblings.changed.wait()
+                except TimeoutError:
+                    self._scan_at = 0.0
+        finally:
+            self._release_reads()
+
+    def _next_scan_at(self) -> float:
+        now = self._clock()
+        if self._recovery_ends_at < inf:
+            return now + RECOVERY_POLL_S
+        if self._runs:
+            return now + REVIVAL_POLL_S
+        intervals = IDLE_INTERVALS if self._siblings.absent else IDLE_INTERVALS_ALONE
+        return self._runtime.timers.next_idle_check(now, intervals)
+
+    # -- which nodes are needed ----------------------------------------------------------------------------------------
+
+    async def _check(self) -> None:
+        absent = self._siblings.absent
+        if any(each.is_on_machine and each.directory.has_state for each in absent.values()):
+            self._weak.open_soon()  # Only an open store knows whether a shard needs a stopped node.
+        stranded = self._find_stranded()
+        for name, run in self._runs.items():
+            self._steer(run, absent.get(name))
+        # A node that has not met the mesh knows neither who has the state, nor which receivers are present.
+        if absent and self._initial_sync.is_complete():
+            for name, sibling in absent.items():
+                if name not in self._runs and sibling.directory.use is NameUse.FREE:
+                    self._revive_if_needed(sibling, is_stranded=name in stranded)
+        elif absent:
+            self._scan_at = min(self._scan_at, self._clock() + REVIVAL_POLL_S)
+        self._problems.update(self._clock(), absent, self.is_reserved)
+        if self._recovery_ends_at < inf:
+            await self._end_recovery_if_done([name for name in stranded if self._is_worth_waiting_for(absent[name])])
+
+    def _find_stranded(self) -> list[str]:
+        with_state = {name: each for name, each in self._siblings.absent.items() if each.directory.has_state}
+        stopped = {name: each.directory.holders for name, each in with_state.items() if self._is_stopped(each)}
+        return stranded_nodes(stopped, lambda name: name in with_state or self._is_running(name))
+
+    def _is_stopped(self, sibling: Sibling) -> bool:
+        """Whether a node neither runs, nor is expected back, nor is revived and has handed its state over."""
+        directory = sibling.directory
+        name = directory.name
+        node = self._table.nodes.get(name)
+        if name in self._runs:
+            return not self._runs[name].revival.has_handed_over
+        if directory.use is NameUse.BORROWED:
+            return directory.holders is None or node is None or self._table.is_gone(name)
+        # The mesh accepts messages for the agents of a dead node during the resume window. A revival would end that.
+        is_expected_back = self.is_reserved(name) or (node is not None and bool(node.agents))
+        return directory.use is NameUse.FREE and not is_expected_back
+
+    def _has_deliverable_messages(self, sibling: Sibling, revival: Revival | None = None) -> bool:
+        name = sibling.directory.name
+        summary = sibling.summary
+        if revival is not None and revival.summary is not None:
+            summary = revival.summary
+        if summary is None or not sibling.delivers or self.is_reserved(name):
+            return False
+        return self._durable.can_progress(name, summary)
+
+    def _is_needed_for_majority(self, sibling: Sibling) -> bool:
+        return sibling.is_on_machine and self._weak.shard_map.is_needed_for_majority(sibling.directory.name)
+
+    def _has_awaited_write(self, sibling: Sibling) -> bool:
+        return sibling.directory.name in self._runtime.incidents.sources(IncidentKind.CAUSAL_WRITE_MISSING)
+
+    # -- running them --------------------------------------------------------------------------------------------------
+
+    def _revive_if_needed(self, sibling: Sibling, *, is_stranded: bool) -> None:
+        directory = sibling.directory
+        has_messages = self._has_deliverable_messages(sibling)
+        has_shards = self._is_needed_for_majority(sibling)
+        is_urgent = has_messages or has_shards or self._has_awaited_write(sibling)
+        if not (is_urgent or is_stranded):
+            sibling.revivals = Attempts()
+            return
+        now = self._clock()
+        if now < sibling.revivals.retry_at or not (is_urgent or self._may_hand_over()):
+            return
+        revival = Revival(directory.name, self._config_for(directory.name), has_messages, must_move_shards=has_shards)
+        task = self._runtime.tasks.spawn(self._revive(sibling, revival), "revived node")
+        was_killed = directory.has_state and directory.holders is None
+        self._runs[directory.name] = _Run(revival, task, now + AFTER_KILL_S if was_killed else now)
+
+    def _may_hand_over(self) -> bool:
+        busy = [run for run in self._runs.values() if not run.revival.has_handed_over]
+        return len(busy) < MAX_HANDING_OVER and bool(self._weak.shard_map.nodes.find_candidates())
+
+    def _config_for(self, name: str) -> NetworkConfig:
+        """A revived node finds the mesh through this node, and leaves the usual ports to programs."""
+        host, _port = parse_listen(self._config.listen)
+        return self._config.with_changes(
+            node_id=name,
+            listen=endpoint_of(host, 0),
+            # An address with a port would lead to this node.
+            advertise=tuple(address for address in self._config.advertise if parse_advertised(address)[1] is None),
+            bootstrap=(endpoint_of(*self._local_address),),
+            join=None,
+            discover=(),
+            mdns=False,
+            voter=False,
+            relay=False,
+        )
+
+    async def _revive(self, sibling: Sibling, revival: Revival) -> None:
+        logger.debug("reviving the stopped node %s, to hand its data over", revival.name)
+        try:
+            has_run = await self._machine.revive(revival)
+        except Exception as error:  # noqa: BLE001 - damaged files can cause any error, and it is reported
+            sibling.revivals.add(self._clock(), str(error) if isinstance(error, NetworkError) else repr(error))
+        else:
+            if has_run:
+                sibling.revivals.add(self._clock())
+        finally:
+            revival.must_stop = True
+            del self._runs[revival.name]
+            self._problems.forward(revival)
+            self._scan_soon()
+
+    def _steer(self, run: _Run, sibling: Sibling | None) -> None:
+        """Tell a revived node what else to do, or to stop."""
+        revival = run.revival
+        self._problems.forward(revival)
+        if sibling is None:
+            revival.must_stop = revival.must_stop or revival.has_handed_over
+            return
+        has_shards = self._is_needed_for_majority(sibling)
+        if has_shards:
+            revival.must_move_shards = True
+        if not revival.has_handed_over:
+            return
+        if self._has_deliverable_messages(sibling, revival):
+            # A node that runs without its journal stops, and is revived again with it.
+            is_needed = revival.has_journal
+        else:
+            is_needed = has_shards or self._has_awaited_write(sibling) or self._clock() < run.stays_until
+        if not is_needed:
+            revival.must_stop = True
+
+    # -- keeping readers from old values -------------------------------------------------------------------------------
+
+    def _hold_reads(self) -> None:
+        self._recovery_ends_at = min(self._recovery_ends_at, self._clock() + self._runtime.with_min_wait(RECOVERY_S))
+        self._weak.hold_first_reads(also_of_clients=not self.has_recovered.is_set())
+
+    def _is_worth_waiting_for(self, stranded: Sibling) -> bool:
+        has_receiver = not self._initial_sync.is_complete() or bool(self._weak.shard_map.nodes.find_candidates())
+        return has_receiver and not stranded.revivals.count
+
+    async def _end_recovery_if_done(self, stranded: list[str]) -> None:
+        if self._clock() >= self._recovery_ends_at:
+            for name in stranded:
+                logger.warning("the stopped node %s has not handed over its state yet, so reads may miss that", name)
+            self._release_reads()
+            return
+        if stranded:
+            self._was_any_stranded = True
+            return
+        if self._was_any_stranded:
+            self._was_any_stranded = False
+            await self._weak.refresh_observed_copies()
+        self._end_start()
+        if self._scan_at and not any(map(self._is_starting_or_stopping, self._siblings.absent.values())):
+            self._release_reads()
+
+    def _is_starting_or_stopping(self, sibling: Sibling) -> bool:
+        node = self._table.nodes.get(sibling.directory.name)
+        is_unlisted = node is None or node.has_left
+        return is_unlisted and sibling.directory.use is NameUse.RUNNING and sibling.directory.has_state
+
+    def _end_start(self) -> None:
+        self._siblings.includes_whole_home = False
+        self.has_recovered.set()
+
+    def _release_reads(self) -> None:
+        self._end_start()
+        self._recovery_ends_at = inf
+        self._weak.release_first_reads()

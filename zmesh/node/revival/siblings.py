@@ -1,0 +1,128 @@
+"""``Siblings``: what a node knows about the files of the other nodes in its home directory."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Hashable, Mapping
+from contextlib import suppress
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.model import has_generated_name
+from zmesh.base.process.threads import in_thread
+from zmesh.errors import KeystoreError, NetworkError
+from zmesh.messaging.durable.groups.directory import GroupDirectory
+from zmesh.messaging.durable.siblings.summary import JournalSummary
+from zmesh.node.revival.machine_home import MachineHome, NodeDirectory
+from zmesh.security.node_identities import NameUse
+from zmesh.security.policy.enforcer import machine_of
+
+RETRY: Final = Backoff(1.0, 60.0)
+
+
+class Attempts(Struct):
+    """The consecutive attempts to use a sibling's files that have not reached their goal."""
+
+    count: int = 0
+    retry_at: float = 0.0
+    error: str = ""
+
+    def add(self, now: float, error: str = "") -> None:
+        # A run without an error may be repeated at once, because the node may be needed for a new reason.
+        if error or self.count:
+            self.retry_at = now + RETRY.pause_s(self.count + 1)
+        self.count += 1
+        self.error = error
+
+
+class Sibling:
+    """A node of this home that has data, and that the registry does not list as a running program."""
+
+    def __init__(self, directory: NodeDirectory, *, is_on_machine: bool, delivers: bool) -> None:
+        self.directory = directory
+        # Whether it belongs to this machine, and not only to the same home directory.
+        self.is_on_machine = is_on_machine
+        # Whether its durable messages are delivered for it. Those of a node that the user has named wait for that name.
+        self.delivers = delivers
+        self.summary: JournalSummary | None = None
+        self.summarized_version: Hashable = None
+        self.readings = Attempts()
+        self.revivals = Attempts()
+
+    @property
+    def error(self) -> str:
+        return self.directory.error or self.readings.error or self.revivals.error
+
+
+class Siblings:
+    """Reads the directories of a node's siblings, and the journals that have changed.
+
+    The durable queue groups in those journals go straight into this node's directory of groups, because their records
+    can be merged in any order.
+    """
+
+    def __init__(self, machine: MachineHome, own: str, groups: GroupDirectory, clock: Callable[[], float]) -> None:
+        self._machine = machine
+        self._own = own
+        self._groups = groups
+        self._clock = clock
+        self._scanning = asyncio.Lock()
+        self.absent: dict[str, Sibling] = {}
+        # The siblings that the registry lists as running programs. Their directories are not read.
+        self.running: set[str] = set()
+        self.includes_whole_home = False
+        # This event asks the reviver to check its siblings again.
+        self.changed = asyncio.Event()
+
+    def is_on_machine(self, name: str) -> bool:
+        return machine_of(name) == machine_of(self._own)
+
+    def check_soon(self) -> None:
+        if self.absent:
+            self.changed.set()
+
+    async def journals(self) -> Mapping[str, JournalSummary | None]:
+        """See ``MachineJournals``."""
+        await self.scan()
+        found: dict[str, JournalSummary | None] = dict.fromkeys(sorted(self.running))
+        for name, sibling in self.absent.items():
+            if sibling.delivers and sibling.directory.journal_version is not None and not sibling.error:
+                found[name] = sibling.summary if sibling.directory.use is NameUse.FREE else None
+        return {name: summary for name, summary in found.items() if has_generated_name(name)}
+
+    async def scan(self) -> None:
+        async with self._scanning:
+            # Other parts of the node report a home directory that cannot be read at all.
+            with suppress(KeystoreError):
+                found = await in_thread(self._machine.scan, set(self.running), whole_home=self.includes_whole_home)
+                self.absent = {directory.name: await self._update(directory) for directory in found}
+
+    async def _update(self, directory: NodeDirectory) -> Sibling:
+        name = directory.name
+        sibling = self.absent.get(name)
+        if sibling is None:
+            is_on_machine = self.is_on_machine(name)
+            delivers = is_on_machine and not directory.is_named_by_user
+            sibling = Sibling(directory, is_on_machine=is_on_machine, delivers=delivers)
+        sibling.directory = directory
+        is_outdated = directory.journal_version != sibling.summarized_version or bool(sibling.readings.error)
+        if is_outdated and directory.use is NameUse.FREE and self._clock() >= sibling.readings.retry_at:
+            await self._read_journal(sibling)
+        return sibling
+
+    async def _read_journal(self, sibling: Sibling) -> None:
+        directory = sibling.directory
+        sibling.summary = None
+        try:
+            sibling.summary = await in_thread(self._machine.summarize_journal, directory.name)
+        except NetworkError as error:
+            sibling.readings.add(self._clock(), str(error))
+            return
+        if sibling.summary is None:
+            sibling.directory = directory._replace(use=NameUse.BORROWED)
+            return
+        sibling.readings = Attempts()
+        sibling.summarized_version = directory.journal_version
+        self._groups.adopt(sibling.summary.groups)

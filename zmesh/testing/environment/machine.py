@@ -1,0 +1,179 @@
+"""``SimulatedMachine``: a simulated machine that gives out names and directories as a real one does.
+
+Each name is a host of the world, whose disk is that name's directory. A program runs on the first free one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Container
+from contextlib import AbstractContextManager, nullcontext
+from itertools import chain, count
+from typing import Final
+
+from zmesh.base.model import has_generated_name, is_worker_node
+from zmesh.errors import NetworkError, UsageError
+from zmesh.messaging.durable.siblings.summary import JournalSummary
+from zmesh.node.revival.machine_home import NodeDirectory, Revival
+from zmesh.node.revival.revived_node import run_revived
+from zmesh.security.node_identities import NameUse
+from zmesh.state.storage import Holders
+from zmesh.testing.environment.node import SimulatedHome
+from zmesh.testing.simulation import CoroutineProcess, Main, Place, Simulation
+from zmesh.testing.storage.message_journal import SimulatedMessages
+from zmesh.testing.storage.shards import SimulatedShards
+from zmesh.testing.world import Host
+
+POLL_S: Final = 0.01
+
+
+class SimulatedMachine:
+    """Starts programs under generated or fixed names. The first machine that starts one founds the mesh."""
+
+    def __init__(self, simulation: Simulation, name: str) -> None:
+        self.name = name
+        self.hosts: dict[str, Host] = {}
+        # The name of each revived node maps to the host whose process runs it.
+        self.revived_by: dict[str, Host] = {}
+        self.recalled: set[str] = set()
+        # The holders of each name's state, with the incarnation that has recorded them.
+        self.holders: dict[str, tuple[int, Holders]] = {}
+        # All revivals so far.
+        self.revivals: list[Revival] = []
+        self._world = simulation.world
+
+    async def start(self, main: Main, name: str | None = None) -> Host:
+        """Run ``main`` under the first free name, or under a full name such as "desk/planner".
+
+        The name is free again when ``main`` returns, or the host is killed.
+        """
+        generated = chain([self.name], (f"{self.name}/{number}" for number in count(2)))
+        free = (each for each in ([name] if name else generated) if self.use_of(each) is not NameUse.RUNNING)
+        chosen = next((each for each in free if each not in self.recalled), None)
+        if chosen is None:
+            raise UsageError(f"the node {name!r} is already running on this machine")
+        self.recalled.add(chosen)
+        while chosen in self.revived_by:  # noqa: ASYNC110 - that node has another event loop
+            await asyncio.sleep(POLL_S)
+        self.recalled.remove(chosen)
+        return self.run(chosen, main, is_named=name is not None)
+
+    def use_of(self, name: str) -> NameUse:
+        if name in self.revived_by or name in self.recalled:
+            return NameUse.BORROWED
+        return NameUse.RUNNING if name in self.hosts and self.hosts[name].is_up else NameUse.FREE
+
+    def run(self, name: str, main: Main, *, is_named: bool) -> Host:
+        """Start a process on the host of a name that is free."""
+
+        async def run_and_exit(place: Place) -> None:
+            place.planes.machine = _SimulatedMachineHome(self, host)
+            if not is_named:
+                place.network.config = place.network.config.with_changes(node_id=None)
+            await main(place)
+            self._world.push_after(host.busy_s, _exit, host, host.run, None)
+
+        def program(host: Host) -> _ProgramProcess:
+            return _ProgramProcess(host, run_and_exit, self)
+
+        if name not in self.hosts:
+            self.hosts[name] = self._world.add(name, program, address=name.replace("/", "."))
+        host = self.hosts[name]
+        host.program = program
+        host.start()
+        return host
+
+
+def _exit(host: Host, run: int, _: None) -> None:
+    if host.run == run:
+        host.kill()
+
+
+class _ProgramProcess(CoroutineProcess):
+    """A process whose end also ends the nodes that it has revived, which are its threads on a real machine."""
+
+    def __init__(self, host: Host, main: Main, machine: SimulatedMachine) -> None:
+        super().__init__(host, main)
+        self._machine = machine
+
+    def ended(self) -> None:
+        super().ended()
+        revived_by = self._machine.revived_by
+        revived_by.pop(self.host.name, None)
+        for name in [name for name, host in revived_by.items() if host is self.host]:
+            self._machine.hosts[name].kill()
+
+
+class _SimulatedMachineHome:
+    """The ``MachineHome`` of the node on ``host``."""
+
+    def __init__(self, machine: SimulatedMachine, host: Host) -> None:
+        self._machine = machine
+        self._host = host
+
+    def is_only_node(self) -> bool:
+        return not any(host.is_up for host in self._machine.hosts.values() if host is not self._host)
+
+    def scan(self, skipped: Container[str], *, whole_home: bool) -> list[NodeDirectory]:
+        others = [host for name, host in self._machine.hosts.items() if host is not self._host and name not in skipped]
+        return [each for each in map(self._describe, others) if each.has_state or each.journal_version is not None]
+
+    def _describe(self, host: Host) -> NodeDirectory:
+        incarnation, holders = self._machine.holders.get(host.name, (0, ()))
+        return NodeDirectory(
+            host.name,
+            self._machine.use_of(host.name),
+            is_named_by_user=self.is_named_by_user(host.name),
+            has_state=SimulatedShards(host).exists(),
+            holders=holders if incarnation == host.incarnation else None,
+            journal_version=host.run if SimulatedMessages(host).exists() else None,
+        )
+
+    def is_named_by_user(self, name: str) -> bool:
+        return not (has_generated_name(name) or is_worker_node(name))
+
+    def summarize_journal(self, name: str) -> JournalSummary | None:
+        if self._machine.use_of(name) is not NameUse.FREE:
+            return None
+        return SimulatedMessages(self._machine.hosts[name]).summary()
+
+    def without_revival(self, name: str) -> AbstractContextManager[None]:
+        """Do nothing, because only real nodes open the files of stopped ones for commands."""
+        return nullcontext()
+
+    async def revive(self, revival: Revival) -> bool:
+        machine = self._machine
+        if machine.use_of(revival.name) is not NameUse.FREE:
+            return False
+        host = machine.hosts[revival.name]
+        errors: list[NetworkError] = []
+
+        async def main(place: Place) -> None:
+            siblings = _SimulatedMachineHome(machine, host)
+            home = SimulatedHome(host, revival.config.mesh_name, is_client=False, machine=siblings, revival=revival)
+            try:
+                await run_revived(revival, place.planes, home, siblings)
+            except NetworkError as error:
+                errors.append(error)
+
+        def start(*_: None) -> None:
+            if self._host.is_up:
+                machine.run(revival.name, main, is_named=True)
+            else:
+                del machine.revived_by[revival.name]
+
+        # The world starts the process, because one event loop cannot run within another.
+        machine.revived_by[revival.name] = self._host
+        machine.revivals.append(revival)
+        host.world.push_after(0.0, start, None, None, None)
+        while machine.revived_by.get(revival.name) is self._host:  # noqa: ASYNC110 - that node has another event loop
+            await asyncio.sleep(POLL_S)
+        if errors:
+            raise errors[0]
+        return True
+
+    def is_recalled(self) -> bool:
+        return self._host.name in self._machine.recalled
+
+    def save_holders(self, holders: Holders) -> None:
+        self._machine.holders[self._host.name] = self._host.incarnation, holders
