@@ -370,6 +370,9 @@ crashes: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.crashes durable
 	$(BIN)/python -m tests.crashes durable --ephemeral --seconds 300
 	$(BIN)/python -m tests.crashes queue --messages 100000
+	$(BIN)/python -m tests.crashes restarts --seeds 3
+	$(BIN)/python -m tests.crashes restarts --seed 4 --seeds 3 --kills
+	$(BIN)/python -m tests.crashes restarts --seed 7 --seeds 2 --named
 
 # Before a release: 100 seeds of each protocol, each replayed 100 times in processes of their own; in pieces, for example
 # `make replay SUBJECTS=membership FIRST=20 SEEDS=20 REPLAYS=100`.

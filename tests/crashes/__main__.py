@@ -47,7 +47,9 @@ def parse(argv: list[str]) -> argparse.Namespace:
     restart.add_argument("--kills", action="store_true", help="end some programs with SIGKILL")
     restart.add_argument("--named", action="store_true", help="give two programs of each machine fixed node names")
     restart.add_argument("--without", nargs="+", default=[], choices=FEATURES, help="features to leave out")
-    restart.add_argument("--keep", type=Path, metavar="DIRECTORY", help="keep the homes and logs in this new directory")
+    driver = restart.add_mutually_exclusive_group()
+    driver.add_argument("--simulated", action="store_true", help="use the simulator instead of real processes")
+    driver.add_argument("--keep", type=Path, metavar="DIRECTORY", help="keep the homes and logs in this new directory")
     return parser.parse_args(argv)
 
 

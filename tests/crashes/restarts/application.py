@@ -58,7 +58,7 @@ class Application:
             await asyncio.sleep(HANDLER_S)
             record(str(agent_id), int(number))
             if feature == b"letter":
-                raise ValueError(f"rejected letter {int(number)}")
+                raise ValueError("this message must become a dead letter")
 
         async def handle_event(number: int) -> None:
             await asyncio.sleep(HANDLER_S)
@@ -91,7 +91,7 @@ class Application:
                 return await self._retained_value(key)
             case "letter":
                 results, _ = await node_of(self._mesh).letters.ask("list", "", [], TIMEOUT_S)
-                return [int(letter.error.split()[-1]) for result in results for letter in result.letters]
+                return [letter.message_id for result in results for letter in result.letters]
         stored = await state.get(f"{feature}/{key}", consistency=zmesh.ConsistencyLevel[feature])
         return None if stored is None else int(stored.data)
 
@@ -102,8 +102,8 @@ class Application:
             except zmesh.RequestTimeout:
                 return None
 
-    async def write(self, feature: str, key: str, value: Any) -> int | None:
-        """Only the lock has a result, which is its fencing token."""
+    async def write(self, feature: str, key: str, value: Any) -> int | str | None:
+        """Return a lock's fencing token, or a message's id."""
         state = self._mesh.state
         match feature, value:
             case "counter", _:
@@ -123,7 +123,8 @@ class Application:
             case "group", _:
                 await self._mesh.topic("orders", int).publish(value, durable=True)
             case (("message" | "letter"), _):
-                await self._agent.send(int(key), f"{feature} {value}".encode(), durable=True)
+                receipt = await self._agent.send(int(key), f"{feature} {value}".encode(), durable=True)
+                return receipt.message_id
             case _, None:
                 await state.delete(f"{feature}/{key}", consistency=zmesh.ConsistencyLevel[feature])
             case _:

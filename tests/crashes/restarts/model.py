@@ -80,6 +80,7 @@ class SentMessage:
     sender: Program
     # Distinguishes the processes that have run the sending program.
     sender_run: int
+    message_id: str | None = None
     may_repeat: bool = False
 
     def __str__(self) -> str:
@@ -130,5 +131,5 @@ class MessageModel:
 
     def check_dead_letters(self, listed: Outcome) -> Iterator[Violation]:
         for message in self._sent.values():
-            if message.feature == "letter" and (listed.error or message.number not in listed.value):
+            if message.feature == "letter" and (listed.error or message.message_id not in listed.value):
                 yield Violation("is unlisted", "letter", listed.error or str(message))

@@ -81,6 +81,6 @@ def test_the_messages_of_one_sender_keep_their_order(order, expected):
 
 
 def test_each_rejected_message_must_be_listed():
-    model = model_with(SentMessage("letter", 1, "13", SHOP, 1), SentMessage("message", 2, "13", SHOP, 1))
-    assert kinds(model.check_dead_letters(Outcome([1]))) == []
+    model = model_with(SentMessage("letter", 1, "13", SHOP, 1, "id"), SentMessage("message", 2, "13", SHOP, 1))
+    assert kinds(model.check_dead_letters(Outcome(["id"]))) == []
     assert kinds(model.check_dead_letters(Outcome([]))) == ["is unlisted"]

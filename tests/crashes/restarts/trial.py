@@ -290,13 +290,14 @@ class RestartTrial:
         features = self._random.choices(("message", "letter"), (10, 1), k=self._random.choice((1, 3, 8)))
         sends = [Operation("write", feature, agent_id, next(self._values)) for feature in ("group", *features)]
         self._note(f"  {sender} publishes {sends[0].value}, and sends {agent_id} the numbers up to {sends[-1].value}")
+        run = self._running[sender]
         for send in sends:
             for _, outcome in await self._perform(sender, [send]):
                 self._check_success(send, outcome)
                 if outcome.error:
                     continue
                 for receiver in self._created_queues if send.feature == "group" else [agent_id]:
-                    message = SentMessage(send.feature, send.value, receiver, sender, self._running[sender])
+                    message = SentMessage(send.feature, send.value, receiver, sender, run, outcome.value)
                     self._messages.record_send(message)
 
     # -- checking ------------------------------------------------------------------------------------------------------
