@@ -240,6 +240,7 @@ nav:
           - design/22-socket-patterns.md
           - design/23-overload.md
           - design/24-workers.md
+          - design/25-restarts.md
       - Wire protocol:
           - spec/01-overview.md
           - spec/02-control-plane.md
