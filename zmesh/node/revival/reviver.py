@@ -104,6 +104,7 @@ class Reviver:
 
     def start(self) -> None:
         self._checks.supervise("revival of stopped nodes", self._check_forever)
+        self._checks.spawn(self._weak.share_stored_writes())
 
     async def close(self) -> None:
         """Let the revived nodes leave, and revive no more. This may be called again."""
