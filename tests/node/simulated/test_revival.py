@@ -239,7 +239,7 @@ async def test_revived_node_shows_in_no_list_or_watch(mesh, was_listed):
     async def watch():
         async for event in registry.watch():
             if event.node.node_id == "desk/planner":
-                events.append(event.kind)  # noqa: PERF401 - the watch does not end
+                events.append(event.kind)
 
     def listed():
         return [node for node in registry.nodes() if node.node_id == "desk/planner"]
@@ -319,3 +319,39 @@ async def test_durable_group_of_a_stopped_program_gets_the_first_event(mesh):
     billing = await start(mesh, desk, "desk/billing")
     orders = await subscribe(billing)
     assert (await billing.call(orders.receive, 10)).value == "tea"
+
+
+POLICY = """
+[servers]
+nodes = ["desk"]
+may.do = "everything"
+
+[lamps]
+nodes = ["lamp"]
+may.read = ["lamps/>"]
+may.write = ["lamps/%s"]
+"""
+
+
+@pytest.mark.parametrize("keeps_right", [True, False])
+@directed
+async def test_revived_node_has_only_the_rights_of_its_machine(mesh, keeps_right):
+    server = await start(mesh, SimulatedMachine(mesh, "desk"))
+    lamp = SimulatedMachine(mesh, "lamp")
+    first = await start(mesh, lamp)
+    writer = await start(mesh, lamp, "lamp/writer")
+    await asyncio.sleep(1)
+    await server.call(server.network.apply_policy, POLICY % ">")
+    await first.stop()
+    with mesh.partition("lamp/writer"):
+        await asyncio.sleep(8)
+        await writer.put("lamps/colour", b"red")
+        await writer.stop()
+    if not keeps_right:
+        await server.call(server.network.apply_policy, POLICY % "brightness")
+    for _ in range(2):
+        began = mesh.now
+        reader = await start(mesh, lamp)
+        assert mesh.now - began < 2
+        assert await server.get("lamps/colour") == (b"red" if keeps_right else None)
+        await reader.stop()

@@ -124,6 +124,11 @@ def test_worker_that_exceeds_its_memory_limit_hands_its_events_over(tmp_path: Pa
     assert handled(tmp_path, "plain") == published
 
 
+def revived_nodes(home: Path) -> list[str]:
+    config = config_of(home)
+    return list(zmesh.security.Keystore(config.home, config.mesh_name).node_store.borrowers())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", [("--agent", "app", "--workers", "1"), ()])
 def test_node_delivers_what_a_former_worker_has_published(tmp_path: Path, arguments: tuple[str, ...]) -> None:
@@ -142,18 +147,14 @@ def test_node_delivers_what_a_former_worker_has_published(tmp_path: Path, argume
     with start_node(tmp_path, "--name", "desk", *arguments) as node:
         node.event("banner")
         with zmesh.connect(config_of(tmp_path)) as mesh:
-
-            def is_delivering() -> bool:
-                return any(each.node_id == "desk/worker-2" for each in mesh.registry.nodes(zmesh.NodeStatus.ACTIVE))
-
-            soon(is_delivering, "no process has the former worker's name")
             assert waiting() == len(of_former)
             with mesh.topic("orders", int).subscribe(queue="billing", durable=True) as orders:
                 received = []
                 while not set(of_former) <= set(received):
                     received.append(orders.receive(PATIENCE_S).value)
             assert [number for number in received if number in of_former] == of_former
-            soon(lambda: not is_delivering(), "the delivery process stays")
+            assert "desk/worker-2" not in [each.node_id for each in mesh.registry.nodes()]
+            soon(lambda: not revived_nodes(tmp_path), "the former worker keeps running")
 
 
 @pytest.mark.slow
@@ -175,7 +176,7 @@ def test_received_events_and_dead_letters_of_a_former_worker_reach_the_queue_gro
         soon(lambda: b"former worker desk/worker-2" in run_via_node("doctor", home=tmp_path).stdout, "not reported")
         with mesh.topic("orders", int).subscribe(queue="billing", durable=True) as orders:
             assert sorted(orders.receive(PATIENCE_S).value for _ in range(2)) == [1, 2]
-        soon(lambda: len(mesh.registry.nodes(zmesh.NodeStatus.ACTIVE)) == 1, "the delivery process stays")
+        soon(lambda: not revived_nodes(tmp_path), "the former worker keeps running")
         with mesh.topic("orders", int).subscribe(queue="billing", durable=True) as orders:
             ended = run_via_node("dead-letters", "replay", "--all", "--node", "desk/worker-2", home=tmp_path)
             assert ended.returncode == 0, ended.stderr

@@ -1,0 +1,191 @@
+"""Revivals with real directories, locks and threads."""
+
+import asyncio
+import os
+from contextlib import asynccontextmanager
+
+import pytest
+
+from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
+from zmesh.base.model import now_ms
+from zmesh.node.files.backup import back_up_machine
+from zmesh.node.revival.machine_home import Revival
+from zmesh.security import Keystore
+from zmesh.security.node_identities import NameUse
+
+
+def directory(home, name):
+    return Keystore(home, "default").node_store.path(name)
+
+
+async def read(network, key="plan"):
+    state = await network.state.get(key)
+    return state and state.data
+
+
+async def strand(home):
+    """Leave a key only with the machine's second node, and return that node's name."""
+    async with Mesh(home) as mesh:
+        first = await mesh.node(None)
+        second = await mesh.node(None)
+        await first.leave_network()
+        await second.state.put("plan", b"done")
+        await second.send(9, b"order", durable=True)
+        return second.node_id
+
+
+@asynccontextmanager
+async def during_revival(home):
+    """Yield a mesh in which the second node is revived. Without its list of holders, it stays like a killed one."""
+    name = await strand(home)
+    (directory(home, name) / "holders.json").unlink()
+    async with Mesh(home) as mesh:
+        await mesh.node(None)
+        yield mesh, name
+
+
+def failures(network):
+    return [problem for problem in network.problems() if problem.kind == "journal_failed"]
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@in_loop
+async def test_next_program_has_the_data_of_the_one_that_ended_last(home, is_encrypted):
+    name = await strand(home)
+    if is_encrypted:
+        Keystore(home, "default").encrypt()
+    async with Mesh(home) as mesh:
+        network = await mesh.node(None)
+        assert await read(network) == b"done"
+        receiver = await network.register_agent(9)
+        assert (await asyncio.wait_for(anext(receiver), PATIENCE_S)).payload == b"order"
+        assert [node.node_id for node in network.registry.nodes()] == [network.node_id]
+        assert network.past_incidents() == []
+
+    # The next start has nothing to recover.
+    incarnation = (directory(home, name) / "incarnation").read_text()
+    async with Mesh(home) as mesh:
+        assert await read(await mesh.node(None)) == b"done"
+    assert (directory(home, name) / "incarnation").read_text() == incarnation
+
+
+@in_loop
+async def test_program_gets_a_revived_name_while_the_reviving_loop_is_blocked(home):
+    async with during_revival(home) as (mesh, name):
+        keystore = Keystore(home, "default")
+        assert [node.node_id for node in keystore.running()] == [mesh.nodes[0].node_id]
+        claim = keystore.claim(None, client=False, now_ms=now_ms())  # This call blocks the loop.
+        claim.release()
+        assert claim.identity.node_id == name
+
+
+@in_loop
+async def test_borrowed_name_is_recalled_but_a_running_one_is_not(home):
+    name = await strand(home)
+    keystore = Keystore(home, "default")
+    nodes = keystore.node_store
+    with nodes.borrowed(name) as is_borrowed:
+        assert (is_borrowed, nodes.use_of(name), nodes.is_recalled(name)) == (True, NameUse.BORROWED, False)
+        claiming = asyncio.ensure_future(asyncio.to_thread(keystore.claim, name, client=False, now_ms=now_ms()))
+        await until(lambda: nodes.is_recalled(name), "the name is recalled")
+    claim = await claiming
+    with nodes.borrowed(name, recalls=True) as is_borrowed:
+        assert (is_borrowed, nodes.use_of(name)) == (False, NameUse.RUNNING)
+    claim.release()
+
+
+@in_loop
+async def test_backup_and_dead_letters_reach_the_files_of_a_revived_node(home, tmp_path_factory):
+    name = await strand(home)
+    async with Mesh(home) as mesh:
+        network = await mesh.node(None)
+        node = node_of(network)
+        await until(lambda: node.registry.table.is_gone(name), "the first revival has ended")
+        # This revival lasts until its name is recalled.
+        revival = Revival(name, network.config.with_changes(node_id=name), has_journal=True)
+
+        async def revive():
+            while not await node.home.machine.revive(revival):
+                pass
+
+        running = asyncio.ensure_future(revive())
+        try:
+            await until(lambda: revival.has_handed_over, "the node runs")
+            assert Keystore(home, "default").node_store.borrowers() == {name: os.getpid()}
+            target = tmp_path_factory.mktemp("backups") / "machine.backup"
+            made = await asyncio.to_thread(back_up_machine, home, "default", target, PATIENCE_S)
+            assert (name in made.nodes, made.running, running.done()) == (True, [network.node_id], False)
+            results, unreached = await node.letters.ask("list", "", [], PATIENCE_S)
+            assert ([result.detail for result in results], unreached) == (["", ""], [])
+            await asyncio.wait_for(running, PATIENCE_S)
+        finally:
+            revival.must_stop = True
+
+
+@pytest.mark.parametrize("file", ["identity.msgpack", "incarnation", "messages.sqlite"])
+@in_loop
+async def test_damaged_directory_is_reported_kept_and_tried_again(home, file):
+    name = await strand(home)
+    path = directory(home, name) / file
+    intact = path.read_bytes()
+    path.write_bytes(b"damaged" * 1000)
+    async with Mesh(home) as mesh:
+        network = await mesh.node(None)
+        receiver = await network.register_agent(9)
+        (problem,) = failures(network)
+        assert (problem.source, str(path) in problem.reason) == (name, True)
+        assert path.read_bytes() == b"damaged" * 1000
+
+        path.write_bytes(intact)
+        assert (await asyncio.wait_for(anext(receiver), PATIENCE_S)).payload == b"order"
+        await until(lambda: not failures(network), "the problem has ended")
+        assert await read(network) == b"done"
+
+
+@in_loop
+async def test_damaged_state_file_is_reported_and_kept(home):
+    name = await strand(home)
+    (directory(home, name) / "state.sqlite").write_bytes(b"damaged" * 1000)
+    async with Mesh(home) as mesh:
+        network = await mesh.node(None)
+        await until(lambda: any(name in each.reason for each in network.past_incidents()), "it is reported")
+    assert b"damaged" * 1000 in [path.read_bytes() for path in directory(home, name).glob("state.sqlite*")]
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff{", b'{"incarnation": 1, "holders": []}'])
+@in_loop
+async def test_damaged_or_outdated_list_of_holders_is_not_believed(home, content):
+    name = await strand(home)
+    (directory(home, name) / "holders.json").write_bytes(content)
+    async with Mesh(home) as mesh:
+        assert await read(await mesh.node(None)) == b"done"
+
+
+@in_loop
+async def test_names_without_a_prefix_share_their_state_within_a_home(home):
+    async with Mesh(home) as mesh:
+        await (await mesh.node("planner")).state.put("plan", b"done")
+    async with Mesh(home) as mesh:
+        assert await read(await mesh.node("reporter")) == b"done"
+
+
+@pytest.mark.parametrize("reader_name", ["lamp", "shed"])
+@in_loop
+async def test_revoked_node_stays_stopped(home, tmp_path_factory, reader_name):
+    other_home = tmp_path_factory.mktemp("lamp") / "home"
+    async with Mesh(home) as first, Mesh(other_home) as second:
+        desk = await first.node("desk")
+        for name in ("shed", "lamp"):
+            await second.node(name, join=desk.invite())
+        writer = await second.node("lamp/2")
+        await desk.registry.wait_for_nodes(4, PATIENCE_S)
+        await writer.state.put("plan", b"done")
+        await writer.leave_network()
+        await desk.revoke("lamp")
+        await until(lambda: Keystore(other_home, "default").is_revoked("lamp/2"), "the home knows the revocation")
+    stopped = directory(other_home, "lamp/2")
+    (stopped / "holders.json").unlink()
+    incarnation = (stopped / "incarnation").read_text()
+    async with Mesh(other_home) as mesh:
+        assert failures(await mesh.node(reader_name)) == []
+    assert (stopped / "incarnation").read_text() == incarnation
