@@ -146,10 +146,7 @@ class ClientState:
 
         conflicts = []
         if found is not None and with_conflicts and consistency is not ConsistencyLevel.STRONG:
-            siblings = await self._state.siblings(key)
-            conflicts = [sibling for sibling in siblings if sibling.vector_clock != found.vector_clock]
-            if len(conflicts) == len(siblings):  # A write has replaced the value since the read.
-                conflicts = []
+            conflicts = _conflicts_of(found, await self._state.siblings(key))
 
         other = {kind: for_json(value) for kind, value in contents.items() if kind != VERSIONED}
         current = None if found is None else self._in_client_format(found)
@@ -391,6 +388,16 @@ class ClientState:
         value = await counter.value()
         # The right may have been withdrawn during the read.
         return value if self.may_read(key) else None
+
+
+def _conflicts_of(found: DistributedState, siblings: list[DistributedState]) -> list[DistributedState]:
+    """Return the siblings other than ``found``, or none if a write has replaced that value since it was read."""
+    # The clock of ``found`` also covers the values that it has won against, so it is the latest covered sibling.
+    for sibling in reversed(siblings):
+        is_covered = all(counter <= found.vector_clock.get(name, 0) for name, counter in sibling.vector_clock.items())
+        if is_covered and sibling.data == found.data:
+            return [other for other in siblings if other is not sibling]
+    return []
 
 
 def _version_of(state: DistributedState) -> dict[str, object]:

@@ -451,6 +451,8 @@ class Versioned:
             return latest
         policy = self._policy_of(key)
         if policy is Resolution.LAST_WRITER:
+            # The read has decided the conflict, so a write that is based on it must replace the losers too.
+            latest.vector_clock = ReadClock(joined_clocks(found))
             return latest
         if isinstance(policy, Resolution):
             raise ConcurrentWrites(key, tuple(found))

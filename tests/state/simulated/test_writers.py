@@ -138,3 +138,23 @@ async def test_a_saved_state_replaces_what_its_agent_wrote_before_a_restart(mesh
         await a.call(a.network.sync_state, replace(pickle.loads(saved), data=data))  # noqa: S301 - made here
         assert await a.call(values, a.network) == [data]
         await a.start()
+
+
+@pytest.mark.parametrize("level", [ConsistencyLevel.EVENTUAL, ConsistencyLevel.CAUSAL, ConsistencyLevel.QUORUM])
+@simulated
+async def test_write_after_a_read_replaces_the_losers_of_a_conflict(
+    mesh: SimulatedMesh, level: ConsistencyLevel
+) -> None:
+    a, b = await mesh.pair()
+    await b.state.put("pose", b"", consistency=level)
+    await asyncio.sleep(1)
+    for number in range(4):
+        for node, state in [(node, await read(node, level)) for node in (a, b)]:
+            await node.sync_state(replace(state, data=f"{node.node_id}{number}".encode()))
+            await asyncio.sleep(1)
+    assert await values(a) == [b"a3", b"b3"]
+
+    # No loser returns when the value that has replaced the winner expires.
+    await b.state.put("pose", b"brief", consistency=level, seen=await read(b, level), ttl_s=1)
+    await asyncio.sleep(100)
+    assert await values(a) == []
