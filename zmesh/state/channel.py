@@ -11,6 +11,7 @@ Raft log. The causal history is always sent at once.
 
 from __future__ import annotations
 
+import asyncio
 import enum
 from collections import deque
 from collections.abc import Callable
@@ -18,8 +19,11 @@ from contextlib import suppress
 from math import inf
 from typing import Final
 
+from msgspec import Struct
+
 from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES
 from zmesh.base.model import MessagePriority
+from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.links.dispatcher import RecordDispatcher
@@ -52,24 +56,60 @@ class Service(enum.IntEnum):
     RETAINED = 6  # Typed topics read and write their retained values.
 
 
+class OutgoingMessage(Struct, eq=False):
+    """A message that ``Channel.send`` has accepted."""
+
+    queue: _StateQueue
+    data: bytes
+    is_urgent: bool
+    # The number of the message's last record on the link, or 0 until the link has all of it.
+    number: int = 0
+    is_withdrawn: bool = False
+
+    def withdraw(self) -> bool:
+        """Keep the message from being sent, or sent again. A copy that is in transit may still arrive.
+
+        Returns False if that changes nothing, because the message has been acknowledged or withdrawn.
+        """
+        link = self.queue.link
+        if self.is_withdrawn or link.closed is not None:
+            return False
+        self.is_withdrawn = True
+        if self.number:
+            link.flush()
+            return link.sending.expire_state(self.number)
+        self.queue.interrupt(self)
+        return True
+
+
 class _StateQueue:
     """Messages to one node that wait for room on its link."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, tasks: Tasks) -> None:
         self.link = link
+        self._tasks = tasks
+        self._draining: asyncio.Task[None] | None = None
         # A route is the header of records. STATE records have no agents, message type or TTL, so those fields are 0.
         self.route = Route(link, Kind.STATE, 0, 0, 0, 0, 0)
         self.urgent_route = Route(link, Kind.STATE, 0, 0, 0, MessagePriority.HIGH, 0)
-        # Each message of a stream is paired with whether it is urgent. It stays here until all of it is sent.
-        self.streams: dict[int, deque[tuple[bytes, bool]]] = {}
+        # A message stays in its stream until all of it is sent.
+        self.streams: dict[int, deque[OutgoingMessage]] = {}
         self.queued_bytes = 0
         self.urgent_count = 0
 
+    def add(self, stream: int, message: OutgoingMessage) -> None:
+        if not self.streams:
+            self._draining = self._tasks.spawn(self._drain())
+        self.streams.setdefault(stream, deque()).append(message)
+        self.queued_bytes += len(message.data)
+        if message.is_urgent:
+            self.urgent_count += 1
+
     def remove(self, stream: int, index: int) -> None:
-        data, is_urgent = self.streams[stream][index]
+        message = self.streams[stream][index]
         del self.streams[stream][index]
-        self.queued_bytes -= len(data)
-        if is_urgent:
+        self.queued_bytes -= len(message.data)
+        if message.is_urgent:
             self.urgent_count -= 1
 
     def drop_waiting(self) -> None:
@@ -77,6 +117,36 @@ class _StateQueue:
         for stream, messages in self.streams.items():
             while len(messages) > 1:
                 self.remove(stream, -1)
+
+    def interrupt(self, message: OutgoingMessage) -> None:
+        """Stop sending a withdrawn message, if its turn has come. The peer discards an incomplete message."""
+        current_stream = next(iter(self.streams.values()), None)
+        if current_stream and current_stream[0] is message and self._draining is not None:
+            self._draining.cancel()
+            self._draining = self._tasks.spawn(self._drain())
+
+    async def _drain(self) -> None:
+        # If the peer is lost, the channel's next ``_check_links`` reports that.
+        with suppress(PeerLost):
+            while self.streams:
+                stream = next(iter(self.streams))
+                message = self.streams[stream][0]
+                if not message.is_withdrawn:
+                    await self._send(message)
+                self.remove(stream, 0)
+                # The stream moves to the end of the dictionary, so that the streams take turns.
+                waiting = self.streams.pop(stream)
+                if waiting:
+                    self.streams[stream] = waiting
+
+    async def _send(self, message: OutgoingMessage) -> None:
+        # While an urgent message is queued, those ahead of it inherit its priority.
+        route = self.urgent_route if self.urgent_count else self.route
+        if len(message.data) > INLINE_BYTES:
+            message.number = await self.link.send_large(route, message.data)
+        else:
+            await self.link.wait_for_room(len(message.data), max(route.priority, MessagePriority.NORMAL))
+            message.number = self.link.append(route, message.data)
 
 
 def _may_overdraw(link: Link, size: int) -> bool:
@@ -121,7 +191,7 @@ class Channel:
         is_urgent: bool = False,
         stream: int = SHARED_STREAM,
         needs_causes: bool = True,
-    ) -> None:
+    ) -> OutgoingMessage:
         """Send a message without waiting. It arrives at most once; ``on_lost`` is called if it may be lost.
 
         A small urgent message overtakes queued messages, except those of a ``stream`` that it names. Raft messages soon
@@ -134,10 +204,11 @@ class Channel:
             self._runtime.timers.wake(TimerGroup.STATE)
         queue = self._queue_to(node_id)
         data = bytes((service,)) + payload
+        message = OutgoingMessage(queue, data, is_urgent)
         is_raft = service is Service.RAFT or service is Service.MEMBERS
         is_stale = is_raft and queue.link.connection.is_reconnecting
         if queue.link.closed is not None or self._is_leaving or is_stale:
-            return
+            return message
         # A link has a *preamble* while a change of the causal history is waiting to be sent on it.
         if needs_causes and queue.link.preamble is not None:
             queue.link.send_preamble()
@@ -149,10 +220,10 @@ class Channel:
         if service is Service.CAUSES:
             # No later message may overtake the causal history, so it is never queued. It also ends its frame, because
             # the receiver delivers the urgent records of a frame first.
-            queue.link.append(queue.route, data)
+            message.number = queue.link.append(queue.route, data)
             queue.link.flush()
         elif has_room or (may_overtake and _may_overdraw(queue.link, len(data))):
-            queue.link.append(queue.route, data)
+            message.number = queue.link.append(queue.route, data)
             if is_raft:
                 # Raft has already batched its entries. Send now, so that both nodes fsync in parallel.
                 queue.link.flush_soonest()
@@ -160,12 +231,8 @@ class Channel:
             queue.drop_waiting()
             self._runtime.loop.call_soon(self._report_overflow, node_id)
         else:
-            if not queue.streams:
-                self._runtime.tasks.spawn(self._drain(queue))
-            queue.streams.setdefault(stream, deque()).append((data, is_urgent))
-            queue.queued_bytes += len(data)
-            if is_urgent:
-                queue.urgent_count += 1
+            queue.add(stream, message)
+        return message
 
     def queued_bytes(self, node_id: str) -> int:
         """How many bytes wait for room on the link to a node."""
@@ -184,27 +251,8 @@ class Channel:
         if queue is None or queue.link is not link:
             if queue is not None:
                 self._drop_queue(node_id)
-            queue = self._queues[node_id] = _StateQueue(link)
+            queue = self._queues[node_id] = _StateQueue(link, self._runtime.tasks)
         return queue
-
-    async def _drain(self, queue: _StateQueue) -> None:
-        # If the peer is lost, the next ``_check_links`` reports that.
-        with suppress(PeerLost):
-            while queue.streams:
-                stream = next(iter(queue.streams))
-                data, _ = queue.streams[stream][0]
-                # While an urgent message is queued, those ahead of it inherit its priority.
-                route = queue.urgent_route if queue.urgent_count else queue.route
-                if len(data) > INLINE_BYTES:
-                    await queue.link.send_large(route, data)
-                else:
-                    await queue.link.wait_for_room(len(data), max(route.priority, MessagePriority.NORMAL))
-                    queue.link.append(route, data)
-                queue.remove(stream, 0)
-                # The stream moves to the end of the dictionary, so that the streams take turns.
-                waiting = queue.streams.pop(stream)
-                if waiting:
-                    queue.streams[stream] = waiting
 
     def receive(self, outbox: Outbox, group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
         """Pass a peer's STATE records to their services. Returns how many are still in progress, which is always 0."""

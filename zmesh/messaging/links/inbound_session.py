@@ -215,6 +215,8 @@ class InboundSession:
         if age_ms < ttl_ms:
             record_group.ttl_ms = ttl_ms - age_ms
             return True
+        if record_group.kind is SHARED_STATE:  # The sender has withdrawn this write, so no message is lost.
+            return False
 
         self._runtime.losses.record(
             LossCause.EXPIRED,

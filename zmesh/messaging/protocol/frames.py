@@ -360,12 +360,36 @@ def with_features(frame: Frame, *, takes_bundles: bool) -> FeatureFrame:
 # A ``LateDecoder`` is built at its first use, which keeps the import fast.
 _elements_decoder = LateDecoder(list[msgspec.Raw])
 _AGE_INDEX: Final = BundleFrame.__struct_fields__.index("age_ms")
+_GROUPS_INDEX: Final = Frame.__struct_fields__.index("record_groups")
 
 
 def aged(data: bytes | memoryview, age_ms: int) -> bytes:
     """Set ``age_ms`` in an encoded frame, without encoding its records again."""
     elements = _elements_decoder.decode(data)
     return encode([*elements[:_AGE_INDEX], min(age_ms, MAX_NUMBER), *elements[_AGE_INDEX + 1 :]])
+
+
+def with_expired_state(data: bytes | memoryview, number: int) -> bytes:
+    """Give the STATE record ``number`` of an encoded frame the shortest TTL, so that it is dropped if it is resent.
+
+    The record cannot be removed, because the receiver expects every number, and its bytes count against the credit.
+    """
+    frame = decode_frame(data)
+    elements = _elements_decoder.decode(data)
+    groups: list[RecordGroup | msgspec.Raw] = []
+    index = number - frame.first
+    for group, encoded in zip(frame.record_groups, _elements_decoder.decode(elements[_GROUPS_INDEX]), strict=True):
+        if 0 <= index < record_count(group):
+            # A TTL applies to a whole record group, so the record gets a group of its own.
+            header = (group.kind, group.to_agent, group.from_agent, group.message_type, group.priority)
+            before = RecordGroup(*header, group.ttl_ms, group.payloads[:index])
+            expired = RecordGroup(*header, ttl_ms=1, payloads=group.payloads[index : index + 1], part=group.part)
+            after = RecordGroup(*header, group.ttl_ms, group.payloads[index + 1 :])
+            groups += filter(record_count, (before, expired, after))
+        else:
+            groups.append(encoded)
+        index -= record_count(group)
+    return encode([*elements[:_GROUPS_INDEX], groups, *elements[_GROUPS_INDEX + 1 :]])
 
 
 # -- decoding and checking a frame -------------------------------------------------------------------------------------

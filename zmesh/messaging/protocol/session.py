@@ -19,7 +19,7 @@ from msgspec import Struct
 from zmesh.base.backoff import Backoff
 from zmesh.errors import ProtocolViolation, check
 from zmesh.messaging.protocol.congestion import MEASURED_BYTES, CongestionWindow
-from zmesh.messaging.protocol.frames import Kind
+from zmesh.messaging.protocol.frames import Kind, with_expired_state
 
 # -- sending -----------------------------------------------------------------------------------------------------------
 
@@ -192,6 +192,15 @@ class SendSession:
     def _resend(self) -> tuple[DeliveryEffect, ...]:
         self._resent_below = self.next_record
         return (Resend(tuple(self.held)),)
+
+    def expire_state(self, number: int) -> bool:
+        """Make the peer drop the STATE record ``number`` if it is resent. Returns False if it is acknowledged."""
+        for frame in self.held:
+            if frame.first <= number < frame.first + frame.count:
+                encoded, *attachments = frame.parts
+                frame.parts = (with_expired_state(encoded, number), *attachments)
+                return True
+        return False
 
     def want_probe(self, now: float) -> None:
         """Probe the peer soon, because credit is needed and no frame is held whose ack would bring it."""

@@ -268,7 +268,13 @@ class StrongClient(StrongStore):
                 numbered = session.begin(command)
                 try:
                     request = self._requests.submit(SubmitCommands, encode_command(numbered), deadline)
-                    data = await request.future
+                    try:
+                        data = await request.future
+                    except (NetworkError, asyncio.CancelledError):
+                        # A late revocation is still welcome, because it frees a lock before its lease ends.
+                        if isinstance(command, Txn):
+                            self._requests.withdraw(request)
+                        raise
                     if data.startswith(DEFERRED):
                         data = await self._fetch_deferred(SubmitCommands, request, deadline)
                 finally:
