@@ -14,11 +14,11 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Never, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, Unpack, cast, overload
 
 from msgspec.structs import replace
 
-from zmesh.base.config import NetworkConfig, parse_peer_addresses
+from zmesh.base.config import NetworkConfig, NetworkKeywords, parse_peer_addresses
 from zmesh.base.function_history import FunctionHistory
 from zmesh.base.incidents import Incident
 from zmesh.base.lazy import load, load_cached
@@ -120,22 +120,27 @@ class AgentNetwork(RemoteFactory, Messenger):
     _delays_state: ClassVar[bool] = False
 
     def __init__(
-        self, config: NetworkConfig | None = None, planes: Environment | None = None, **settings: Never
+        self,
+        config: NetworkConfig | None = None,
+        planes: Environment | None = None,
+        **settings: Unpack[NetworkKeywords],
     ) -> None:
         """Create a node, which starts with ``async with`` or ``join_network``.
 
         Args:
             config: The node's settings. By default, they come from the ``ZMESH_*`` variables.
             planes: A simulation's environment, which replaces real sockets and disks.
-            **settings: Refused with a ``TypeError`` that shows how to pass them in ``config``.
+            **settings: Fields of ``NetworkConfig``, such as ``node_id="alpha"``. They override those of ``config``.
         """
-        if settings:
-            given = ", ".join(f"{name}=..." for name in settings)
-            raise TypeError(f"settings belong in a NetworkConfig: write AgentNetwork(NetworkConfig({given}))")
+        if config is None:
+            # ``NetworkConfig`` converts the strings and lists that its own annotations leave out.
+            config = NetworkConfig(**cast("dict[str, Any]", settings))
+        elif settings:
+            config = _checked(config).with_changes(**settings)
         # From now on, this process's clients must check whether they are called from within a node's handler.
         LocalNodes.exist = True
         self._environment = planes
-        self.config = _checked(config) if config is not None else NetworkConfig()
+        self.config = _checked(config)
         """The settings of this node."""
         self._node: Node | None = None
         # Each join creates a new ``Node``. Topics and remotes keep this handle, which always leads to the current one.

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
+import typing
 from pathlib import Path
 
 import pytest
 
 import zmesh
+from zmesh.base.config import NetworkKeywords
 
 ROOT = Path(__file__).parents[3]
 
@@ -43,6 +46,16 @@ def test_example_is_the_program_that_the_guide_runs() -> None:
     assert code.strip() in (ROOT / "docs/guides/agents.md").read_text(encoding="utf-8")
 
 
-def test_settings_as_keywords_are_refused_with_the_right_form() -> None:
-    with pytest.raises(TypeError, match=r"write AgentNetwork\(NetworkConfig\(node_id=\.\.\., mesh=\.\.\.\)\)"):
-        zmesh.AgentNetworkManager(node_id="alpha", mesh="lab")
+def test_settings_are_taken_as_keywords() -> None:
+    config = zmesh.AgentNetworkManager(node_id="alpha", home="/srv/mesh", bootstrap=["tcp://127.0.0.1:1"]).config
+    assert config == zmesh.NetworkConfig(node_id="alpha", home="/srv/mesh", bootstrap=("tcp://127.0.0.1:1",))
+    assert zmesh.AgentNetworkManager(config, node_id="beta").config == config.with_changes(node_id="beta")
+    with pytest.raises(TypeError, match="node_name"):
+        zmesh.AgentNetworkManager(node_name="alpha")
+
+
+def test_every_setting_is_a_typed_keyword() -> None:
+    keywords = typing.get_type_hints(NetworkKeywords)
+    fields = typing.get_type_hints(zmesh.NetworkConfig)
+    assert list(keywords) == list(inspect.signature(zmesh.NetworkConfig).parameters)
+    assert [name for name, kind in keywords.items() if kind | fields[name] != kind | kind] == []

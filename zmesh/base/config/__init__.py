@@ -34,6 +34,7 @@ from zmesh.base.config.network_config import (
     PLAIN_SETTINGS,
     REQUEST_TIMEOUT_S,
     NetworkConfig,
+    NetworkKeywords,
 )
 from zmesh.base.config.settings import (
     ALL_SETTINGS,
@@ -89,6 +90,7 @@ __all__ = [
     "HeartbeatTimings",
     "MembershipSettings",
     "NetworkConfig",
+    "NetworkKeywords",
     "Preset",
     "PresetName",
     "Setting",

@@ -6,7 +6,7 @@ import contextlib
 import importlib.util
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, TypedDict, TypeVar, cast
 
 from msgspec import Struct
 
@@ -278,6 +278,44 @@ _SECOND_FIELDS = (
     "idle_link_s found_elsewhere"
 )
 _THIRD_FIELDS = _SECOND_FIELDS.replace(" strong ", " strong voter voter_count relay ")
+
+
+class NetworkKeywords(TypedDict, total=False):
+    """The fields of ``NetworkConfig``, as the keyword arguments of ``AgentNetwork``."""
+
+    mesh: str | None
+    node_id: str | None
+    home: Path | str
+    listen: str | None
+    advertise: tuple[str, ...] | list[str]
+    bootstrap: tuple[str, ...] | list[str]
+    discover: tuple[str, ...] | list[str]
+    join: str | None
+    mdns: bool
+    unix_sockets: bool
+    tls: bool
+    zone: str
+    client: bool
+    preset: PresetName
+    timings: Timings | None
+    window_bytes: int
+    max_message_bytes: int
+    request_timeout_s: float
+    handler_concurrency: int
+    durable_limit_bytes: int
+    durable_inbox_limit_bytes: int
+    durable_attempts: int
+    durable_silence_s: float
+    durable_takeover_s: float
+    durable_absence_s: float
+    strong: str | None
+    voter: bool | None
+    voter_count: int | None
+    relay: bool
+    idle_link_s: float
+    grace_period_s: float
+    hang_timeout_s: float
+    store_limit_bytes: int | None
 
 
 def _unpickle(config: NetworkConfig, state: list[object]) -> None:
