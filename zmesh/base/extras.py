@@ -37,3 +37,10 @@ def install_advice(extra: str) -> str:
         installer = f"{python} -m ensurepip && {python} -m pip install"
     requirements = " ".join(map(quote_argument, EXTRAS[extra]))
     return f"install the '{extra}' extra with: {installer} {requirements}"
+
+
+def tensor_advice(kind: object) -> str:
+    """Say how to send a value of the class ``kind`` if it is a PyTorch tensor. Otherwise, return ""."""
+    if any((base.__module__, base.__name__) == ("torch", "Tensor") for base in getattr(kind, "__mro__", ())):
+        return "send `tensor.numpy(force=True)`, which is a `numpy.ndarray`, and restore it with `torch.tensor(array)`"
+    return ""

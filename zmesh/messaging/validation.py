@@ -18,6 +18,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
+from zmesh.base.extras import tensor_advice
 from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TTL_MS, MESSAGE_ID_BYTES
 from zmesh.base.model import (
     AgentMessage,
@@ -212,7 +213,9 @@ def checked_payload(payload: object, max_bytes: int, limit: str = "max_message_b
     """The payload as bytes. ``limit`` names ``max_bytes`` in errors. Raises ``UsageError``, ``MessageTooLarge``."""
     if type(payload) is not bytes:
         if not isinstance(payload, bytes | bytearray | memoryview):
-            raise UsageError(f"the payload must be bytes, not {type(payload).__name__}: encode it first")
+            advice = tensor_advice(type(payload))
+            remedy = f"with zmesh.pack and zmesh.unpack, {advice}" if advice else "encode it first"
+            raise UsageError(f"the payload must be bytes, not {type(payload).__name__}: {remedy}")
         payload = bytes(payload)
     if len(payload) > max_bytes:
         raise MessageTooLarge(f"the payload has {len(payload)} bytes, but {limit} is {max_bytes}")

@@ -36,6 +36,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
+from zmesh.base.extras import tensor_advice
 from zmesh.serialization import graph
 from zmesh.serialization.arrays import is_array_type, scalar_type_of
 from zmesh.serialization.constraints import (
@@ -718,7 +719,7 @@ def _unsupported(kind: Delegated) -> TypeError:
     cls = typing.get_origin(core.annotation) or core.annotation
     if kind.is_model:
         return TypeError(f"the model `{name_of(cls)}` uses a type that is not defined")
-    return TypeError(f"a `{name_of(cls)}` cannot be serialized: {SERIALIZABLE_TYPES}")
+    return TypeError(f"a `{name_of(cls)}` cannot be serialized: {tensor_advice(cls) or SERIALIZABLE_TYPES}")
 
 
 def _check_applicable(constraints: list[Constraint], kind: Type) -> None:

@@ -32,6 +32,7 @@ from typing import Any, Final
 
 import msgspec
 
+from zmesh.base.extras import tensor_advice
 from zmesh.serialization import arrays
 from zmesh.serialization.constraints import is_field_info
 from zmesh.serialization.mismatch import SERIALIZABLE_TYPES, Mismatch, Step, shown, warn_once
@@ -152,7 +153,8 @@ def _plain_by_pydantic(value: Any) -> Any:
     if core and not isinstance(value, Iterator):
         with suppress(ValueError):
             return core.to_jsonable_python(value)
-    raise TypeError(f"a `{type(value).__name__}` cannot be serialized: {SERIALIZABLE_TYPES}")
+    advice = tensor_advice(type(value)) or SERIALIZABLE_TYPES
+    raise TypeError(f"a `{type(value).__name__}` cannot be serialized: {advice}")
 
 
 class _ForeignArray:
