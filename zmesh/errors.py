@@ -263,6 +263,9 @@ class ConcurrentWrites(PeerError):
     """A key has conflicting values, because they were written concurrently.
 
     To resolve the conflict, write a single value with ``state.put(key, data, seen=error.states)``.
+
+    ``sync_state(state, check_version=True)`` raises this error if the key has changed since it was read. ``states``
+    then has the present value, if there is one. Read the key again, and repeat the update.
     """
 
     def __init__(self, key: str, states: tuple[Any, ...]) -> None:
@@ -273,6 +276,10 @@ class ConcurrentWrites(PeerError):
         """The concurrent values as ``DistributedState`` objects, from oldest to newest."""
 
     def __str__(self) -> str:
+        if len(self.states) <= 1:
+            return (
+                f"{self.key!r} was written or deleted since this state was read: read it again, and repeat the update"
+            )
         return (
             f"{self.key!r} has {len(self.states)} concurrent values: resolve the conflict with put(..., "
             "seen=error.states)"

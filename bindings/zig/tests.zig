@@ -89,6 +89,19 @@ test "state has versions and conflicts, and can be watched" {
     try expectEqual(1, (try network.getState(arena, "zig/a", .eventual)).conflicts.len);
 }
 
+test "a checked write fails if the key was created or changed" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    var new: zmesh.DistributedState = .{ .state_id = "zig.checked", .data = "one" };
+    try expectError(error.InvalidArguments, network.syncStateChecked(arena, new));
+    new.consistency_level = .strong;
+    const first = try network.syncStateChecked(arena, new);
+    _ = try network.syncStateChecked(arena, first);
+    try expectError(error.ValueChanged, network.syncStateChecked(arena, new));
+    try expectError(error.ValueChanged, network.syncStateChecked(arena, first));
+    _ = try network.syncState(arena, new);
+}
+
 test "topics retain values, and deliver a failed durable event again" {
     var network = try join(try config(&.{"NODE"}));
     defer network.leaveNetwork();

@@ -260,9 +260,22 @@ pub const AgentNetwork = struct {
 
     /// Writes a value, and returns the key's state. To update it, change its `data` and pass it again.
     pub fn syncState(self: *AgentNetwork, arena: Allocator, state: DistributedState) Error!DistributedState {
+        return self.putState(arena, state, state.vector_clock.map.count() > 0);
+    }
+
+    /// Like `syncState`, for a strong key. Fails with `error.ValueChanged` if the key has changed since `state` was
+    /// read, or exists although `state` is new.
+    pub fn syncStateChecked(self: *AgentNetwork, arena: Allocator, state: DistributedState) Error!DistributedState {
+        if (state.consistency_level != .strong) {
+            return self.noteError("InvalidArguments", "a checked write needs the level .strong: at other levels, merge the `conflicts`");
+        }
+        return self.putState(arena, state, true);
+    }
+
+    fn putState(self: *AgentNetwork, arena: Allocator, state: DistributedState, sends_clock: bool) Error!DistributedState {
         // A state that was read may name another program's agent.
         const writer = if (self.streamOf(state.agent_id) != null) state.agent_id else 0;
-        const seen = if (state.vector_clock.map.count() > 0) state.vector_clock else null;
+        const seen = if (sends_clock) state.vector_clock else null;
         const given = .{ .key = state.state_id, .consistency = state.consistency_level, .seen = seen, .details = true };
         const body = try encode(arena, .{given}, .{ .bytes = state.data });
         const result = try self.perform(arena, .{ .service = "zmesh.put", .bodies = &.{body}, .from_agent = writer });

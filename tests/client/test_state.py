@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import signal
 import threading
@@ -10,6 +11,7 @@ from contextlib import closing
 from dataclasses import dataclass
 
 import pytest
+from msgspec.structs import replace
 
 import zmesh
 from tests.support.real_meshes import node_of
@@ -198,6 +200,62 @@ def test_conflict_arrives_with_its_values(api, node):
     assert list(conflict.value.states) == api.state.siblings("plan")
     api.state.put("plan", b"both", seen=conflict.value.states)
     assert api.state.get("plan").data == b"both"
+
+
+def new_state(key, level=ConsistencyLevel.STRONG):
+    return zmesh.DistributedState(state_id=key, agent_id=7, consistency_level=level)
+
+
+def test_checked_write_fails_if_the_key_was_created_changed_or_deleted(api):
+    def conflict_of(state):
+        with pytest.raises(zmesh.ConcurrentWrites, match=r"'plan'.*read it again") as conflict:
+            api.state.sync(replace(state, data=b"stale"), check_version=True)
+        return conflict.value.states
+
+    first = api.state.sync(new_state("plan"), check_version=True)
+    assert conflict_of(new_state("plan")) == (first,)
+    second = api.state.sync(replace(first, data=b"second"), check_version=True)
+    assert (second.data, second.agent_id) == (b"second", 7)
+    assert conflict_of(first) == (second,)
+    api.state.delete("plan", consistency=ConsistencyLevel.STRONG)
+    assert conflict_of(second) == ()
+    recreated = api.state.sync(new_state("plan"), check_version=True)
+    assert recreated.version == first.version
+    assert conflict_of(first) == (recreated,)
+
+
+def test_checked_write_is_refused_below_strong(api):
+    for level in ConsistencyLevel.EVENTUAL, ConsistencyLevel.CAUSAL, ConsistencyLevel.QUORUM:
+        with pytest.raises(zmesh.UsageError, match=r"STRONG.*set_policy"):
+            api.state.sync(new_state("plan", level), check_version=True)
+    assert api.state.get("plan") is None
+
+
+def test_checked_write_is_not_sent_to_a_node_that_would_ignore_the_check(node, monkeypatch):
+    monkeypatch.setattr("zmesh.node.clients.server.VERSION", 7)
+    with zmesh.connect(config_of(node.network.config.home)) as mesh:
+        mesh.state.sync(new_state("plan"))
+        with pytest.raises(zmesh.ConfigurationError, match="older zmesh"):
+            mesh.state.sync(new_state("plan"), check_version=True)
+
+
+def test_lost_update_is_logged_once_per_key(api, caplog):
+    def read(key):
+        return api.state.get(key, consistency=ConsistencyLevel.STRONG)
+
+    written = api.state.sync(new_state("diary"))
+    for _ in range(3):
+        api.state.sync(written)
+    for state in [read("diary")] * 3 + [new_state("diary")] * 3:
+        api.state.sync(state)
+    for key, passed_on in [("roster", copy.copy), ("copied", copy.deepcopy)] * 2:
+        api.state.sync(new_state(key))
+        for state in read(key), read(key):
+            api.state.sync(passed_on(state))
+    assert [record.args for record in caplog.records if "check_version" in record.msg] == [
+        ("roster", 1, 2),
+        ("copied", 1, 2),
+    ]
 
 
 def test_watch_reports_an_expiry(api):

@@ -568,12 +568,19 @@ class AgentNetwork(RemoteFactory, Messenger):
         """Mesh-wide locks and elections. Raises ``NotJoined``."""
         return self._joined.coordination
 
-    async def sync_state(self, state: DistributedState) -> DistributedState:
+    async def sync_state(self, state: DistributedState, *, check_version: bool = False) -> DistributedState:
         """Write a value at its own ``consistency_level``, and return it with its version, vector clock and replicas.
 
-        Raises ``MinorityPartition`` if too few nodes answer in time. The write may still take effect.
+        Args:
+            state: A new value, or one that was read or written before.
+            check_version: Write only if the key is unchanged since ``state`` was returned, or is absent if ``state``
+                is new. This needs the level STRONG, at which a write otherwise replaces the present value in any case.
+
+        Raises:
+            ConcurrentWrites: ``check_version`` has found a change, and nothing was written. Read the key again.
+            MinorityPartition: Too few nodes answered in time. The write may still take effect.
         """
-        return await self.state.sync(state)
+        return await self.state.sync(state, check_version=check_version)
 
     def routes(self, capability: str | None = None) -> list[RouteInfo]:
         """List the routing data of each agent with a capability: weight, load, outstanding messages, circuit breaker.

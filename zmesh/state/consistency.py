@@ -36,8 +36,9 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.limits import DefaultTimeout
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.base.process.tasks import sliding_timeout
-from zmesh.errors import InternalError, MinorityPartition, UsageError
+from zmesh.errors import ConcurrentWrites, InternalError, MinorityPartition, UsageError
 from zmesh.security.policy.rules import Act
+from zmesh.state.api.lost_updates import REVISION
 from zmesh.state.api.shared_state import Seen
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.causal_history import (
@@ -54,7 +55,7 @@ from zmesh.state.protocol.anti_entropy_messages import ReadAnswer, ReadRequest
 from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.protocol.crdt import SHARDS, ItemKind, Shard
 from zmesh.state.protocol.interests import Need
-from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Get, Put, ReadResult, Relation, Txn
 from zmesh.state.protocol.placement import QuorumTally
 from zmesh.state.strong.store import StrongStore
 from zmesh.state.values import LocalCrdt, PartsView, Versioned, joined_clocks
@@ -618,11 +619,20 @@ class Strong:
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         if ttl_s is not None or seen is not None:
             raise UsageError("STRONG consistency does not support ttl_s or siblings: use a lock, or state.strong(key)")
+        return await self.write(state, None, timeout_s)
+
+    async def write(self, state: DistributedState, revision: int | None, timeout_s: float) -> DistributedState:
+        """Write a value. Raises ``ConcurrentWrites`` if ``revision`` is given, and the key has another one."""
         key = state.state_id
+        # Unlike a version, a revision is not used again when a key is deleted and created anew.
+        compares = () if revision is None else (Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, revision),)
         writer_key = f"{WRITER_PREFIX}{state.state_id}"
         set_writer = Put(writer_key, str(state.agent_id).encode()) if state.agent_id else Delete(writer_key)
-        txn = Txn((), (Put(key, state.data), set_writer, Get(key), Get(writer_key)))
+        txn = Txn(compares, (Put(key, state.data), set_writer, Get(key), Get(writer_key)))
         done = await self._store.commit(txn, timeout_s, None)
+        if not done.succeeded:
+            present = await self.get(key, timeout_s)
+            raise ConcurrentWrites(key, () if present is None else (present,))
         _, _, *read_results = done.answers
         found = self._state_of(read_results)
         if found is None:
@@ -652,7 +662,7 @@ class Strong:
             state_id=item.key,
             agent_id=int(writer_items[0].value) if writer_items else 0,
             version=item.version,
-            vector_clock={"strong": item.mod_revision},
+            vector_clock={REVISION: item.mod_revision},
             data=item.value,
             replicas=list(self._members()),
             consistency_level=ConsistencyLevel.STRONG,

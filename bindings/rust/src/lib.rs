@@ -100,8 +100,22 @@ impl AgentNetworkManager {
 
     /// Writes a value, and returns the key's state. To update it, change its `data` and pass it again.
     pub async fn sync_state(&self, state: &DistributedState) -> Result<DistributedState> {
+        self.put_state(state, !state.vector_clock.is_empty()).await
+    }
+
+    /// Like `sync_state`, for a strong key. Fails with the node's error `ValueChanged` if the key has changed since
+    /// `state` was read, or exists although `state` is new.
+    pub async fn sync_state_checked(&self, state: &DistributedState) -> Result<DistributedState> {
+        if state.consistency_level != ConsistencyLevel::Strong {
+            let message = "a checked write needs ConsistencyLevel::Strong: at other levels, merge the `conflicts`";
+            return Err(Error::Invalid(message.into()));
+        }
+        self.put_state(state, true).await
+    }
+
+    async fn put_state(&self, state: &DistributedState, sends_clock: bool) -> Result<DistributedState> {
         let level = state.consistency_level;
-        let seen = (!state.vector_clock.is_empty()).then_some(&state.vector_clock);
+        let seen = sends_clock.then_some(&state.vector_clock);
         let mut arguments = json!({"key": state.state_id, "consistency": level.name(), "seen": seen, "details": true});
         arguments["data"] = base64::encode(&state.data).into();
         // A state that was read may name another program's agent.

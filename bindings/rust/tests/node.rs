@@ -136,6 +136,24 @@ fn state_has_versions_and_conflicts_and_can_be_watched() {
 }
 
 #[test]
+fn checked_write_fails_if_the_key_was_created_or_changed() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        let mut new = DistributedState::new("rust.checked", 0, "one");
+        assert!(matches!(network.sync_state_checked(&new).await, Err(Error::Invalid(_))));
+        new.consistency_level = ConsistencyLevel::Strong;
+        let first = network.sync_state_checked(&new).await?;
+        network.sync_state_checked(&first).await?;
+        for stale in [&new, &first] {
+            let result = network.sync_state_checked(stale).await;
+            assert!(matches!(result, Err(Error::Node { name, .. }) if name == "ValueChanged"));
+        }
+        network.sync_state(&new).await?;
+        Ok(())
+    });
+}
+
+#[test]
 fn topics_retain_values_and_deliver_a_dropped_durable_event_again() {
     let network = join(config("NODE")).unwrap();
     run(async {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import pickle
+from contextlib import suppress
 
 import pytest
 from msgspec.structs import replace
@@ -158,3 +159,19 @@ async def test_write_after_a_read_replaces_the_losers_of_a_conflict(
     await b.state.put("pose", b"brief", consistency=level, seen=await read(b, level), ttl_s=1)
     await asyncio.sleep(100)
     assert await values(a) == []
+
+
+@simulated
+async def test_checked_writers_lose_no_update(mesh: SimulatedMesh) -> None:
+    a, b = await mesh.pair()
+    new = DistributedState(state_id="pose", agent_id=1, data=b"0", consistency_level=ConsistencyLevel.STRONG)
+
+    async def add_one(node: AgentNetwork) -> None:
+        while True:
+            state = await node.state.get("pose", consistency=ConsistencyLevel.STRONG) or new
+            with suppress(zmesh.ConcurrentWrites):
+                await node.sync_state(replace(state, data=b"%d" % (int(state.data) + 1)), check_version=True)
+                return
+
+    await asyncio.gather(*map(add_one, [a, b] * 10))
+    assert (await read(a, ConsistencyLevel.STRONG)).data == b"20"

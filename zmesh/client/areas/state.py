@@ -22,9 +22,10 @@ from zmesh.client.areas.locks import lost_fences
 from zmesh.client.sender import BlockingSender, RequestSender
 from zmesh.errors import ConcurrentWrites, LockLost, MinorityPartition
 from zmesh.node.clients.messages import Op, Request, decode
-from zmesh.node.clients.state_messages import state_request
+from zmesh.node.clients.state_messages import CHECKED_WRITES_VERSION, state_request
 from zmesh.node.state_codec import codec_for
 from zmesh.state.api.codec import decode_value
+from zmesh.state.api.lost_updates import LostUpdates
 from zmesh.state.api.retries import RetryQueue, TaskSignal, ThreadSignal
 from zmesh.state.api.shared_state import Seen, SharedState
 from zmesh.state.api.strong_keys import FENCE_FAILED, Fence, KeyChange
@@ -35,6 +36,7 @@ from zmesh.state.protocol.kv_store import KeyValue, Txn, TxnDone
 
 # Each access to ``mesh.state`` creates a new backend, but all transactions of a client must share one queue.
 _retry_queues: Final = WeakKeyDictionary[object, RetryQueue]()
+_lost_updates: Final = WeakKeyDictionary[object, LostUpdates]()
 
 
 def attached_state(sender: RequestSender) -> SharedState:
@@ -54,11 +56,22 @@ class AttachedState:
             return _retry_queues.setdefault(self._sender.client, RetryQueue(ThreadSignal))
         return _retry_queues.setdefault(self._sender, RetryQueue(TaskSignal))
 
+    @property
+    def lost_updates(self) -> LostUpdates:
+        client = self._sender.client if isinstance(self._sender, BlockingSender) else self._sender
+        return _lost_updates.setdefault(client, LostUpdates())
+
     def crdt(self, key: str, kind: ItemKind, consistency: ConsistencyLevel) -> AttachedCrdt:
         return AttachedCrdt(self._sender, check_state_key(key), kind, consistency)
 
     async def put(
-        self, given: DistributedState, seen: Seen, ttl_s: float | None, timeout_s: float, readers: Sequence[str] | None
+        self,
+        given: DistributedState,
+        seen: Seen,
+        ttl_s: float | None,
+        timeout_s: float,
+        readers: Sequence[str] | None,
+        revision: int | None,
     ) -> DistributedState:
         request = state_request(
             Op.STATE_PUT,
@@ -70,7 +83,10 @@ class AttachedState:
             ttl_s=ttl_s,
             readers=readers,
             consistency=given.consistency_level,
+            revision=revision,
         )
+        if revision is not None:
+            request.min_version = CHECKED_WRITES_VERSION
         return decode(await self._perform(request), type=DistributedState)
 
     async def get(self, key: str, consistency: ConsistencyLevel, timeout_s: float) -> DistributedState | None:

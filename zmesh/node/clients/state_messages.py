@@ -16,6 +16,8 @@ from zmesh.state.protocol.crdt import ItemKind
 
 # However short the timeout of an operation is, a busy node gets this long to accept the client.
 MIN_NODE_WAIT_S: Final = 2.0
+# A node of an earlier version ignores ``StateArguments.revision``, and would write in any case.
+CHECKED_WRITES_VERSION: Final = 8
 
 
 class StateArguments(Struct, omit_defaults=True):
@@ -44,6 +46,8 @@ class StateArguments(Struct, omit_defaults=True):
     """The process id of the client that asks for a lock."""
     is_lost: bool = False
     """When a lock is released, whether the client had already lost it."""
+    revision: int | None = None
+    """The revision that a STRONG key must have to be written, or 0 if it must be absent."""
 
 
 def state_request(op: Op, key: str, timeout_s: float | None = None, **arguments: Any) -> Request:

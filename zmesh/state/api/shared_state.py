@@ -16,12 +16,14 @@ from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.state.api.codec import B, CodecFactory, T, ValueCodec, converted
 from zmesh.state.api.crdts import Counter, CrdtBackend, Flag, MultiRegister, Register, SharedMap, SharedSet
+from zmesh.state.api.lost_updates import REVISION, LostUpdates, track_reader
 from zmesh.state.api.retries import RetryQueue
 from zmesh.state.api.strong_keys import Fence, StrongBackend, StrongValue, Transaction, transact
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
 from zmesh.state.protocol.crdt import ItemKind, VectorClock
 
 EVENTUAL: Final = ConsistencyLevel.EVENTUAL
+STRONG: Final = ConsistencyLevel.STRONG
 # These are the values that a writer has read, and that its write replaces.
 Seen = Sequence[DistributedState] | None
 
@@ -32,11 +34,21 @@ class StateBackend(Protocol):
     @property
     def retries(self) -> RetryQueue: ...
     @property
+    def lost_updates(self) -> LostUpdates: ...
+    @property
     def strong(self) -> StrongBackend: ...
     def crdt(self, key: str, kind: ItemKind, consistency: ConsistencyLevel) -> CrdtBackend: ...
     async def put(
-        self, given: DistributedState, seen: Seen, ttl_s: float | None, timeout_s: float, readers: Sequence[str] | None
-    ) -> DistributedState: ...
+        self,
+        given: DistributedState,
+        seen: Seen,
+        ttl_s: float | None,
+        timeout_s: float,
+        readers: Sequence[str] | None,
+        revision: int | None,
+    ) -> DistributedState:
+        """Write a value. A STRONG key must still have ``revision`` if that is given, where 0 stands for absent."""
+
     async def get(self, key: str, consistency: ConsistencyLevel, timeout_s: float) -> DistributedState | None: ...
     async def delete(self, key: str, consistency: ConsistencyLevel, timeout_s: float) -> None: ...
     def watch_key(
@@ -294,19 +306,30 @@ class SharedState:
             Refused: The value is encrypted for other nodes.
         """
         _check_arguments(key, consistency, timeout_s)
-        return await self._backend.get(key, consistency, timeout_s)
+        found = await self._backend.get(key, consistency, timeout_s)
+        if found is not None and consistency is STRONG:
+            track_reader(found)
+        return found
 
     async def delete(self, key: str, *, consistency: ConsistencyLevel = EVENTUAL, timeout_s: float = TIMEOUT_S) -> None:
         """Delete a key, except for concurrent writes. Raises ``MinorityPartition`` if too few nodes answer in time."""
         _check_arguments(key, consistency, timeout_s)
         await self._backend.delete(key, consistency, timeout_s)
 
-    async def sync(self, state: DistributedState) -> DistributedState:
+    async def sync(self, state: DistributedState, *, check_version: bool = False) -> DistributedState:
         """Write a value at its own ``consistency_level``. Returns it with its version, vector clock and replicas.
 
         A value that was read before has a ``vector_clock``. It replaces only the values that its reader had seen or has
-        written since, and concurrent writes are kept. A STRONG value replaces the present one in any case. A new value
-        must not have ``replicas`` or a ``version``. Raises ``MinorityPartition`` if too few nodes answer in time.
+        written since, and concurrent writes are kept. A new value must not have ``replicas`` or a ``version``.
+
+        Args:
+            state: A new value, or one that was read or written before.
+            check_version: Write only if the key is unchanged since ``state`` was returned, or is absent if ``state``
+                is new. This needs the level STRONG, at which a write otherwise replaces the present value in any case.
+
+        Raises:
+            ConcurrentWrites: ``check_version`` has found a change, and nothing was written. Read the key again.
+            MinorityPartition: Too few nodes answered in time. The write may still take effect.
         """
         if not isinstance(state, DistributedState):
             raise UsageError(f"expected a zmesh.DistributedState, not {state!r:.80}")
@@ -315,8 +338,13 @@ class SharedState:
                 f"the replicas and the version of {state.state_id!r} are assigned by the mesh: omit them, and read "
                 "them from the returned state"
             )
+        revision = _required_revision(state) if check_version else None
+        if state.consistency_level is STRONG:
+            written = await _write(self._backend, state, None, revision=revision)
+            self._backend.lost_updates.check(state, written)
+            return written
         # A state with a vector clock comes from a read, so writing it back is like ``put(..., seen=state)``.
-        seen = [state] if state.vector_clock and state.consistency_level is not ConsistencyLevel.STRONG else None
+        seen = [state] if state.vector_clock else None
         return await _write(self._backend, state, _checked_seen(state.state_id, seen))
 
     async def siblings(self, key: str) -> list[DistributedState]:
@@ -362,6 +390,7 @@ async def _write(
     ttl_s: float | None = None,
     timeout_s: float = TIMEOUT_S,
     readers: Sequence[str] | None = None,
+    revision: int | None = None,
 ) -> DistributedState:
     """Validate ``given``, and write it. Its ``agent_id`` and ``vector_clock`` identify the writer."""
     _check_arguments(given.state_id, given.consistency_level, timeout_s)
@@ -373,7 +402,22 @@ async def _write(
         )
     if not is_agent_id(given.agent_id):
         raise UsageError(f"agent_id must be an agent id, or 0 for none, not {given.agent_id!r}")
-    return await backend.put(given, seen, ttl_s, timeout_s, readers)
+    written = await backend.put(given, seen, ttl_s, timeout_s, readers, revision)
+    if given.consistency_level is STRONG:
+        track_reader(written)
+    return written
+
+
+def _required_revision(state: DistributedState) -> int:
+    """The revision at which ``state`` was read, or 0 for a new state. Raises ``UsageError`` below STRONG."""
+    if state.consistency_level is not STRONG:
+        raise UsageError(
+            f"check_version=True needs consistency_level=zmesh.ConsistencyLevel.STRONG: to lose no update of "
+            f"{state.state_id!r} at another level, merge concurrent writes with state.set_policy(), or use a counter, "
+            "set or map"
+        )
+    _checked_seen(state.state_id, state)
+    return state.vector_clock.get(REVISION, 0)
 
 
 def _check_arguments(key: str, consistency: ConsistencyLevel, timeout_s: float) -> None:
