@@ -541,7 +541,7 @@ class DistributedState(msgspec.Struct, kw_only=True):
     data: bytes = b""
     """The value, of up to 1 MiB, or 512 KiB for a strong key."""
     replicas: list[str] = msgspec.field(default_factory=list)
-    """The nodes that are known to have the value. zmesh sets this field."""
+    """The nodes that store the value, although a write may not have reached them all yet. zmesh sets this field."""
     consistency_level: ConsistencyLevel = ConsistencyLevel.EVENTUAL
     """The level at which ``AgentNetwork.sync_state`` writes the value."""
 

@@ -175,3 +175,33 @@ async def test_checked_writers_lose_no_update(mesh: SimulatedMesh) -> None:
 
     await asyncio.gather(*map(add_one, [a, b] * 10))
     assert (await read(a, ConsistencyLevel.STRONG)).data == b"20"
+
+
+@simulated
+async def test_plain_read_of_a_strong_key_warns_once(mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture) -> None:
+    a, _ = await mesh.pair()
+    await a.state.put("both", b"")
+    for _ in range(2):
+        await a.state.strong("typed").put(b"")
+        for key in "pose", "both", "deleted":
+            await a.state.put(key, b"", consistency=ConsistencyLevel.STRONG)
+        await a.state.strong("deleted").delete()
+        await a.state.get("deleted", consistency=ConsistencyLevel.STRONG)
+        for key in "pose", "typed", "both", "absent":
+            await a.state.get(key)
+    assert [record.args for record in caplog.records if "Level.STRONG" in record.msg] == [("pose",), ("typed",)]
+
+
+@pytest.mark.parametrize("level", ConsistencyLevel)
+@directed
+async def test_replicas_alone_keep_the_first_value_of_a_mesh(mesh: DirectedMesh, level: ConsistencyLevel) -> None:
+    nodes = {name: await mesh.node(name) for name in "abcde"}
+    writer = await mesh.node("writer", client=True)
+    written = await writer.call(writer.network.state.put, "pose", b"up", consistency=level)
+    assert written.replicas
+    assert "writer" not in written.replicas
+    await writer.call(writer.network.state.flushed)
+    await asyncio.sleep(0.1)
+    mesh.cut(*written.replicas)
+    for node in map(nodes.__getitem__, written.replicas):
+        assert (await node.call(read, node.network, level)).data == b"up"
