@@ -1,4 +1,4 @@
-"""The optional dependencies of zmesh, and the command that installs them."""
+"""The optional dependencies of zmesh, the command that installs them, and advice on PyTorch's tensors."""
 
 import importlib.util
 import sys

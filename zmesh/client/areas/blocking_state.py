@@ -547,14 +547,22 @@ class BlockingSharedState:
         """Delete a key, except for concurrent writes. Raises ``MinorityPartition`` if too few nodes answer in time."""
         run_blocking(self._state.delete(key, consistency=consistency, timeout_s=timeout_s))
 
-    def sync(self, state: DistributedState) -> DistributedState:
+    def sync(self, state: DistributedState, *, check_version: bool = False) -> DistributedState:
         """Write a value at its own ``consistency_level``. Returns it with its version, vector clock and replicas.
 
         A value that was read before has a ``vector_clock``. It replaces only the values that its reader had seen or has
-        written since, and concurrent writes are kept. A STRONG value replaces the present one in any case. A new value
-        must not have ``replicas`` or a ``version``. Raises ``MinorityPartition`` if too few nodes answer in time.
+        written since, and concurrent writes are kept. A new value must not have ``replicas`` or a ``version``.
+
+        Args:
+            state: A new value, or one that was read or written before.
+            check_version: Write only if the key is unchanged since ``state`` was returned, or is absent if ``state``
+                is new. This needs the level STRONG, at which a write otherwise replaces the present value in any case.
+
+        Raises:
+            ConcurrentWrites: ``check_version`` has found a change, and nothing was written. Read the key again.
+            MinorityPartition: Too few nodes answered in time. The write may still take effect.
         """
-        return run_blocking(self._state.sync(state))
+        return run_blocking(self._state.sync(state, check_version=check_version))
 
     def siblings(self, key: str) -> list[DistributedState]:
         """Return all concurrent values of a key, the latest last."""

@@ -412,7 +412,7 @@ def _required_revision(state: DistributedState) -> int:
     """The revision at which ``state`` was read, or 0 for a new state. Raises ``UsageError`` below STRONG."""
     if state.consistency_level is not STRONG:
         raise UsageError(
-            f"check_version=True needs consistency_level=zmesh.ConsistencyLevel.STRONG: to lose no update of "
+            "check_version=True needs consistency_level=zmesh.ConsistencyLevel.STRONG: to lose no change of "
             f"{state.state_id!r} at another level, merge concurrent writes with state.set_policy(), or use a counter, "
             "set or map"
         )
