@@ -5,6 +5,7 @@ The nodes run in the simulator, where nothing can block, so the pacer gets a clo
 
 import asyncio
 from functools import partial
+from itertools import pairwise, product
 
 import pytest
 
@@ -154,3 +155,72 @@ async def test_short_handlers_keep_their_order_and_a_long_one_yields(mesh):
     await node.call(send)
     await mesh.until(lambda: len(has_yielded) == 11, 5.0)
     assert has_yielded == [False] * 10 + [True]
+
+
+# In these loop bodies, "#" stands for the number of the iteration, and "?" marks a write in every seventh one.
+UPDATING_LOOPS = [
+    "get:total put:orders get:price put:total",
+    "get:price put:orders get:total put:orders get:price put:total",
+    "get:total# put:orders get:price put:total#",
+    "get:total put:orders get:price# put:total",
+    "get:total# put:orders get:amount# put:log get:price put:total#",
+    "get:total get:count put:count get:price put:total",
+    "get:total get:count put:count get:price# put:total",
+    "get:a get:b put:a get:c put:b",
+    "get:total put:log put:log put:log put:total",
+    "get:total get:price get:price get:price put:total",
+    "get:highest put:samples get:sample put?:highest",
+]
+OTHER_LOOPS = [
+    "put:a",
+    "get:a get:b",
+    "get:stop get:gain put:out",
+    "get:in# put:out#",
+    "get:in#",
+    "get:stop put:out get:gain",
+]
+
+
+async def run_loop(state, clock, body, step_s, has_setting):
+    """Return the times of the loop's yields, and the keys whose updates they have split."""
+    times, split, stale, read = [], [], set(), set()
+    clock.now = 0.0
+    if has_setting:
+        await state.get("setting")
+    for number in range(max(50, round(6 / step_s / len(body.split())))):
+        for step in body.replace("#", str(number)).split():
+            name, _, key = step.partition(":")
+            if name == "put?" and number % 7 != 6:
+                continue
+            register = state.register(key)
+            clock.block(step_s)
+            if await yields(register.value if name == "get" else partial(register.set, 0)):
+                times.append(clock.now)
+                stale |= read
+            if name == "get":
+                read.add(key)
+                stale.discard(key)
+            elif key in stale:
+                split.append(key)
+    return times, split
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("body", UPDATING_LOOPS + OTHER_LOOPS)
+@directed
+async def test_loop_keeps_yielding_without_splitting_an_update(mesh, body):
+    node, state, clock = await started(mesh)
+    for step_s, has_setting in product([0.013, 0.07, 1.5], [False, True]):
+        times, split = await node.call(run_loop, state, clock, body, step_s, has_setting)
+        assert split == [], (step_s, has_setting)
+        usual_s = 0.3 + 2 * len(body.split()) * step_s
+        grace_periods = 2 if "#" in body else int(has_setting)
+        assert times[0] <= usual_s + 5 * step_s + grace_periods * max(1, 8 * step_s), (step_s, has_setting)
+        assert max(later - earlier for earlier, later in pairwise([*times, clock.now])) <= usual_s
+
+
+@directed
+async def test_loop_whose_updates_always_overlap_still_yields(mesh):
+    node, state, clock = await started(mesh)
+    times, _ = await node.call(run_loop, state, clock, "get:a put:b get:b put:a", 0.02, False)
+    assert 3 < times[0] < 3.3

@@ -1,7 +1,8 @@
 """``StatePacer`` lets the event loop run during a loop of reads and writes that never have to wait.
 
 Without it, ``while True: await counter.add()`` would block the event loop forever. A *turn* is the time for which one
-task holds the event loop, and a *run* is a series of only reads or only writes within a turn.
+task holds the event loop, and a *run* is a series of only reads or only writes within a turn. An *update* lasts
+from the read of a value to the same task's next write of it.
 """
 
 from __future__ import annotations
@@ -22,20 +23,123 @@ YIELD_AFTER_S: Final = 0.1
 # A run that repeats no operation is interrupted after this time, unless it has at most ``SHORT_RUN`` operations.
 LONG_RUN_S: Final = 0.25
 SHORT_RUN: Final = 4
+# A yield that is due waits for open updates in grace periods, each of at least this time and this many operations.
+GRACE_S: Final = 1.0
+GRACE_OPERATIONS: Final = 8
 
 # A key, with the name of an element or field if the operation concerns only that.
 Target = tuple[str, bytes | None]
 
 
+class _OpenUpdates:
+    """Defers a task's yield while it may still write a value that it has read.
+
+    Nothing shows whether a write will follow a read, so each read opens an update, unless the task *polls* that value:
+    it has read it repeatedly without writing it. An endless loop must still yield, so each grace period that passes
+    gives up more:
+
+    1. The updates that were open when the yield became due, such as the read of a setting before the loop.
+    2. Updates of values that the task has not written, because it *scans*: it keeps reading new values. This lasts
+       for the rest of the turn.
+    3. All updates.
+    """
+
+    def __init__(self) -> None:
+        self._operations = 0
+        self._polled: set[Target] = set()
+        # The values that were read and then written since the last yield.
+        self._updated: set[Target] = set()
+        self._is_scanning = False
+        self._has_closed_any = False
+        self._has_closed_since_read = False
+        self._begin_interval()
+
+    def _begin_interval(self) -> None:
+        # The values that were read and not written since, each with the number of that operation.
+        self._unwritten: dict[Target, int] = {}
+        self._updated_earlier = self._updated
+        self._updated = set()
+        self._first_reread: Target | None = None
+        # The time and the number of operations at which the yield became due.
+        self._due: tuple[float, int] | None = None
+
+    def record_read(self, target: Target) -> None:
+        self._operations += 1
+        self._has_closed_since_read = False
+        if self._first_reread is None and self._begins_iteration(target):
+            self._first_reread = target
+        if target in self._unwritten and target not in self._updated:
+            self._polled.add(target)
+        self._unwritten[target] = self._operations
+
+    def record_write(self, target: Target) -> None:
+        self._operations += 1
+        key, _ = target
+        # The write of a field may also be based on a read of the whole key.
+        for read in target, (key, None):
+            if read in self._unwritten:
+                del self._unwritten[read]
+                self._polled.discard(read)
+                self._updated.add(read)
+                self._has_closed_any = True
+                self._has_closed_since_read = True
+
+    def retries_before(self, read: Target) -> bool:
+        """Whether a deferred yield gets another chance before this read, even within a run of reads."""
+        return self._due is not None and self._begins_iteration(read)
+
+    def take_yield(self, next_read: Target | None, now: float) -> bool:
+        """Return whether a yield that is due happens now: before ``next_read``, or for None, among writes."""
+        if self._due is None:
+            self._due = (now, self._operations)
+        due_at, due_operation = self._due
+        periods = min((now - due_at) / GRACE_S, (self._operations - due_operation) / GRACE_OPERATIONS)
+        given_up_until = due_operation if periods >= 1 else 0
+        if periods >= 2:
+            self._is_scanning = True
+        if periods >= 3:
+            self._has_closed_any = False
+        elif self._would_split(next_read, given_up_until):
+            return False
+        self._polled.intersection_update(self._unwritten)
+        self._begin_interval()
+        return True
+
+    def _would_split(self, next_read: Target | None, given_up_until: int) -> bool:
+        # A value that is only polled or scanned may yet be written, so its read protects the rest of the iteration.
+        is_within_iteration = next_read is not None and not self._is_between_iterations(next_read)
+        for target, operation in reversed(self._unwritten.items()):
+            if target == next_read or operation <= given_up_until:
+                continue
+            was_updated = target in self._updated or target in self._updated_earlier
+            is_open = target not in self._polled and (was_updated or not self._is_scanning)
+            if is_open or is_within_iteration:
+                return True
+        return False
+
+    def _is_between_iterations(self, next_read: Target) -> bool:
+        if self._has_closed_since_read:
+            return True
+        if self._is_scanning:
+            return not self._has_closed_any
+        return self._begins_iteration(next_read)
+
+    def _begins_iteration(self, read: Target) -> bool:
+        if self._first_reread is None:
+            return read in self._unwritten or read in self._updated
+        return read == self._first_reread
+
+
 class _Turn:
     """The operations of one task since it last suspended for any other reason than the pacer."""
 
-    __slots__ = ("began_at", "is_writing", "loop_start", "run_began_at", "run_length", "targets", "task_id")
+    __slots__ = ("began_at", "is_writing", "loop_start", "run_began_at", "run_length", "targets", "task_id", "updates")
 
     def __init__(self, task_id: int, now: float, is_writing: bool) -> None:
         # Only the task's id is kept, because a reference to a handler's task would prevent the reuse of that task.
         self.task_id = task_id
         self.began_at = now
+        self.updates = _OpenUpdates()
         self.begin_run(now, is_writing)
 
     def begin_run(self, now: float, is_writing: bool) -> None:
@@ -66,8 +170,10 @@ class StatePacer:
     | write a, write a, write a         | after a write                      | ``YIELD_AFTER_S``    |
     | write a, write b, write c         | anywhere, since nothing repeats    | ``LONG_RUN_S``       |
 
-    A loop of only reads is treated like one of only writes, but always yields before a read. The store wraps each
-    write as follows. For a read, it omits the second ``if``.
+    A loop of only reads is treated like one of only writes, but always yields before a read. ``_OpenUpdates`` rejects
+    any of these places that lies within an update.
+
+    The store wraps each write as follows. For a read, it omits the second ``if``.
 
         if pacer.must_yield((key, None), is_write=True):
             await pacer.pause()
@@ -109,15 +215,22 @@ class StatePacer:
             turn = _Turn(task_id, now, is_write)
             self._begin_turn(turn)
 
+        yields_first = self._is_yield_due(turn, target, now, is_write) and self._schedule_yield(turn, target, now)
+        if is_write:
+            turn.updates.record_write(target)
+        else:
+            turn.updates.record_read(target)
+        return yields_first
+
+    def _is_yield_due(self, turn: _Turn, target: Target, now: float, is_write: bool) -> bool:
+        """Add an operation to the current run, and return whether the task should yield at it."""
         # A loop that both reads and writes (the table's first row) yields when it returns to reading. Yielding before
         # its write would let another task change the value that it has just read.
         if is_write != turn.is_writing:
             turn.begin_run(now, is_write)
             turn.run_length = 1
             turn.targets.add(target)
-            if is_write or now - turn.began_at < YIELD_AFTER_S:
-                return False
-            return self._schedule_yield(turn, target, now)
+            return not is_write and now - turn.began_at >= YIELD_AFTER_S
 
         # A loop of only reads or only writes (the other rows) is one long run. The first target that occurs twice
         # probably marks the start of its body.
@@ -126,6 +239,9 @@ class StatePacer:
             turn.targets.add(target)
         elif turn.loop_start is None:
             turn.loop_start = target
+
+        if not is_write and turn.updates.retries_before(target):
+            return True
 
         run_s = now - turn.run_began_at
         if run_s < YIELD_AFTER_S:
@@ -136,14 +252,13 @@ class StatePacer:
             return False
 
         may_yield_anywhere = run_s >= LONG_RUN_S and turn.run_length > SHORT_RUN
-        if target == turn.loop_start or may_yield_anywhere:
-            return self._schedule_yield(turn, target, now)
-        return False
+        return target == turn.loop_start or may_yield_anywhere
 
     def _schedule_yield(self, turn: _Turn, target: Target, now: float) -> bool:
         """Place a yield that is due before this operation, after it, or later. Returns True for "before"."""
         is_postponed = _postpone_for_handler(turn, now)
-        if is_postponed:
+        next_read = None if turn.is_writing else target
+        if is_postponed or not turn.updates.take_yield(next_read, now):
             return False
         writes_one_target = turn.is_writing and len(turn.targets) == 1
         self.must_yield_after_write = writes_one_target
