@@ -12,6 +12,7 @@ from zmesh import MinorityPartition
 SIZES = [10, 30_000, 500_000]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("ending", ["default", "short timeout", "long timeout", "cancellation"])
 @directed

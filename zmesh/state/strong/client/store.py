@@ -271,9 +271,7 @@ class StrongClient(StrongStore):
                     try:
                         data = await request.future
                     except (NetworkError, asyncio.CancelledError):
-                        # A late revocation is still welcome, because it frees a lock before its lease ends.
-                        if isinstance(command, Txn):
-                            self._requests.withdraw(request)
+                        self._abandon(command, request)
                         raise
                     if data.startswith(DEFERRED):
                         data = await self._fetch_deferred(SubmitCommands, request, deadline)
@@ -296,6 +294,11 @@ class StrongClient(StrongStore):
                 # The only copy was refused, so it is safe to try again in a new session.
         finally:
             self._release_slot()
+
+    def _abandon(self, command: Txn | GrantLease | RevokeLease, request: GroupRequest) -> None:
+        # A late revocation is still welcome, because it frees a lock before its lease ends.
+        if isinstance(command, Txn):
+            self._requests.withdraw(request)
 
     async def _wait_for_slot(self, deadline: RequestDeadline) -> None:
         """Take a slot, in the order of the calls.
