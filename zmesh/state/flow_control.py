@@ -34,7 +34,7 @@ WINDOW_BYTES: Final = MIB
 # Watches have a larger window, because a client pauses before it resumes one.
 WATCH_WINDOW_BYTES: Final = 4 * MIB
 
-Reply = Callable[[StrongMessage], None]
+Reply = Callable[[StrongMessage], object]
 
 
 def value_bytes(events: Iterable[KeyValue]) -> int:

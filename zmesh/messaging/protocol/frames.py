@@ -385,7 +385,7 @@ def with_expired_state(data: bytes | memoryview, number: int) -> bytes:
             before = RecordGroup(*header, group.ttl_ms, group.payloads[:index])
             expired = RecordGroup(*header, ttl_ms=1, payloads=group.payloads[index : index + 1], part=group.part)
             after = RecordGroup(*header, group.ttl_ms, group.payloads[index + 1 :])
-            groups += filter(record_count, (before, expired, after))
+            groups += [part for part in (before, expired, after) if record_count(part)]
         else:
             groups.append(encoded)
         index -= record_count(group)

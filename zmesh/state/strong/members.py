@@ -114,7 +114,7 @@ class GroupFounder:
         registry: Registry,
         quorum_monitor: QuorumMonitor,
         has_met_peers: Callable[[], bool],
-        send: Callable[[str, StrongMessage], None],
+        send: Callable[[str, StrongMessage], object],
         clock: Callable[[], float],
         incidents: IncidentLog,
         tasks: Tasks,

@@ -337,7 +337,7 @@ class RaftReplica:
             logger.warning("cannot read a value of the Raft store: %s", error)
         return []
 
-    def encode_later(self, results: Sequence[object], done: Callable[[list[bytes]], None]) -> None:
+    def encode_later(self, results: Sequence[object], done: Callable[[list[bytes]], object]) -> None:
         """Call ``done`` with the encoded results once their large values are read, or with none if that fails."""
 
         def report_cancellation(task: asyncio.Task[None]) -> None:

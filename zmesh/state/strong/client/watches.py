@@ -102,7 +102,7 @@ class WatchClient:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        send: Callable[[str, WatchKeys | CancelWatch], None],
+        send: Callable[[str, WatchKeys | CancelWatch], object],
         members: Callable[[], Sequence[str]],
         check: Check = nothing_refused,
         pauses: PausedWatches | None = None,
