@@ -363,6 +363,7 @@ async def test_wrong_arguments_are_named(home: Path) -> None:
 
 async def _calls_of(question: Callable[[], Awaitable[object]]) -> int:
     """How many functions run for the answer: what it costs, on any machine."""
+    await asyncio.sleep(0)  # The pacer's work depends on what the task has done since it last suspended.
     calls = []
     gc.disable()  # a collection runs functions too: finalizers, and the callback of Hypothesis
     sys.setprofile(lambda frame, event, argument: calls.append(event))
