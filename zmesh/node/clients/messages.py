@@ -24,7 +24,7 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.model import Capability, MessagePriority
 from zmesh.errors import NO_JOURNAL, InternalError, JournalError, NetworkError, ProtocolViolation
 
-VERSION: Final = 7
+VERSION: Final = 8
 # The version of the first release with clients. Neither a node nor a client accepts an older one.
 MIN_VERSION: Final = 3
 # A node of an earlier version ignores ``Capability.node``, and would choose an agent on any machine.
