@@ -45,7 +45,7 @@ async def test_withdrawal_spares_the_other_writes_of_its_batch_and_its_frame(mes
     laptop = await mesh.node("laptop", voter=False)
     state = laptop.network.state
     await laptop.call(state.strong("plan").put, b"first")
-    link = node_of(laptop.network).state_host.channel._link_to("hub")
+    link = node_of(laptop.network).plane.links.get("hub")
 
     async def write():
         # The writes wait for a new connection. The two large ones share a batch, and all three share a frame.
