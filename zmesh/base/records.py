@@ -148,6 +148,8 @@ class AgentRecord(Struct, array_like=True, frozen=True):
     queues: Annotated[tuple[tuple[_GroupName, _QueueName], ...], Meta(max_length=MAX_QUEUES)] = ()
     # The agent was registered at this time, by its node's wall clock. Earlier versions send 0.
     since_ms: Count = 0
+    # The program has chosen the id, so the agent can return after a restart. Earlier versions send false.
+    has_fixed_id: bool = False
 
 
 class Registration(Struct, array_like=True, frozen=True):

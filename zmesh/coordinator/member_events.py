@@ -146,6 +146,7 @@ class MemberEventHandler:
         """Update the registry, the link and the subscriptions of a peer whose membership state has changed."""
         event = notice.event
         record = notice.event.record
+        self._agent_manager.held.before_record(record)
         if record.incarnation < self._registry.incarnation_of(record.node_id):
             # The node restarted with its clock set back, so its new sessions would look older than the ones we
             # remember.
@@ -164,6 +165,7 @@ class MemberEventHandler:
             pass  # The node keeps its link and its groups until it is declared dead.
         elif event.kind is MemberEventKind.DIED:
             self._detach(notice, may_return=not event.has_ended)
+            self._links.dead[record.node_id] = event.has_ended
             self._end_requests(record.node_id)
             self._agent_manager.queues.sender.node_died(record.node_id)
             self._give_up_unless_resumed(record)
@@ -255,6 +257,7 @@ class MemberEventHandler:
     def _give_up(self, node_id: str, reason: str) -> None:
         """Stop waiting for a node to return: close its link and drop its agents. It stays listed until ``_forget``."""
         self._close_link(node_id, reason)
+        self._links.dead.pop(node_id, None)
         self._registry.forget_agents(node_id)
         self._agent_manager.forget_senders(node_id)
         self._agent_manager.forget_routes()

@@ -66,6 +66,7 @@ from zmesh.messaging.groups.groups import Groups
 from zmesh.messaging.groups.publisher import PublishedRecord
 from zmesh.messaging.groups.queues.queues import Queues
 from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.held_messages import HeldMessages
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joined_items
@@ -135,6 +136,7 @@ class AgentManager:
         *,
         request_timeout_s: float,
         handler_concurrency: int,
+        resume_window_s: float,
         member_absence_s: float,
         agents_changed: Callable[[tuple[AgentRecord, ...]], None],
         own_record: PublishedRecord,
@@ -181,6 +183,7 @@ class AgentManager:
         self._homes = _AgentHomes(runtime, registry, self._agents, peers.expected_records)
         runtime.on_agents_version = self._note_agents_version
         peers.expected_records.ask_for_agents = plane.links.ask_for_agents
+        self.held = HeldMessages(plane, registry, resume_window_s, self._outbox_to, self._wait_and_append)
         self.recipients = Recipients(
             plane, registry, self.router, self.groups, durable, directory, self._agents, member_absence_s
         )
@@ -358,6 +361,7 @@ class AgentManager:
         self._clear_route_caches()
         if self._homes.unlisted:
             self._homes.forget_listed()
+        self.held.mesh_changed()
         self.router.mesh_changed()
         self.queues.sender.templates.clear()
         self.recipients.forget_plans()
@@ -444,6 +448,8 @@ class AgentManager:
                 # A cached route with other options still saves looking up the outbox.
                 outbox = self._outbox_to(to) if cached is None else cached.outbox
                 route = message_route(outbox, agent.agent_id, to, options, trace)
+            if to in self.held.queues:
+                return await self._send_behind_held(route, data)
             agent.route_cache.remember(route)
             self._agents_with_routes[agent] = None
             try:
@@ -546,6 +552,24 @@ class AgentManager:
         except TimeoutError:
             raise self._record_expiry(route, ttl_ms, to_node, label) from None
 
+    async def _send_behind_held(self, route: Route, payload: bytes, label: Label | None = None) -> Receipt:
+        """Send a message to an agent that is restarting, without overtaking the messages that are held for it."""
+        route = route.copy()
+        ttl_ms = route.ttl_ms
+        expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else None
+        try:
+            async with asyncio.timeout(ttl_ms / 1000 or None):
+                while route.to_agent in self.held.queues:
+                    if receipt := await self.held.add(route, payload, label):
+                        return receipt
+                    self._update_remaining_ttl(route, expires_at)
+        except TimeoutError:
+            raise self._record_expiry(route, ttl_ms, route.outbox.origin.node_id, label) from None
+        self.local.check_open()  # This node may have left meanwhile.
+        route.outbox = self._outbox_to(route.to_agent)
+        message_id, _ = label or ("", 0)
+        return Receipt(route.outbox, await self._append(route, payload, label), message_id)
+
     def _record_expiry(self, route: Route, ttl_ms: int, to_node: str, label: Label | None) -> MessageFailed:
         """Record the loss of a message that has expired while it waited for room. Returns the sender's error."""
         text = f"the message's TTL of {ttl_ms} ms expired while it was blocked by backpressure from node {to_node}"
@@ -645,6 +669,8 @@ class AgentManager:
         # end the session.
         if route.outbox is not self.local and len(data) > INLINE_BYTES:
             checked_payload(data, self.max_message_bytes, "the limit after sealing (max_message_bytes)")
+        if to_agent in self.held.queues:
+            return await self._send_behind_held(route, data)
         if key is not None:
             agent.route_cache.sealed[to_agent] = route, key
             self._agents_with_routes[agent] = None
@@ -771,6 +797,8 @@ class AgentManager:
                 check_destination(to)
                 await self._initial_sync.wait_for_agent(to, options.ttl_ms / 1000 if options.ttl_ms else inf)
             route = message_route(self._outbox_to(to), from_agent, to, options, trace)
+            if to in self.held.queues:
+                return await self._send_behind_held(route, data, label)
             self._message_routes.remember(route)
             receipt = Receipt(route.outbox, await self._append(route, data, label), message.message_id)
         return await self.pacer.flush(receipt) if should_flush else receipt
@@ -854,6 +882,7 @@ class AgentManager:
         if self._key_expiry_timer is not None:
             self._key_expiry_timer.cancel()
         self._announcer.close()
+        self.held.close(error)
         self.forget_routes()
         for mailbox in self._mailboxes.values():
             mailbox.close()
@@ -892,7 +921,14 @@ class _AgentAnnouncer:
         since_ms = self._runtime.wall_ms() if previous is None else previous.since_ms
         queues = tuple(sorted(agent.queues.items()))
         record = AgentRecord(
-            agent_id, agent.capabilities, dict(agent.metadata), is_healthy, agent.weight, queues, since_ms
+            agent_id,
+            agent.capabilities,
+            dict(agent.metadata),
+            is_healthy,
+            agent.weight,
+            queues,
+            since_ms,
+            has_fixed_id=agent.is_lasting,
         )
         self.records[agent_id] = record
         self._registry.table.change_own_agent(agent_id, record)

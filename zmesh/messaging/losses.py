@@ -135,7 +135,7 @@ class Losses:
         )
 
 
-def _without_interleaving(records: Iterable[tuple[int, RecordGroup]]) -> Iterator[tuple[int, RecordGroup]]:
+def without_interleaving(records: Iterable[tuple[int, RecordGroup]]) -> Iterator[tuple[int, RecordGroup]]:
     """Yield the same (first number, record group) pairs, split so that each group has one sender and receiver."""
     for number, record_group in records:
         if record_group.kind is Kind.INTERLEAVED:
@@ -159,7 +159,7 @@ def messages_among(records: Iterable[tuple[int, RecordGroup]]) -> list[MessageRa
     Internal records are left out, and adjacent ranges are merged.
     """
     ranges: list[MessageRange] = []
-    for number, record_group in _without_interleaving(records):
+    for number, record_group in without_interleaving(records):
         if record_group.kind not in USERS_KINDS:
             continue
         count = record_count(record_group)

@@ -377,6 +377,7 @@ class Node:
             self.group_directory,
             request_timeout_s=self.config.request_timeout_s,
             handler_concurrency=self.config.handler_concurrency,
+            resume_window_s=self.config.effective_timings.resume_window_s,
             member_absence_s=self.config.durable_absence_s,
             agents_changed=self.own_record.set_agents,
             own_record=self.own_record,

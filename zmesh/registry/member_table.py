@@ -48,6 +48,7 @@ class ListedNode:
         "fingerprint",
         "former_agents",
         "former_queues",
+        "has_ended",
         "has_left",
         "heard_ms",
         "host",
@@ -75,6 +76,7 @@ class ListedNode:
         self.liveness = NodeStatus.ACTIVE
         # Whether the node is gone and not expected back: it has announced its departure, or was expelled.
         self.has_left = False
+        self.has_ended = False  # Its process is known to be over, and not merely silent.
         self.is_expelled = False  # Its machine was revoked or forgotten.
         self.routable = True
         # The member through which this node reaches it, if any.
@@ -294,6 +296,14 @@ class MeshMemberTable:
         node = self.nodes.get(node_id)
         return node is not None and not self.is_present(node_id)
 
+    def is_succeeded_by(self, node_id: str, other: str) -> bool:
+        """Whether another node with one of a dead node's agent ids has replaced that node.
+
+        A node that is only silent may return, so it is not replaced by a process that ran beside it.
+        """
+        node = self.nodes[node_id]
+        return node.has_ended or self.nodes[other].record.incarnation > self.last_heard_ms(node)
+
     def is_suspected(self, node_id: str) -> bool:
         """Whether the node is silent, and not declared dead yet."""
         return self.nodes[node_id].liveness is NodeStatus.INACTIVE
@@ -377,6 +387,7 @@ class MeshMemberTable:
 
         node.update_route(host, fingerprint, shift, relay)
         node.update_liveness(event.kind)
+        node.has_ended = event.has_ended
         # Copy the time, because the control plane may forget the node before this table does.
         node.heard_ms = self.last_heard_ms(node)
         node.record = replace(record, agents=())

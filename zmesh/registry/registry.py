@@ -247,7 +247,12 @@ class Registry:
         homes = [node_id for node_id in self.table.index.homes_of(agent_id) if self.table.nodes[node_id].routable]
         if not homes:
             return None
-        return next(filter(self.table.is_present, homes), homes[0])
+        present = next(filter(self.table.is_present, homes), None)
+        if present is not None:
+            return present
+        # A program that has crashed under several names must get all its messages in one place, to keep their order.
+        latest = homes[-1]
+        return next((home for home in homes if not self.table.is_succeeded_by(home, latest)), latest)
 
     def capable(self, capability: str) -> list[tuple[int, str, int]]:
         """Internal. Return the active agents that have a capability, as sorted (agent id, node id, weight) tuples.

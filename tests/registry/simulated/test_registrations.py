@@ -102,7 +102,9 @@ async def test_agents_that_do_not_fit_into_a_frame_are_waited_for(mesh, count, s
 
 
 @pytest.mark.parametrize(("way", "limit_s"), [("message", 0.001), ("broadcast", 0.04)])
-@pytest.mark.parametrize("to", [404, 11, Capability("none"), Capability("closed")], ids=lambda to: str(getattr(to, "name", to)))
+@pytest.mark.parametrize(
+    "to", [404, 11, Capability("none"), Capability("closed")], ids=lambda to: str(getattr(to, "name", to))
+)
 @simulated
 async def test_what_does_not_exist_fails_without_waiting_for_the_record(mesh, way, limit_s, to):
     pair = await Pair().start(mesh, way)

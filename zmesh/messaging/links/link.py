@@ -29,15 +29,15 @@ from typing import Any, Final, Protocol
 
 from zmesh.base.limits import FRAME_BYTES, INITIAL_CREDIT_BYTES, WIRE_VERSION
 from zmesh.base.process.timers import TimerGroup, earliest
-from zmesh.errors import NetworkError
+from zmesh.errors import NetworkError, PeerLost
 from zmesh.messaging.links.answers import AnswerSender
 from zmesh.messaging.links.connection import LinkConnection
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.inbound_session import InboundSession
 from zmesh.messaging.links.large_payloads import BURST_FRAME_BYTES, FrameOutbox, LargePayloadSender
-from zmesh.messaging.links.receipts import EndedSessions, check_refused
+from zmesh.messaging.links.receipts import DeliveryProgress, EndedSessions, check_refused
 from zmesh.messaging.links.reserve import UrgentReserve
-from zmesh.messaging.losses import messages_among
+from zmesh.messaging.losses import messages_among, without_interleaving
 from zmesh.messaging.outbox import Origin, Outbox
 from zmesh.messaging.pacing import QueuePace, SendPacer
 from zmesh.messaging.protocol.control_codec import AskOutcome
@@ -61,6 +61,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import (
+    PROBE_WAIT,
     ReplaceSession,
     Resend,
     SendSession,
@@ -103,6 +104,8 @@ class LinkOwner(Protocol):
     ended_sessions: EndedSessions
     idle_link_s: float
     by_node: dict[str, Link]
+    dead: dict[str, bool]
+    fixed_ids_of: Callable[[str], set[int]]
     pacer: SendPacer
     sharing_acks: dict[str, None]  # With these peers, one acknowledgement may cover several frames.
     on_connected: list[Callable[[str], None]]
@@ -164,6 +167,7 @@ class Link(FrameOutbox):
         "inbound",
         "is_resting",
         "is_waking",
+        "moved",
         "node_id",
         "pace",
         "query_records",
@@ -223,6 +227,8 @@ class Link(FrameOutbox):
         # This counts the bytes of resent publish/subscribe frames that congestion control has not been told about yet.
         self._uncounted_repair_bytes = 0
         self.sent_below = 1
+        # These unsent messages outlive the link, and their receipts follow them (see ``held_messages.py``).
+        self.moved: dict[int, DeliveryProgress] = {}
         self._agents_version = 0  # This session has named the node's agents up to this version.
         # ``release`` notes both sessions' positions here. While neither moves, an idle connection is closed early.
         self._next_record_at_release = NO_RECORD
@@ -739,7 +745,7 @@ class Link(FrameOutbox):
         """Switch to the peer's new session, whose number is ``remote_session``. This ends any previous session."""
         self._table.ended_sessions.receiving_ended(self.origin, self.inbound.state.expected)
         # If the same process of the peer begins another session, it has given up on the previous one.
-        was_given_up = bool(self.inbound.number) and not self.inbound.is_over
+        was_given_up = self.knows_peer_session
         if self.inbound.number:
             # Cancel the handlers of the old session's requests. The new session reuses request numbers, so the peer
             # could mistake a late reply for the reply to a new request.
@@ -837,25 +843,35 @@ class Link(FrameOutbox):
     # -- receipts ------------------------------------------------------------------------------------------------------
 
     def is_sent(self, number: int) -> bool:
-        return number < self.sent_below
+        return number < self.sent_below or (number in self.moved and self.moved[number].is_sent(number))
 
     async def sent(self, number: int) -> None:
         """Wait until the record has left this node. Raises ``PeerLost`` if the session ends first."""
-        if number >= self.sent_below:
-            self.check_open()
-            self.schedule_flush()
-            await self._sent_waiters.wait(number)
+        try:
+            if number >= self.sent_below:
+                self.check_open()
+                self.schedule_flush()
+                await self._sent_waiters.wait(number)
+        except PeerLost:
+            if number not in self.moved:
+                raise
+            await self.moved[number].sent(number)
 
     def is_acknowledged(self, number: int) -> bool:
-        return number < self.sending.acked
+        return number < self.sending.acked or (number in self.moved and self.moved[number].is_acknowledged(number))
 
     async def acknowledged(self, number: int) -> None:
         """Wait until the peer has the record. Raises ``PeerLost`` if the session ends first."""
-        if number >= self.sending.acked:
-            self.check_open()
-            self._ack_wanted = True
-            self.schedule_flush()
-            await self._ack_waiters.wait(number)
+        try:
+            if number >= self.sending.acked:
+                self.check_open()
+                self._ack_wanted = True
+                self.schedule_flush()
+                await self._ack_waiters.wait(number)
+        except PeerLost:
+            if number not in self.moved:
+                raise
+            await self.moved[number].acknowledged(number)
         check_refused(self, number)
 
     def want_ack(self) -> None:
@@ -869,7 +885,15 @@ class Link(FrameOutbox):
 
     async def handled(self, number: int) -> None:
         """Wait until the peer has handled the record. Raises ``MessageFailed`` or ``PeerLost``."""
-        await self._dispatcher.delivery_status.handled(self, number)
+        try:
+            await self._dispatcher.delivery_status.handled(self, number)
+        except PeerLost:
+            if number not in self.moved:
+                raise
+            await self.moved[number].handled(number)
+
+    def cause_of(self, number: int) -> str:
+        return self.moved[number].cause_of(number) if number in self.moved else super().cause_of(number)
 
     async def flush_control_messages(self) -> None:
         """Wait until the peer has received all control messages about topics. Raises ``PeerLost``."""
@@ -930,13 +954,39 @@ class Link(FrameOutbox):
         self._refresh_room_and_wake()
         for effect in self.sending.connected(self._clock()):
             if isinstance(effect, Resend):
-                self._resend(effect.frames)
+                self._resume(effect.frames)
         self.connection.mark_connected()
         for callback in self._table.on_connected:
             callback(self.node_id)
         self._send_bare()
         if self.repairs:
             self._send_repairs()
+
+    def _resume(self, frames: tuple[UnacknowledgedFrame, ...]) -> None:
+        """Resend frames on a new connection. After an outage, first ask whether the same process is at its other end.
+
+        A message that has been transmitted may have been handled, and so could not go to the peer's next process.
+        Unsent messages therefore wait for the answer to a probe: a rewind from the same process, or a reset.
+        """
+        unsent = [frame for frame in frames if frame.first >= self.sent_below]
+        could_be_kept = unsent and self._may_have_restarted() and self._table.fixed_ids_of(self.node_id)
+        if not (could_be_kept and any(map(_has_messages, unsent))):
+            self._resend(frames)
+            return
+        self._resend(frames[: -len(unsent)])
+        self.sending.restart_probes(self._clock())
+        self._send_probe()
+
+    def _may_have_restarted(self) -> bool:
+        """Whether the peer was unreachable before this connection, and its next frame would show a restart."""
+        connecting_since = self.connection.connecting_since
+        had_outage = connecting_since is None or self._clock() - connecting_since > PROBE_WAIT.first_s
+        return self._table.dead.get(self.node_id) or (had_outage and self.knows_peer_session)
+
+    @property
+    def knows_peer_session(self) -> bool:
+        """Whether the process that this link was created for has sent a frame."""
+        return bool(self.inbound.number) and not self.inbound.is_over
 
     # -- closing -------------------------------------------------------------------------------------------------------
 
@@ -965,7 +1015,9 @@ class Link(FrameOutbox):
         self.break_reference_cycles()
 
     def _record_unacknowledged_as_lost(self, error: NetworkError) -> None:
-        for first, count, from_agent, to_agent in messages_among(_unacknowledged_record_groups(self)):
+        unacknowledged = without_interleaving(_unacknowledged_record_groups(self))
+        lost = ((first, record_group) for first, record_group in unacknowledged if first not in self.moved)
+        for first, count, from_agent, to_agent in messages_among(lost):
             self._runtime.losses.record(
                 LossCause.PEER_LOST,
                 self.receipt_prefix,
@@ -976,6 +1028,10 @@ class Link(FrameOutbox):
                 from_agent=from_agent,
                 to_agent=to_agent,
             )
+
+
+def _has_messages(frame: UnacknowledgedFrame) -> bool:
+    return any(group.kind in (Kind.MESSAGE, Kind.INTERLEAVED) for group in decode_frame(frame.parts[0]).record_groups)
 
 
 def _unacknowledged_record_groups(link: Link) -> Iterator[tuple[int, RecordGroup]]:

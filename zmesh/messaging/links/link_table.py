@@ -73,6 +73,10 @@ class LinkTable:
         self.pacer = SendPacer(runtime, self)
         # These peers accept one delayed acknowledgement for several frames. If they need it sooner, they say so.
         self.sharing_acks: dict[str, None] = {}
+        # These peers are declared dead, but not given up yet. The value says whether the process is known to be over.
+        self.dead: dict[str, bool] = {}
+        # ``HeldMessages`` sets this. It returns the agents of a peer whose unsent messages outlast a restart.
+        self.fixed_ids_of: Callable[[str], set[int]] = lambda _node_id: set()
         self._finder = AddressFinder(find, runtime.clock)
         self._peer_disconnected = peer_disconnected
         self._addresses: dict[str, PeerAddress] = {}
@@ -105,6 +109,8 @@ class LinkTable:
         self.on_renewed: list[Callable[[str], None]] = []
         self.on_connected: list[Callable[[str], None]] = []
         self.on_disconnected: list[Callable[[str], None]] = []
+        # These callbacks get a link just before it is replaced, because a frame has shown that its peer has restarted.
+        self.on_restart: list[Callable[[Link], None]] = []
 
     def get(self, node_id: str) -> Link | None:
         return self.by_node.get(node_id)
@@ -195,6 +201,7 @@ class LinkTable:
     ) -> None:
         """Record a peer's incarnation, and its address if that is known."""
         self._incarnations[node_id] = incarnation
+        self.dead.pop(node_id, None)
         if shares_acks:
             self.sharing_acks[node_id] = None
         else:
@@ -300,7 +307,8 @@ class LinkTable:
             return None
 
         # The peer has begun a new session. If it has also restarted, it needs a new session from this node too.
-        if session_match is SessionMatch.NEW_PROCESS:
+        if session_match is SessionMatch.NEW_PROCESS or self.dead.get(node_id):
+            self._report_restart(link)
             link = self.replace(link)
         link.adopt(sender_session)
         self._clocks.compare(node_id, frame)
@@ -312,8 +320,15 @@ class LinkTable:
             return
         peer_has_newer_session = frame.sender_session > link.inbound.number
         if peer_has_newer_session:
+            if link.knows_peer_session:
+                self._report_restart(link)
             link.inbound.is_over = True
         self.replace(link)
+
+    def _report_restart(self, link: Link) -> None:
+        self.dead.pop(link.node_id, None)
+        for callback in self.on_restart:
+            callback(link)
 
     # -- delayed acknowledgements --------------------------------------------------------------------------------------
 
