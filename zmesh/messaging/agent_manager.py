@@ -449,7 +449,7 @@ class AgentManager:
                 outbox = self._outbox_to(to) if cached is None else cached.outbox
                 route = message_route(outbox, agent.agent_id, to, options, trace)
             if to in self.held.queues:
-                return await self._send_behind_held(route, data)
+                return await self._send_behind_held(route.copy(), data)
             agent.route_cache.remember(route)
             self._agents_with_routes[agent] = None
             try:
@@ -553,8 +553,7 @@ class AgentManager:
             raise self._record_expiry(route, ttl_ms, to_node, label) from None
 
     async def _send_behind_held(self, route: Route, payload: bytes, label: Label | None = None) -> Receipt:
-        """Send a message to an agent that is restarting, without overtaking the messages that are held for it."""
-        route = route.copy()
+        """Send a message behind those that are held for a restarting agent. Pass a copy, never a cached route."""
         ttl_ms = route.ttl_ms
         expires_at = self._runtime.clock() + ttl_ms / 1000 if ttl_ms else None
         try:
