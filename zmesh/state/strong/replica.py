@@ -347,7 +347,7 @@ class RaftReplica:
         task = self._tasks.spawn(self._encode_for(results, done), "reading large values")
         task.add_done_callback(report_cancellation)
 
-    async def _encode_for(self, results: Sequence[object], done: Callable[[list[bytes]], None]) -> None:
+    async def _encode_for(self, results: Sequence[object], done: Callable[[list[bytes]], object]) -> None:
         done(await self._encode(results))
 
     # -- applying the log ----------------------------------------------------------------------------------------------
