@@ -349,6 +349,7 @@ async def test_revived_node_has_only_the_rights_of_its_machine(mesh, keeps_right
         await writer.stop()
     if not keeps_right:
         await server.call(server.network.apply_policy, POLICY % "brightness")
+        await asyncio.sleep(25)  # A former replica may hand over any write for 30 s.
     for _ in range(2):
         began = mesh.now
         reader = await start(mesh, lamp)

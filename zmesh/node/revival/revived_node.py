@@ -6,6 +6,7 @@ Its durable messages and its part in quorums need no code here, because it is an
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import Final, get_args
 
 from zmesh.base.incidents import Incident, IncidentKind
@@ -17,6 +18,8 @@ from zmesh.errors import JournalError
 from zmesh.node.assembly import Node
 from zmesh.node.environment import Environment, NodeHome
 from zmesh.node.revival.machine_home import MachineHome, Revival
+
+logger = logging.getLogger("zmesh.node")
 
 POLL_S: Final = 0.05
 SUMMARY_S: Final = 0.2
@@ -64,7 +67,10 @@ async def _hand_over(node: Node, revival: Revival, machine: MachineHome) -> None
     if weak.is_stored or revival.must_move_shards:
         await weak.open()
         _check_files(node)
-        await in_thread(machine.save_holders, await weak.hand_over_to_all())
+        holders = await weak.hand_over_to_all()
+        if not all(holders):
+            logger.warning("no running node has stored all state of the stopped node %s yet; retrying", revival.name)
+        await in_thread(machine.save_holders, holders)
     revival.has_handed_over = True
     while not revival.must_move_shards:  # noqa: ASYNC110 - another thread sets the field
         await asyncio.sleep(POLL_S)

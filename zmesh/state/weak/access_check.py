@@ -143,6 +143,13 @@ class WeakAccessCheck:
             if dots := [dot for key in keys for dot in copy.shard.items(key) if _is_of(machine, dot.replica_id)]:
                 self._unwritable[number] = dots
 
+    def has_all_it_accepts(self, copy: ShardCopy, node_id: str) -> bool:
+        """Whether a node has reported having all data of a copy, apart from the writes that it would refuse."""
+        peer = copy.peers.get(node_id)
+        if peer is None or copy.number not in self._unwritable:
+            return copy.is_known_by(node_id)
+        return peer.context.includes(copy.shard.committed_context.without(self._unwritable[copy.number]))
+
     def hide_unwritable_dots(self, node_id: str, message: Message) -> Message:
         """Remove the unwritable dots from an outgoing message's context. Digests keep them during a hand-over."""
         if not self._unwritable:
