@@ -168,3 +168,18 @@ async def test_a_stream_ends_at_its_deadline_although_items_wait(mesh):
     agent, _ = await node.agent(), await node.agent(7, handler=many)
     with pytest.raises(zmesh.RequestTimeout):
         await asyncio.wait_for(node.call(read_slowly), 0.7)
+
+
+@directed
+async def test_a_hedge_tries_an_agent_whose_circuit_breaker_is_still_open(mesh):
+    async def handle(message):
+        if message.to_agent == 1 and message.payload == b"first fails":
+            raise ConnectionError
+        if message.to_agent == 2 and message.payload == b"second hangs":
+            await asyncio.Event().wait()
+
+    client, agent, _ = await served(mesh, handle, count=2)
+    await asyncio.gather(*(client.call(agent.request, ECHO, b"first fails") for _ in range(12)), return_exceptions=True)
+    assert [route.breaker for route in await client.call(client.network.routes, "echo")] == ["open", "closed"]
+    reply = await client.call(agent.request, ECHO, b"second hangs", idempotent=True, hedge_after_s=0.1)
+    assert reply.from_agent == 1
