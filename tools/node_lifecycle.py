@@ -19,6 +19,7 @@ import traceback
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from zmesh.base.model import STARTING_KEY
 from zmesh.base.process.logs import from_user_code
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.base.process.tasks import is_cancelled
@@ -35,6 +36,8 @@ _log = logging.getLogger("zmesh.node")
 
 # This is the timeout for each ``stop()`` hook, and for the shutdown code of each lifespan.
 STOP_TIMEOUT_S: Final = 10.0
+# The timer that announces a change of a node's few agents is due within this time.
+ANNOUNCEMENT_S: Final = 0.002
 # The user's code also counts as failed if it calls ``sys.exit``, or awaits a cancelled task.
 _USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
 
@@ -57,6 +60,19 @@ async def running(
         with starting():
             agents = await stop.unless_set(_start(network, application, stack, stop, watchdog))
         yield agents or []
+
+
+@contextlib.asynccontextmanager
+async def announcing_startup(echo: Agent, application: Application) -> AsyncIterator[None]:
+    """Tell other nodes that the block runs startup code, so that their errors can say so."""
+    has_startup_code = application.lifespans or any(definition.start for definition in application.definitions)
+    if has_startup_code:
+        echo.metadata[STARTING_KEY] = ""
+        # The startup code may block the event loop, so the announcement must leave first.
+        await asyncio.sleep(ANNOUNCEMENT_S)
+    yield
+    if has_startup_code:
+        del echo.metadata[STARTING_KEY]
 
 
 async def finish_running_work(network: AgentNetwork, stop: StopRequest) -> None:

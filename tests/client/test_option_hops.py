@@ -66,3 +66,33 @@ def test_options_of_calls_and_jobs_survive(api, node):
     for given in cases(JOB_OPTIONS):
         for job in api.remote(job_probe, **given).spawn(), api.jobs.spawn("job_probe", b"{}", **given):
             assert_arrived(given, job_options(job.status()))
+
+
+@pytest.mark.usefixtures("noting_requests")
+def test_wait_for_ready_survives(api, node):
+    ways = (
+        lambda **given: api.send(9, **given),
+        lambda **given: api.request(9, **given),
+        lambda **given: api.remote(probe, **given)(),
+        lambda **given: api.remote("probe", **given)(),
+        lambda **given: api.remote("probe", **given)(0.0),
+        lambda **given: api.remote(probe, **given).all(),
+        lambda **given: [*api.remote(probe, **given).map([0.0])],
+        lambda **given: [*api.remote(stream_probe, **given)()],
+    )
+    for way in ways:
+        with pytest.raises(zmesh.RequestTimeout, match=r"no receiver was ready within 0\.[12]\d? s"):
+            way(wait_for_ready=True, timeout_s=0.2)
+        with pytest.raises(zmesh.UsageError, match="must be True or False"):
+            way(wait_for_ready=60)
+    node.do(node.network.register_agent(9, handler=lambda message: b""))
+    node.serve(probe, stream_probe)
+    for way in ways:
+        way(wait_for_ready=True)
+
+
+def test_wait_for_ready_is_refused_if_the_node_would_ignore_it(monkeypatch, api, node):
+    monkeypatch.setattr("zmesh.node.clients.server.VERSION", 7)
+    for way in api.remote(probe, wait_for_ready=True), lambda: api.send(9, wait_for_ready=True):
+        with pytest.raises(zmesh.ConfigurationError, match="runs an older zmesh"):
+            way()

@@ -384,3 +384,36 @@ def test_a_log_has_no_join_string(home: Path) -> None:
     with Program(command("zmesh-node"), home=home, more=UNBUFFERED) as node:
         assert "zmesh invite" in node.line("next machine")
     assert "zmesh1." not in str(node.events)
+
+
+BLOCKING_STARTUP = """
+@zmesh.lifespan
+async def load(network):
+    import os, time
+    while not os.path.exists("go"):
+        time.sleep(0.01)
+    yield
+
+@zmesh.function
+def chat(name: str) -> str:
+    return f"hello {name}"
+"""
+
+
+@pytest.mark.parametrize("workers", [(), ("--workers", "1")])
+def test_a_call_says_that_its_worker_is_starting_or_waits_for_it(home: Path, workers: tuple[str, ...]) -> None:
+    def error_of(line: str) -> str:
+        return str(desk.type(line))
+
+    write_app(home, BLOCKING_STARTUP)
+    with node_here(home, "--name", "desk") as desk, start_node(home, "--name", "gpu", "--agent", "app", *workers):
+        desk.event("banner")
+        soon(lambda: "a worker is still starting on node gpu" in error_of("call chat Ada"), "nothing says so")
+        assert "--wait-for-ready" in error_of("call chat Ada")
+        assert "does not apply to jobs" in error_of("call chat Ada --wait-for-ready --spawn")
+        late = run_via_node("call", "chat", "Ada", "--wait-for-ready", "--timeout", "0.3", home=home)
+        assert b"chat: no receiver was ready within 0.3 s" in late.stderr
+        desk.write("call chat Ada --wait-for-ready")
+        (home / "go").touch()
+        assert "hello Ada" in str(desk.event("result"))
+        soon(lambda: "starting" not in error_of("call missing"), "the node still counts as starting")

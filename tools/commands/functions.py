@@ -63,6 +63,10 @@ NAMED_LEVELS: Final = 6
 SHOWN_LEVELS: Final = 4
 # The prompt of a node prints only the size of a result that is this large.
 PROMPT_BYTES: Final = 64 * 1024
+# A call gets at least this long, even if the wait for its worker has used up the timeout.
+MIN_TIMEOUT_S: Final = 0.001
+_WAIT_OPTION: Final = "--wait-for-ready to 'zmesh call'"
+_WAIT_LONGER: Final = "to wait longer, use 'zmesh call --timeout SECONDS'"
 _LIMITS: Final = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "minLength", "maxLength", "pattern")
 _TYPE_NAMES: Final = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
 
@@ -113,6 +117,11 @@ def _delay(text: str) -> float:
         seconds,
     ),
     Argument(
+        "--wait-for-ready",
+        "wait within the timeout until a worker is reachable, such as one that restarts or loads a model",
+        options=SWITCH,
+    ),
+    Argument(
         "--spawn",
         "enqueue the call as a job instead of waiting for it, and print the job id; the function must be durable",
         options=SWITCH,
@@ -151,6 +160,7 @@ async def call(
     files: Mapping[str, bytes],
     idle_timeout: float | None = None,
     *,
+    wait_for_ready: bool = False,
     spawn: bool = False,
     job_id: str | None = None,
     priority: str | None = None,
@@ -159,6 +169,8 @@ async def call(
     time_limit: float | None = None,
 ) -> Reports:
     if spawn or job_id is not None:
+        if wait_for_ready:
+            raise UsageError("--wait-for-ready does not apply to jobs, which always wait for a worker: omit it")
         # This option causes only a warning, because released versions accept it.
         if idle_timeout is not None:
             line = "--idle-timeout does not apply to jobs: use --time-limit"
@@ -171,7 +183,7 @@ async def call(
         for flag, value in job_flags.items():
             if value is not None:
                 raise UsageError(f"{flag} applies only to jobs: add --spawn, or omit it")
-        reports = _call(context, name, assignments, files, idle_timeout)
+        reports = _call(context, name, assignments, files, idle_timeout, wait_for_ready=wait_for_ready)
     async with contextlib.aclosing(reports):
         async for report in reports:
             yield report
@@ -183,6 +195,8 @@ async def _call(
     assignments: Sequence[Assignment],
     files: Mapping[str, bytes],
     idle_timeout: float | None,
+    *,
+    wait_for_ready: bool,
 ) -> Reports:
     """Call a function, and yield its result or its streamed items. ``target`` is FUNCTION or FUNCTION@NODE."""
     # The @ could also be part of the function's name. Only a complete registry can tell.
@@ -190,7 +204,7 @@ async def _call(
         await context.wait_for_sync()
     to = msgspec.structs.replace(context.capability_of(target), choice=Choice.LEAST_OUTSTANDING)
     name = to.name
-    info = await _fetch_description(context, name)
+    info, timeout_s = await _describe_for_call(context, to, wait_for_ready=wait_for_ready)
     if info.stream and not context.is_shell:
         raise UsageError(
             f"{name} returns a stream, which could block this prompt: run 'zmesh call {target}' in a shell"
@@ -205,22 +219,24 @@ async def _call(
         # The call may take any time, as long as items or progress reports keep arriving.
         timeouts = {"idle_timeout_s": idle_timeout or context.timeout_s}
     else:
-        timeouts = {"timeout_s": context.timeout_s}
+        timeouts = {"timeout_s": timeout_s}
+    options: dict[str, Any] = {**timeouts, "on_progress": context.show_progress, "wait_for_ready": wait_for_ready}
     try:
         async with context.agent() as agent:
             if not info.stream:
-                answer = await agent.request(to, payload, on_progress=context.show_progress, **timeouts)
+                answer = await agent.request(to, payload, **options)
                 yield result_report("result", info.result, answer.payload)
                 return
-            async with agent.stream(to, payload, on_progress=context.show_progress, **timeouts) as items:
+            async with agent.stream(to, payload, **options) as items:
                 async for item in items:
                     yield result_report("item", info.result, item)
     except RequestTimeout as error:
         from zmesh.gateway.services.functions import describe_timeout
 
         worker = None if error.agent_id is None else context.network.registry.home_of(error.agent_id)
-        text = describe_timeout(name if worker is None else f"{name} on {worker}", error, timeouts.get("timeout_s"))
-        raise RequestTimeout(f"{text} (to wait longer, use 'zmesh call --timeout SECONDS')") from None
+        limit_s = context.timeout_s if "timeout_s" in timeouts else None
+        text = describe_timeout(name if worker is None else f"{name} on {worker}", error, limit_s)
+        raise RequestTimeout(f"{text} ({_WAIT_LONGER})") from None
     except HandlerFailed as error:
         if error.error_type == "InvalidArguments":
             raise InvalidArguments(error.error_text) from None
@@ -308,10 +324,38 @@ def _untyped_schema(name: str, assignments: Sequence[Assignment]) -> Schema:
     return {"type": "object", "properties": {parameter: {} for parameter in names}}
 
 
+async def _describe_for_call(
+    context: CommandContext, to: Capability, *, wait_for_ready: bool
+) -> tuple[FunctionInfo, float]:
+    """Return the function's description, and the timeout that is left after any wait for a worker."""
+    if not wait_for_ready:
+        return await _fetch_description(context, to.name), context.timeout_s
+    from zmesh.node.network import node_of
+
+    async def describe() -> FunctionInfo:
+        try:
+            return await _fetch_description(context, to.name)
+        except PeerError as error:
+            if error.case != "no_description":
+                raise
+            raise UnknownFunction(str(error)) from None
+
+    node = node_of(context.network)
+    clock = node.plane.runtime.clock
+    deadline = clock() + context.timeout_s
+    try:
+        async with context.agent() as agent:
+            info = await node.agent_manager.readiness_of(agent).run(to, describe, deadline)
+    except RequestTimeout as error:
+        raise RequestTimeout(f"{to.name}: {error} ({_WAIT_LONGER})") from None
+    return info, max(deadline - clock(), MIN_TIMEOUT_S)
+
+
 async def _fetch_description(context: CommandContext, name: str) -> FunctionInfo:
     """The description of a function. Raises ``Refused``, and ``UnknownFunction`` with the nearest names."""
     from zmesh.functions.catalog import unknown_function
     from zmesh.gateway.services.functions import denial_of
+    from zmesh.node.network import functions_of
 
     # Check that the policy allows calling the function. None stands for this node's own roles.
     context.network.check_roles(None, zmesh.security.Act.ASK, name)
@@ -324,11 +368,16 @@ async def _fetch_description(context: CommandContext, name: str) -> FunctionInfo
     if denial := denial_of(context.network, name):
         raise denial
     if any("function" in agent.metadata for agent in context.network.registry.agents(capability=name)):
-        raise PeerError(f"the nodes that serve {name!r} are not responding: run 'zmesh doctor' to find out why")
+        text = f"the nodes that serve {name!r} are not responding: run 'zmesh doctor' to find out why"
+        if starting := context.network.registry.table.who_is_starting():
+            text = f"the nodes that serve {name!r} are not responding, but {starting}"
+        raise PeerError(f"{text}. To wait for a worker, pass {_WAIT_OPTION}").with_case("no_description")
     if context.has_agent(Capability(name)):
         raise UnknownAgent(
             f"{name!r} is not a function, but a capability of agents that take bytes: use 'zmesh request {name} TEXT'"
         )
+    if absent := functions_of(context.network).catalog.absent(name, _WAIT_OPTION):
+        raise absent
     error = unknown_function(name, [info.name for info in await context.network.functions()])
     raise UnknownFunction(f"{error}{context.why_missing()}")
 

@@ -11,6 +11,7 @@ from typing import Final
 from weakref import WeakSet
 
 from zmesh import Agent, AgentNetwork, NodeStatus
+from zmesh.base.model import STARTING_KEY
 from zmesh.coordinator.coordination import add_drainable
 from zmesh.node.network import node_of
 from zmesh.registry.agent_index import RELOADING_KEY
@@ -117,7 +118,18 @@ class WorkerPool:
         load = Load(settings, label, self._has_prompt, self._directory)
         worker = WorkerProcess(number, name, load)
         self.processes[worker] = asyncio.ensure_future(self._watch(worker))
+        self._announce_startup()
         return worker
+
+    def _announce_startup(self) -> None:
+        """Tell other nodes whether a worker is starting while none serves, so that their errors can say so."""
+        if self._stop.is_set or not self._network.is_joined:
+            return
+        metadata = self._echo_agent.metadata
+        if not self.serving and STARTING_KEY not in metadata:
+            metadata[STARTING_KEY] = ""
+        elif self.serving and STARTING_KEY in metadata:
+            del metadata[STARTING_KEY]
 
     async def _watch(self, worker: WorkerProcess) -> None:
         monitor = HangMonitor(self._network, worker, self.worker_blocked.set)
@@ -128,6 +140,7 @@ class WorkerPool:
             monitoring.cancel()
             del self.processes[worker]
             self.started.discard(worker)
+            self._announce_startup()
 
     async def start(
         self,
@@ -149,6 +162,7 @@ class WorkerPool:
             await hand_over_state(old_subscribers, worker, self._network.config.grace_period_s)
         await self.wait_until_registered(worker, must_be_healthy=replaces_running_worker)
         self.started.add(worker)
+        self._announce_startup()
         self.last_traceback = ""
         self.report("worker_started", worker, "is ready")
 

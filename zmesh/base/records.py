@@ -150,6 +150,8 @@ class AgentRecord(Struct, array_like=True, frozen=True):
     since_ms: Count = 0
     # The program has chosen the id, so the agent can return after a restart. Earlier versions send false.
     has_fixed_id: bool = False
+    # The agent's mailbox runs this many handlers at a time, and grants them as slots. With 0, it grants none.
+    concurrency: Count = 0
 
 
 class Registration(Struct, array_like=True, frozen=True):

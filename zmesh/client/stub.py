@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from zmesh.base.model import Capability
 from zmesh.client.sender import plain_options
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.callee import Callee, CallOptions, checked_call_options
@@ -13,7 +12,7 @@ from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.exceptions import own_error
 from zmesh.functions.jobs.options import call_refusal, spawn_options
 from zmesh.functions.signatures import FunctionInfo
-from zmesh.node.clients.messages import CALLS, NAMED_NODES_VERSION, Failure, Op, Outcomes, Request, decode
+from zmesh.node.clients.messages import CALLS, Failure, Op, Outcomes, Request, decode
 
 
 class Stub:
@@ -36,10 +35,7 @@ class Stub:
         self._call_refusal = call_refusal(self.name, given)
         self.on_progress = given.pop("on_progress", None)
         self.options = plain_options(given)
-        # An older node would ignore ``Capability.node``, and call any machine. So such a request demands a newer node.
-        self._min_version = 0
-        if isinstance(self.options.to, Capability) and self.options.to.node is not None:
-            self._min_version = NAMED_NODES_VERSION
+        self._min_version = self.options.min_version
 
     def request(self, op: Op, payload: bytes = b"", job_id: str | None = None, **arguments: object) -> Request:
         if self._call_refusal and op in CALLS:

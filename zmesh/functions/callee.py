@@ -23,7 +23,14 @@ from zmesh.functions.decorator import FunctionOptions, function_options_of, is_u
 from zmesh.functions.jobs.options import JOB_ONLY_OPTIONS, checked_job_options
 from zmesh.functions.signatures import ContextParameter, FunctionInfo, Signature, pack_named
 from zmesh.messaging.protocol.progress import OnProgress
-from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
+from zmesh.messaging.validation import (
+    check_ahead,
+    check_destination,
+    check_hedge,
+    check_progress,
+    check_seconds,
+    check_wait_for_ready,
+)
 from zmesh.serialization.encoding import UNREADABLE, read_untyped, write
 from zmesh.serialization.sending import accepts_class_names, has_instances, with_likely_names, write_with_class_names
 from zmesh.serialization.wire import NAMES_CLASSES
@@ -45,7 +52,7 @@ class CallOptions(TypedDict, total=False):
 
     ``delay_s``, ``start_at`` and ``time_limit_s`` are for jobs, and ``priority`` is for both jobs and calls. The
     options for calls are ``node``, ``to``, ``timeout_s``, ``idle_timeout_s``, ``idempotent``, ``hedge_after_s``,
-    ``on_progress``, ``ahead`` and ``resume``.
+    ``on_progress``, ``ahead``, ``resume`` and ``wait_for_ready``.
     """
 
     node: str | None
@@ -77,6 +84,9 @@ class CallOptions(TypedDict, total=False):
 
     resume: bool
     """Continue a stream on another worker if its own is lost. The function must be ``zmesh.resumable``."""
+
+    wait_for_ready: bool
+    """Wait within the timeout until a worker is reachable, such as one that restarts or loads a model."""
 
     delay_s: float | None
     """Start a job no earlier than this many seconds after it was spawned."""
@@ -232,6 +242,10 @@ def checked_call_options(function: str, given: CallOptions) -> dict[str, Any]:
                 f"remote() has no option {name!r}: it takes {', '.join(CallOptions.__annotations__)}. Pass the "
                 f"function's own arguments in the call: remote(function)({name}=...)"
             )
+    if options.get("wait_for_ready") is False:
+        del options["wait_for_ready"]  # A request without options is faster.
+    elif "wait_for_ready" in options:
+        check_wait_for_ready(options["wait_for_ready"])
     if "node" in options:
         if "to" in options:
             raise UsageError(

@@ -350,17 +350,42 @@ class Catalog:
         reason = why_denied(self._runtime, self._registry, name)
         return UnknownFunction(f"the function {name!r:.200} is paused, because {reason}") if reason else None
 
+    def absent(self, name: str, option: str = "wait_for_ready=True") -> UnknownFunction | None:
+        """Return the error for a function without a worker, if one is unreachable or may be starting.
+
+        ``option`` is the caller's way to wait for that worker.
+        """
+        table = self._registry.table
+        nodes = sorted({node_id for _, node_id in table.index.offering(name)})
+        starting = table.who_is_starting()
+        if nodes and all(table.nodes[node_id].status in UNRESPONSIVE for node_id in nodes):
+            listed = ", ".join(nodes[:MAX_NAMED])
+            summary = f"no worker is accepting calls of {name!r} right now: its workers are unreachable ({listed})"
+        elif starting and not nodes and self.denied(name) is None:
+            summary = unknown_function(name, {worker.function for worker in self.workers()}).summary
+        else:
+            return None
+        if starting:
+            summary += f" ({starting})"
+        error = UnknownFunction.with_ending(summary, f". To wait for a worker, pass {option}")
+        error.missing_function = name
+        return error
+
     def unknown(self, name: str) -> UnknownFunction:
         """Return the error for a function that has no worker."""
-        error = self.denied(name) or unknown_function(name, {worker.function for worker in self.workers()} - {name})
-        why = self._registry.table.why_missing()
-        if why:
-            error.args = (f"{error} ({why})",)
+        error = self.absent(name)
+        if error is None:
+            error = self.denied(name) or unknown_function(name, {worker.function for worker in self.workers()} - {name})
+            why = self._registry.table.why_missing()
+            if why:
+                error.args = (f"{error} ({why})",)
         error.missing_function = name
         return error
 
     def unavailable(self, name: str, error: UnknownAgent) -> UnknownFunction:
         """Return the error for a function that is served, but whose workers cannot take the call."""
+        if absent := self.absent(name):
+            return absent
         agents = self._registry.agents(name)
         why = str(error)
         if agents and all(agent.status is NodeStatus.MAINTENANCE for agent in agents):

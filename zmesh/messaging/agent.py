@@ -69,6 +69,7 @@ from zmesh.messaging.validation import (
     check_destination,
     check_progress,
     check_seconds,
+    check_wait_for_ready,
     checked_capabilities,
     checked_capability,
     checked_group_name,
@@ -109,6 +110,9 @@ class AgentOwner(Protocol):
     def announce(self, agent_id: int) -> None: ...
     async def unregister(self, agent_id: int) -> None: ...
     def send(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Awaitable[Receipt]: ...
+    def send_when_ready(
+        self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions
+    ) -> Awaitable[Receipt]: ...
     def publish(
         self, from_agent: int, group: str | None, payload: bytes, options: SendOptions, key: str
     ) -> Awaitable[Receipt]: ...
@@ -181,6 +185,7 @@ class Agent:
         durable: bool = False,
         sealed: bool = False,
         encoding: Encoding = _BYTES,
+        wait_for_ready: bool = False,
     ) -> Receipt:
         """Queue a message for one agent.
 
@@ -198,12 +203,14 @@ class Agent:
                 That node also verifies the sender. A durable message can be sealed for an offline node that the
                 registry still lists.
             encoding: How the payload is encoded. The receiver finds this in ``message.encoding``.
+            wait_for_ready: Wait until a receiver is reachable: within ``ttl_ms``, or else ``request_timeout_s``.
 
         Returns:
             A receipt. Await its ``delivered()`` or ``handled()`` to learn the outcome.
 
         Raises:
             UnknownAgent: There is no such agent.
+            RequestTimeout: With ``wait_for_ready``, no receiver was ready in time. The message was not sent.
             MessageTooLarge: The payload exceeds ``max_message_bytes``, or 1 MiB for a durable message.
             PeerLost: The receiver's node was lost while this call waited.
             JournalError: A durable message could not be stored.
@@ -213,7 +220,7 @@ class Agent:
         is_traced = self._tracing.is_on and self._tracing.applies()
 
         # Step 1: an ordinary message to an agent id goes straight into the outbox of its cached route.
-        if not (sealed or durable or is_traced):
+        if not (sealed or durable or is_traced or wait_for_ready):
             try:
                 route = self._by_agent.get(to)
             # ``to`` is unhashable, such as a list. ``check_destination`` raises a clearer error for that.
@@ -271,7 +278,10 @@ class Agent:
 
         # Step 3: try the fast path for this kind of message. Each returns None if it cannot take the message.
         receipt = None
-        if is_traced:
+        if wait_for_ready:
+            check_wait_for_ready(wait_for_ready)
+            receipt = await self._manager.send_when_ready(self, to, payload, options)
+        elif is_traced:
             pass  # Only the slow path adds trace headers.
         elif durable:
             # This outbox is the node's store on disk. It is None until it has been opened.
@@ -310,7 +320,7 @@ class Agent:
             timeout_s: How long to wait. The default is ``NetworkConfig.request_timeout_s``. Inside a handler, the
                 deadline of the request being handled also applies.
             priority: Which message goes first when several are waiting.
-            **options: Further ``RequestOptions``, such as ``idempotent`` and ``on_progress``.
+            **options: Further ``RequestOptions``, such as ``wait_for_ready``, ``idempotent`` and ``on_progress``.
 
         Raises:
             UnknownAgent: There is no such agent.
@@ -343,7 +353,7 @@ class Agent:
 
         # Try the cached route. This inlines ``Requester.ask``, because a coroutine would add about 5% to the cost.
         request = None
-        if type(to) is int and not wants_progress:
+        if type(to) is int and not (wants_progress or settings.wait_for_ready):
             request = requester.open_at_once(to, payload, settings, timeout_s)
         if request:
             try:
@@ -353,7 +363,9 @@ class Agent:
                 raise
 
         # The general path can choose an agent, wait for credit, and report progress.
-        if isinstance(to, Capability):
+        if settings.wait_for_ready:
+            asking = requester.ask_when_ready(to, payload, settings, timeout_s, on_progress)
+        elif isinstance(to, Capability):
             checked_capability(to.name)
             asking = requester.ask_any(to, payload, settings, timeout_s, on_progress)
         else:
@@ -374,6 +386,7 @@ class Agent:
         on_progress: OnProgress | None = None,
         priority: MessagePriority = _NORMAL,
         encoding: Encoding = _BYTES,
+        wait_for_ready: bool = False,
     ) -> Stream:
         """Request a stream of byte strings: ``async for item in agent.stream(9, b"tell me"): ...``.
 
@@ -394,6 +407,7 @@ class Agent:
             on_progress: Called with each progress report of the handler.
             priority: Which message goes first when several are waiting.
             encoding: How the payload is encoded.
+            wait_for_ready: Wait until a receiver is reachable: within ``timeout_s``, or else the idle timeout.
         """
         self._manager.check_open(self)
         data = checked_payload(payload, self._max_bytes)
@@ -401,9 +415,13 @@ class Agent:
         check_progress(on_progress)
         check_ahead(ahead)
         idle_s = self._timeout_s if idle_timeout_s is None else idle_timeout_s
-        settings = settings_of(
-            Kind.STREAM, priority, {"idle_timeout_s": idle_s, "idempotent": idempotent, "encoding": encoding}
-        )
+        options: RequestOptions = {
+            "idle_timeout_s": idle_s,
+            "idempotent": idempotent,
+            "encoding": encoding,
+            "wait_for_ready": wait_for_ready,
+        }
+        settings = settings_of(Kind.STREAM, priority, options)
         return Stream(self._requester, to, data, settings, timeout_s, on_progress, resume=resume, ahead=ahead)
 
     async def reply(self, message: AgentMessage, payload: Answer = b"", *, encoding: Encoding = _BYTES) -> None:

@@ -34,6 +34,7 @@ from zmesh.base.limits import (
     RECORD_OVERHEAD_BYTES,
 )
 from zmesh.base.model import (
+    DESCRIPTION_HASH_KEY,
     AgentMessage,
     Capability,
     Encoding,
@@ -77,10 +78,11 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.routes.cache import MessageRoutes, take_room
 from zmesh.messaging.routes.cyclic_sends import CyclicSender
 from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
+from zmesh.messaging.routes.readiness import Readiness, unknown_agent
 from zmesh.messaging.routes.router import COUNTED, KEYED, Destination, RouteInfo, Router, has_room
 from zmesh.messaging.rpc.requester import Requester
 from zmesh.messaging.rpc.slot_requests import SlotRequester
-from zmesh.messaging.rpc.slots import SlotServer
+from zmesh.messaging.rpc.slots import MailboxSlots, SlotServer
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import (
     SendOptions,
@@ -228,6 +230,8 @@ class AgentManager:
         check_mailbox(mailbox_limit, overflow)
         default = self._handler_concurrency
         has_handler = handler is not None
+        # A function grants slots of its own.
+        grants_slots = concurrency is not None and DESCRIPTION_HASH_KEY not in (metadata or {})
         concurrency = checked_concurrency(concurrency, default, mailbox_limit, overflow, has_handler=has_handler)
         if agent_id in self._agents:
             raise AgentExists(f"agent {agent_id} is already registered on this node")
@@ -236,6 +240,8 @@ class AgentManager:
         mailbox = self._mailboxes.open(
             agent_id, handler, concurrency, mailbox_limit, overflow, takes_views=payload_views
         )
+        if grants_slots:
+            self.slot_server.add(agent_id, MailboxSlots(mailbox, concurrency))
         agent = self._agents[agent_id] = Agent(self, mailbox, names, metadata or {}, weight, is_lasting=is_lasting)
         self.health.watch(agent_id, health)
         self.announce(agent_id)
@@ -311,11 +317,15 @@ class AgentManager:
             self._plane,
             self.router,
             self.slot_requester,
+            self.readiness_of(agent),
             self._initial_sync,
             check_open,
             until_known,
             outbox_to,
         )
+
+    def readiness_of(self, agent: Agent) -> Readiness:
+        return Readiness(self._runtime, self._registry, self.router, agent.agent_id, partial(self.check_open, agent))
 
     def _agents_with_capabilities(self) -> list[int]:
         return [agent_id for agent_id, agent in self._agents.items() if agent.capabilities]
@@ -349,7 +359,8 @@ class AgentManager:
             self._announcer.remove(agent_id)
             self._runtime.registrations.remove(agent_id)
         else:
-            self._announcer.update(agent_id, agent, is_healthy=self.health.is_well(agent_id))
+            concurrency = self.slot_server.mailbox_slots_of(agent_id)
+            self._announcer.update(agent_id, agent, concurrency, is_healthy=self.health.is_well(agent_id))
             if not self.health.is_starting(agent_id):
                 self._runtime.registrations.add(agent_id, agent.capabilities)
         self.forget_routes()
@@ -416,6 +427,15 @@ class AgentManager:
         if tracing.has_spans or (tracing.is_on and tracing.applies()):
             return self._send_traced(send, agent, to, payload, options)
         return send(agent, to, payload, options)
+
+    def send_when_ready(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Sending:
+        """Wait until a receiver is ready, and then ``send``."""
+        data = checked_payload(payload, self.max_message_bytes)
+
+        def send(ttl_ms: int) -> Awaitable[Receipt]:
+            return self.send(agent, to, data, replace(options, ttl_ms=ttl_ms))
+
+        return self.readiness_of(agent).send(to, send, options.ttl_ms, self.request_timeout_s)
 
     async def _send_traced(
         self, send: SendMethod, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions
@@ -770,12 +790,38 @@ class AgentManager:
         outbox.next_record = number + 1
         return Receipt(outbox, number, message_id)
 
-    def send_message(self, message: AgentMessage) -> Sending:
-        """Send a ready-made ``AgentMessage``, keeping its id and timestamp."""
+    def send_message(self, message: AgentMessage, *, is_durable: bool = False) -> Sending:
+        """Send a ready-made ``AgentMessage``. It keeps its id and timestamp, unless it is durable."""
+        send = self._store_message if is_durable else self._send_message
         if self.tracing.has_spans:
             span = self.tracing.begin("send", message.to_agent, message.from_agent, message.payload)
-            return self.tracing.send_in(span, self._send_message(message))
-        return self._send_message(message)
+            return self.tracing.send_in(span, send(message))
+        return send(message)
+
+    def send_message_when_ready(self, message: AgentMessage, *, is_durable: bool) -> Sending:
+        """Wait until the receiver is ready, and then ``send_message``."""
+        to, options = _checked_unicast(message, "wait_for_ready")
+        data = checked_payload(message.payload, self.max_message_bytes)
+        # The caller may change its message during the wait.
+        original = replace(message, payload=data)
+
+        def send(ttl_ms: int) -> Sending:
+            return self.send_message(replace(original, ttl=ttl_ms), is_durable=is_durable)
+
+        readiness = Readiness(self._runtime, self._registry, self.router, message.from_agent, self._check_joined)
+        return readiness.send(to, send, options.ttl_ms, self.request_timeout_s)
+
+    def _check_joined(self) -> None:
+        if self._has_left:
+            raise NotJoined("this node has left the mesh, so the message was not sent")
+
+    async def _store_message(self, message: AgentMessage) -> Receipt:
+        to, options = _checked_unicast(message, "durable")
+        data = checked_payload(message.payload, ATTACHMENT_BYTES, "the limit for durable messages")
+        should_flush = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
+        outbox = self.durable.outbox or await self.durable.open_outbox()
+        receipt = await outbox.submit(message.from_agent, to, data, replace(options, is_durable=True), "")
+        return await self.pacer.flush(receipt) if should_flush else receipt
 
     async def _send_message(self, message: AgentMessage) -> Receipt:
         """Broadcast a message without a receiver. Send any other on its cached route, or else on a new one."""
@@ -860,9 +906,7 @@ class AgentManager:
             return self.local
         node_id = self._homes.home_of(agent_id)
         if node_id is None:
-            why = self._registry.table.why_missing()
-            reason = f": {why}" if why else ""
-            raise UnknownAgent(f"agent {agent_id!r} was not found on any known node{reason}")
+            raise unknown_agent(self._registry, agent_id)
         return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
 
     def forget_senders(self, node_id: str) -> None:
@@ -890,6 +934,15 @@ class AgentManager:
         self.local.close(error)
 
 
+def _checked_unicast(message: AgentMessage, option: str) -> tuple[int, SendOptions]:
+    """Validate a message that is sent with an option that needs one receiver. Returns the receiver and the options."""
+    checked_label(message)
+    if message.to_agent is None:
+        raise UsageError(f"{option}=True does not apply to a broadcast: set the message's to_agent, or omit {option}")
+    check_agent_id(message.to_agent)
+    return message.to_agent, SendOptions(message.message_type, message.priority, message.ttl, message.encoding)
+
+
 class _AgentAnnouncer:
     """Keeps the registry entries of this node's agents, and announces them to the mesh.
 
@@ -915,7 +968,7 @@ class _AgentAnnouncer:
     def sorted_records(self) -> tuple[AgentRecord, ...]:
         return tuple(self.records[agent_id] for agent_id in sorted(self.records))
 
-    def update(self, agent_id: int, agent: Agent, *, is_healthy: bool) -> None:
+    def update(self, agent_id: int, agent: Agent, concurrency: int, *, is_healthy: bool) -> None:
         previous = self.records.get(agent_id)
         since_ms = self._runtime.wall_ms() if previous is None else previous.since_ms
         queues = tuple(sorted(agent.queues.items()))
@@ -928,6 +981,7 @@ class _AgentAnnouncer:
             queues,
             since_ms,
             has_fixed_id=agent.is_lasting,
+            concurrency=concurrency,
         )
         self.records[agent_id] = record
         self._registry.table.change_own_agent(agent_id, record)

@@ -111,6 +111,18 @@ def checked_concurrency(concurrency: object, default: int, limit: int, overflow:
     return concurrency
 
 
+def remaining_ttl_ms(ttl_ms: int, waited_s: float) -> int:
+    """Return what is left of a TTL after a wait. Only a TTL of 0, which means no limit, gives 0."""
+    return max(1, ttl_ms - int(waited_s * 1000)) if ttl_ms else 0
+
+
+def check_wait_for_ready(wait_for_ready: object) -> None:
+    if type(wait_for_ready) is not bool:
+        raise UsageError(
+            f"wait_for_ready={wait_for_ready!r:.100} must be True or False: the timeout or the TTL limits the wait"
+        )
+
+
 def check_hedge(idempotent: object, hedge_after_s: object) -> None:
     """Check that a hedged request is idempotent, and has a valid delay. Raises ``UsageError``.
 

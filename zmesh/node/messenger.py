@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority
 from zmesh.errors import RequestTimeout
-from zmesh.messaging.validation import check_seconds
+from zmesh.messaging.validation import SendOptions, check_seconds, check_wait_for_ready, remaining_ttl_ms
 
 # These imports are for type checkers only, because a client that uses another process's node must not load a
 # node's code.
@@ -46,6 +46,7 @@ class Messenger(ABC):
         ttl_ms: int = 0,
         durable: bool = False,
         encoding: Encoding = Encoding.BYTES,
+        wait_for_ready: bool = False,
     ) -> str:
         """Send a message to an agent, wait until that agent's node has it, and return the message's id.
 
@@ -58,13 +59,21 @@ class Messenger(ABC):
             durable: Return once the message is on a disk, and deliver it even if nodes restart.
                 A client needs a ``zmesh-node`` for this, and otherwise gets ``JournalError``.
             encoding: How the payload is encoded.
+            wait_for_ready: Wait within ``timeout_s`` and ``ttl_ms`` until a receiver is reachable.
 
         Raises:
             UnknownAgent: There is no such agent.
             RequestTimeout: There was no acknowledgement in time. As after ``PeerLost``, the message may still arrive.
         """
         return await self._messages.send(
-            to, payload, timeout_s, priority=priority, ttl_ms=ttl_ms, durable=bool(durable), encoding=encoding
+            to,
+            payload,
+            timeout_s,
+            priority=priority,
+            ttl_ms=ttl_ms,
+            durable=bool(durable),
+            encoding=encoding,
+            wait_for_ready=wait_for_ready,
         )
 
     async def request(
@@ -76,6 +85,7 @@ class Messenger(ABC):
         priority: MessagePriority = MessagePriority.NORMAL,
         idempotent: bool = False,
         encoding: Encoding = Encoding.BYTES,
+        wait_for_ready: bool = False,
     ) -> AgentMessage:
         """Send a request to an agent, and return its reply: ``await mesh.request(7, b"ping")``.
 
@@ -86,6 +96,7 @@ class Messenger(ABC):
             priority: Which message goes first when several are waiting.
             idempotent: The handler may run twice, so a lost request can be sent again.
             encoding: How the payload is encoded.
+            wait_for_ready: Wait within ``timeout_s`` until a receiver is reachable.
 
         Raises:
             UnknownAgent: There is no such agent.
@@ -93,7 +104,13 @@ class Messenger(ABC):
             RequestTimeout: There was no reply in time. The handler is cancelled.
         """
         return await self._messages.request(
-            to, payload, timeout_s, priority=priority, idempotent=idempotent, encoding=encoding
+            to,
+            payload,
+            timeout_s,
+            priority=priority,
+            idempotent=idempotent,
+            encoding=encoding,
+            wait_for_ready=wait_for_ready,
         )
 
     async def broadcast(
@@ -116,8 +133,26 @@ class LocalMessages:
         self._reference = reference
 
     async def send(self, to: int | Capability, payload: bytes, timeout_s: float | None, **options: Any) -> str:
+        waited_s = 0.0
+        if wait_for_ready := options.pop("wait_for_ready"):
+            check_wait_for_ready(wait_for_ready)
+            waited_s = await self._wait_for_receiver(to, timeout_s, options["ttl_ms"])
+            options["ttl_ms"] = remaining_ttl_ms(options["ttl_ms"], waited_s)
         send = partial(self._reference.caller().send, to, payload, **options)
-        return await self._deliver(send, timeout_s, needs_acknowledgement=not options["durable"])
+        return await self._deliver(send, timeout_s, waited_s, needs_acknowledgement=not options["durable"])
+
+    async def _wait_for_receiver(self, to: int | Capability, timeout_s: float | None, ttl_ms: int) -> float:
+        """Wait within the timeout and the TTL until a receiver is ready. Returns the seconds waited."""
+        check_seconds(timeout_s=timeout_s)
+        SendOptions(ttl_ms=ttl_ms)  # This validates the TTL.
+        node = self._reference.node()
+        limit_s = timeout_s or node.config.request_timeout_s
+        if ttl_ms:
+            limit_s = min(limit_s, ttl_ms / 1000)
+        clock = node.plane.runtime.clock
+        began = clock()
+        await node.agent_manager.readiness_of(self._reference.caller()).wait(to, began + limit_s)
+        return clock() - began
 
     async def request(
         self, to: int | Capability, payload: bytes, timeout_s: float | None, **options: Any
@@ -129,12 +164,17 @@ class LocalMessages:
         return await self._deliver(send, timeout_s, needs_acknowledgement=True)
 
     async def _deliver(
-        self, send: Callable[[], Awaitable[Receipt]], timeout_s: float | None, *, needs_acknowledgement: bool
+        self,
+        send: Callable[[], Awaitable[Receipt]],
+        timeout_s: float | None,
+        waited_s: float = 0.0,
+        *,
+        needs_acknowledgement: bool,
     ) -> str:
         check_seconds(timeout_s=timeout_s)
         limit_s = timeout_s or self._reference.node().config.request_timeout_s
         try:
-            async with asyncio.timeout(limit_s):
+            async with asyncio.timeout(limit_s - waited_s):
                 receipt = await send()
                 if needs_acknowledgement:
                     await receipt.delivered()

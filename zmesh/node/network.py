@@ -47,7 +47,7 @@ from zmesh.messaging.mailboxes.handlers import Handler
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT
 from zmesh.messaging.protocol.loss_log import Loss
 from zmesh.messaging.routes.router import RouteInfo
-from zmesh.messaging.validation import check_seconds
+from zmesh.messaging.validation import check_seconds, check_wait_for_ready
 from zmesh.node.admin.connectivity import DialCheck, check_dialling
 from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
 from zmesh.node.admin.recovery import StoreRecovery
@@ -411,15 +411,31 @@ class AgentNetwork(RemoteFactory, Messenger):
     def _messages(self) -> LocalMessages:
         return LocalMessages(self._reference)
 
-    async def send_message(self, message: AgentMessage) -> Receipt:
+    async def send_message(
+        self, message: AgentMessage, *, durable: bool = False, wait_for_ready: bool = False
+    ) -> Receipt:
         """Queue a message that you have built, with its own id, timestamp and ``ttl`` in ms, and return its receipt.
 
-        Raises ``UnknownAgent``, ``MessageTooLarge``, or ``PeerLost`` if the receiver's node is lost during the call.
+        Args:
+            message: The message. Without a ``to_agent``, it is a broadcast, which takes neither option.
+            durable: Store the message on a disk before returning, and deliver it even if nodes restart. The store
+                gives the message a new timestamp and a new id, which the receipt has.
+            wait_for_ready: Wait until the receiver is reachable: within the ``ttl``, or else ``request_timeout_s``.
+
+        Raises:
+            UnknownAgent: There is no such agent.
+            RequestTimeout: With ``wait_for_ready``, the receiver was not ready in time. The message was not sent.
+            MessageTooLarge: The payload exceeds ``max_message_bytes``, or 1 MiB for a durable message.
+            PeerLost: The receiver's node was lost during the call.
+            JournalError: A durable message could not be stored.
         """
         if not isinstance(message, AgentMessage):
             raise UsageError(f"send_message takes a zmesh.AgentMessage, not {message!r:.100}")
-        receipt = None if self._node is None else self._node.agent_manager.send_at_once(message)
-        return receipt or await self._node_on_loop.agent_manager.send_message(message)
+        if wait_for_ready:
+            check_wait_for_ready(wait_for_ready)
+            return await self._node_on_loop.agent_manager.send_message_when_ready(message, is_durable=durable)
+        receipt = None if self._node is None or durable else self._node.agent_manager.send_at_once(message)
+        return receipt or await self._node_on_loop.agent_manager.send_message(message, is_durable=durable)
 
     async def broadcast_message(self, payload: bytes, *, encoding: Encoding = Encoding.BYTES) -> Receipt:
         """Send to every agent of the mesh, including those of this node. The sender is agent 0."""

@@ -6,7 +6,7 @@ from bisect import insort
 from collections.abc import Callable, Hashable
 from typing import Final, TypeVar
 
-from zmesh.base.model import ECHO, is_builtin_echo
+from zmesh.base.model import ECHO, STARTING_KEY, is_builtin_echo
 from zmesh.base.records import AgentRecord
 from zmesh.base.wildcards import matches
 from zmesh.errors import UnknownAgent
@@ -45,6 +45,8 @@ class AgentIndex:
         self.last_resort: str | None = None
         # The values of ``RELOADING_KEY``, by node id.
         self.reloads: dict[str, str] = {}
+        # The nodes that announce ``STARTING_KEY``.
+        self.starting: dict[str, None] = {}
 
     def use_as_last_resort(self, node_id: str) -> None:
         """Let ``capable`` fall back on the agents of ``node_id``, even while that node accepts no work."""
@@ -76,6 +78,8 @@ class AgentIndex:
         entry = (agent.agent_id, node_id, agent.healthy, agent.weight)
         if RELOADING_KEY in agent.metadata:
             self.reloads[node_id] = agent.metadata[RELOADING_KEY]
+        if STARTING_KEY in agent.metadata:
+            self.starting[node_id] = None
         for capability in agent.capabilities:
             insort(self._by_capability.setdefault(capability, []), entry)
         for queue in agent.queues:
@@ -86,6 +90,8 @@ class AgentIndex:
         entry = (agent.agent_id, node_id, agent.healthy, agent.weight)
         if RELOADING_KEY in agent.metadata:
             self.reloads.pop(node_id, None)
+        if STARTING_KEY in agent.metadata:
+            self.starting.pop(node_id, None)
         for capability in agent.capabilities:
             _remove(self._by_capability, capability, entry)
         for queue in agent.queues:

@@ -234,7 +234,13 @@ class MeshMemberTable:
 
     def why_missing(self) -> str:
         """Why this node may not know an agent that exists, or ""."""
-        return self._why_not_dialled() or (MET_NOBODY if self.has_met_nobody else "")
+        reasons = [self.who_is_starting(), self._why_not_dialled() or (MET_NOBODY if self.has_met_nobody else "")]
+        return "; ".join(filter(None, reasons))
+
+    def who_is_starting(self) -> str:
+        """A clause that names a node whose agents are not announced yet because of its startup code, or ""."""
+        node_id = min(filter(self.is_present, self.index.starting), default=None)
+        return "" if node_id is None else f"a worker is still starting on node {node_id}"
 
     def records_up(self) -> list[NodeRecord]:
         """The records of all nodes that are up, this one included, but without revived ones."""

@@ -46,7 +46,7 @@ def is_offered(registry: Registry, capability: str, name: str | None) -> bool:
     return bool(offering(registry, capability, name))
 
 
-def has_active_agent(registry: Registry, capability: str, name: str) -> bool:
+def has_active_agent(registry: Registry, capability: str, name: str | None) -> bool:
     """Whether ``capable`` would find an agent."""
     return any(
         not _why_unusable(registry, node_id, registry.agents_of(node_id)[agent_id])
@@ -104,6 +104,8 @@ def why_not_offered(registry: Registry, name: str) -> str:
     if present:
         agents = [agent for node_id in present for agent in table.nodes[node_id].agents.values()]
         served = {capability for agent in agents for capability in agent.capabilities}
+        if any(node_id in table.index.starting for node_id in present):
+            return "a worker is still starting there"
         return f"it serves {_listed(served) or 'nothing'}"
     if named:
         return f"node {named[0]} {WHY_IDLE[NodeStatus.DISCONNECTED]}"

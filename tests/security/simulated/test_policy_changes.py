@@ -390,3 +390,17 @@ async def test_a_member_that_was_forbidden_at_the_first_durable_message_gets_tho
     await hub.apply_policy(OPEN)
     await (await publisher.publish("news", b"after", durable=True)).handled()
     assert [message.payload for message in heard] == [b"after"]
+
+
+@simulated
+async def test_wait_for_ready_refuses_a_forbidden_sender_and_waits_for_a_forbidden_receiver(mesh):
+    hub, phone = await pair(mesh)
+    await phone.register_agent(7, ["scan"], lambda message: b"done")
+    await hub.apply_policy(HUB)
+    with pytest.raises(Refused):
+        await phone.request(Capability("doors"), wait_for_ready=True)
+    waiting = asyncio.create_task(hub.request(Capability("scan"), wait_for_ready=True))
+    await asyncio.sleep(3)
+    assert not waiting.done()
+    await hub.apply_policy(OPEN)
+    assert (await waiting).payload == b"done"

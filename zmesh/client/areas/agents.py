@@ -14,8 +14,15 @@ from zmesh.base.public import exported_from
 from zmesh.client.areas.registry_watch import watch_registry
 from zmesh.client.sender import RequestSender, iterate_blocking, plain_options, run_blocking
 from zmesh.errors import UsageError
-from zmesh.messaging.validation import check_destination, check_encoding, check_hedge, check_seconds, checked_payload
-from zmesh.node.clients.messages import NAMED_NODES_VERSION, Op, Request, decode
+from zmesh.messaging.validation import (
+    check_destination,
+    check_encoding,
+    check_hedge,
+    check_seconds,
+    check_wait_for_ready,
+    checked_payload,
+)
+from zmesh.node.clients.messages import Op, Request, decode
 from zmesh.registry.events import RegistryEvent
 
 
@@ -150,25 +157,23 @@ class AttachedMessages:
         return decode(await self._ask(Op.BROADCAST, payload, timeout_s=timeout_s, **options), type=str)
 
     async def _ask(self, op: Op, payload: bytes, **arguments: Any) -> bytes:
-        """Validate a message, and send it to the node as one request. Four arguments become the request's options."""
+        """Validate a message, and send it to the node as one request. Five arguments become the request's options."""
         check_encoding(arguments["encoding"])
         given: dict[str, Any] = {}
-        for name in ("to", "timeout_s", "priority", "idempotent"):
+        for name in ("to", "timeout_s", "priority", "idempotent", "wait_for_ready"):
             value = arguments.pop(name, None)
             if value is not None:
                 given[name] = value
         check_seconds(timeout_s=given.get("timeout_s"))
         # Without a delay for hedging, this only checks that ``idempotent`` is a bool.
         check_hedge(given.get("idempotent", False), None)
+        check_wait_for_ready(given.get("wait_for_ready", False))
         options = plain_options(given)
         data = checked_payload(payload, sys.maxsize)  # The connection and the node check its size.
         # The second field, ``function``, is the request's subject. Here, that is the capability, if there is one.
-        request = Request(op, "", data, options, arguments=arguments)
+        request = Request(op, "", data, options, arguments=arguments, min_version=options.min_version)
         if isinstance(options.to, Capability):
             request.function = options.to.name
-            if options.to.node is not None:
-                # Older nodes do not support a capability that is restricted to one node.
-                request.min_version = NAMED_NODES_VERSION
         return await self._sender.perform(request)
 
 

@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from math import inf
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from zmesh.base.config import REQUEST_TIMEOUT_S
 from zmesh.base.lazy import load_cached
@@ -69,6 +69,7 @@ REQUEST_OPTIONS: Final[OptionNames] = (
     "hedge_after_s",
     "idle_timeout_s",
     "on_progress",
+    "wait_for_ready",
 )
 STREAM_OPTIONS: Final[OptionNames] = (
     "timeout_s",
@@ -78,6 +79,7 @@ STREAM_OPTIONS: Final[OptionNames] = (
     "on_progress",
     "ahead",
     "resume",
+    "wait_for_ready",
 )
 
 
@@ -223,6 +225,11 @@ class LocalCalls:
         if self._call_refusal:
             raise UsageError(self._call_refusal)
 
+        if "wait_for_ready" in self.options:
+            # Wait only for the first worker. One that is lost later would return under another id.
+            options = cast("CallOptions", self.options | {"wait_for_ready": False})
+            return await self._when_ready(partial(LocalCalls(self._functions, self.callee, options).call_all, payload))
+
         await self._functions.node().initial_sync.wait_until_complete()
         catalog = self._functions.catalog
         if not catalog.workers(self.name, self._target_node):
@@ -284,6 +291,22 @@ class LocalCalls:
         timeout_s: float | None = options.get("timeout_s", options.get("idle_timeout_s"))
         return self._functions.node().config.request_timeout_s if timeout_s is None else timeout_s
 
+    async def wait_for_worker(self) -> None:
+        """With ``wait_for_ready``, wait until the function has a worker. Raises ``RequestTimeout``."""
+        if "wait_for_ready" in self.options:
+            await self._when_ready(self._check_served)
+
+    async def _when_ready(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Await ``attempt()`` once there is a worker. Single calls leave this wait to their request."""
+        manager = self._functions.node().agent_manager
+        deadline = manager.requests.deadline_for(self._timeout_s(self._request_options))
+        try:
+            return await manager.readiness_of(self._functions.caller()).run(self._to, attempt, deadline)
+        except RequestTimeout as error:
+            if error.case != "not_ready":
+                raise
+            raise self._error_for_caller(error, self._to) from None
+
     # -- failures, stage 1: a second attempt ---------------------------------------------------------------------------
 
     async def _prepare_second_attempt(
@@ -329,6 +352,13 @@ class LocalCalls:
         if isinstance(error, HandlerFailed):
             error.args = (f"{self.name} raised {error.error_type}: {error.error_text}".removesuffix(": "),)
             return own_error(error, self._raises)
+
+        if error.case == "not_ready":
+            error.args = (f"{self.name}: {error}",)
+            # A job does not fail for want of a worker.
+            error.is_outage_timeout = True
+            error.missing_function = self.name
+            return error
 
         # The details below come from the node, which is gone if the network has left the mesh.
         is_joined = self._reference.agent is not None
@@ -451,6 +481,7 @@ class LocalCalls:
         """Return the function's description from a worker, or None if none sends it in time."""
         catalog = self._functions.catalog
         if catalog.recent(self.name) is None:
+            await self.wait_for_worker()
             initial_sync = self._functions.node().initial_sync
             await initial_sync.wait_for_agent(Capability(self.name), self._timeout_s(self._request_options))
             await catalog.describe(self.name)
@@ -458,12 +489,16 @@ class LocalCalls:
 
     async def parameters(self) -> list[str]:
         """Return the names of the function's parameters. Unless they are cached, wait for a worker and ask it."""
-        node = self._functions.node()
-        catalog = self._functions.catalog
-        names = catalog.parameters(self.name)
+        names = self._functions.catalog.parameters(self.name)
         if names is not None:
             return names
+        if "wait_for_ready" in self.options:
+            return await self._when_ready(self._fetch_parameters)
+        return await self._fetch_parameters()
 
+    async def _fetch_parameters(self) -> list[str]:
+        node = self._functions.node()
+        catalog = self._functions.catalog
         timeout_s = self._timeout_s(self._request_options)
         began = node.plane.runtime.clock()
         await node.initial_sync.wait_for_agent(Capability(self.name), timeout_s)

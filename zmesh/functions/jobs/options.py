@@ -36,6 +36,7 @@ _CALL_ONLY_OPTIONS: Final = {
     "hedge_after_s": "spawn through a remote without it",
     "ahead": "spawn through a remote without it",
     "resume": "spawn through a remote without it",
+    "wait_for_ready": "a job always waits for a worker",
 }
 
 

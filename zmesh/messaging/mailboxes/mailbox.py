@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator,
 from contextvars import copy_context
 from functools import partial
 from itertools import takewhile
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import MessageType, Overflow
@@ -63,6 +63,13 @@ QUERY: Final = MessageType.QUERY
 DEFAULT_LIMIT: Final = 10_000
 # An agent with queued messages is reported as stuck after this many seconds in which no handler has returned.
 STUCK_S: Final = 30.0
+
+
+class LoadObserver(Protocol):
+    """Follows how busy a mailbox is, in order to grant its free concurrency slots (``rpc/slots.py``)."""
+
+    def arrived(self, batch: Batch) -> None: ...
+    def handler_ended(self) -> None: ...
 
 
 class Mailbox:
@@ -113,6 +120,7 @@ class Mailbox:
         self.position = 0
         # If set, this may remove messages from each batch before it is delivered.
         self.filter_batch: Callable[[Batch], None] | None = None
+        self.load_observer: LoadObserver | None = None  # It is set only while a caller wants or holds a slot.
 
         # While messages wait, this optional function replaces the handler. It gets one message, and a deque of the
         # following ones. It may pop further messages from the left of the deque and handle them, in any thread. If it
@@ -232,6 +240,8 @@ class Mailbox:
                 return 0
         if not self._timers.woken & TimerGroup.MESSAGES:
             self._timers.wake(TimerGroup.MESSAGES)  # Resume the periodic checks, which sleep in an idle node.
+        if self.load_observer is not None:
+            self.load_observer.arrived(batch)
         batch.position = self.delivered
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
@@ -384,7 +394,7 @@ class Mailbox:
         self._is_saturated = self._reaches_limit(batch)
         return 1
 
-    def _finish_suspended(self, batch: Batch, call: RunningHandler) -> None:
+    def _finish_suspended(self, batch: Batch, call: RunningHandler) -> None:  # noqa: C901  # This is a hot path.
         """Release the credit and the concurrency slot of a suspended handler that has ended, and resume the backlog."""
         if call.index_key is None:
             del self._handlers.unindexed[call]
@@ -413,6 +423,8 @@ class Mailbox:
             self._schedule_backlog()
         if self.backlog.on_ready is not None:  # This callback waits until the agent can take another message.
             self.backlog.notify_ready()
+        if self.load_observer is not None:
+            self.load_observer.handler_ended()
 
     def _reaches_limit(self, batch: Batch) -> bool:
         """Whether the next message of ``batch`` must wait, because of a concurrency, memory or credit limit."""

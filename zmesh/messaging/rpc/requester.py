@@ -12,22 +12,25 @@ from math import inf
 from typing import Any, Final, TypedDict
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority, MessageType
+from zmesh.base.model import AgentMessage, Capability, Choice, Encoding, MessagePriority, MessageType
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, PeerLost, RequestTimeout, UnknownAgent
 from zmesh.messaging.job_work import JOB_WORK, is_job_work
 from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import OpenRequest, Outbox, Route
 from zmesh.messaging.pending_requests import FollowedRequest, is_callers_error, ttl_of
 from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS, RequestPlan
 from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.progress import OnProgress
+from zmesh.messaging.routes.readiness import Readiness, not_ready
 from zmesh.messaging.routes.router import Destination, Router
 from zmesh.messaging.rpc.failover import HedgedRequest
-from zmesh.messaging.rpc.slot_requests import ANY_AGENT, SlotRequester
-from zmesh.messaging.validation import SendOptions, check_hedge, check_seconds
+from zmesh.messaging.rpc.slot_requests import ANY_AGENT, RESTARTS_TIMEOUT, SlotRequester
+from zmesh.messaging.validation import SendOptions, check_hedge, check_seconds, check_wait_for_ready
 from zmesh.registry.initial_sync import InitialSync
 
 MAX_SETTINGS: Final = 256  # A process caches this many validated combinations of options.
@@ -63,6 +66,13 @@ class RequestOptions(TypedDict, total=False):
     on_progress: OnProgress
     """A callback that receives a ``zmesh.Progress`` each time the handler calls ``message.progress``."""
 
+    wait_for_ready: bool
+    """Wait within the timeout until a receiver is reachable, instead of failing at once.
+
+    With ``Choice.LEAST_OUTSTANDING``, also wait for the first free agent, if the agents limit their ``concurrency``. A
+    request that may have run is repeated only if it is ``idempotent``.
+    """
+
 
 class RequestSettings(Struct, frozen=True, cache_hash=True, gc=False):
     """A request's validated options, used as a cache key. The timeout and ``on_progress`` vary too much to include."""
@@ -73,6 +83,19 @@ class RequestSettings(Struct, frozen=True, cache_hash=True, gc=False):
     idempotent: bool = False
     hedge_after_s: float | None = None
     encoding: Encoding = Encoding.BYTES
+    wait_for_ready: bool = False
+    pings_first: bool = False  # See ``Requester._ping``.
+
+    def waits_for_slot(self, to: Capability, chosen: Destination) -> bool:
+        """Whether the request takes the first free agent instead of ``chosen``, which limits its concurrency.
+
+        A slot costs a round trip, which would slow down a batch of short requests. So only functions wait by default.
+        """
+        if to.node is not None:
+            return False
+        if chosen.is_function:
+            return to.choice in ANY_AGENT
+        return self.wait_for_ready and to.choice == Choice.LEAST_OUTSTANDING
 
 
 def settings_of(kind: Kind, priority: MessagePriority, options: RequestOptions) -> RequestSettings:
@@ -99,7 +122,12 @@ def _checked_settings(kind: Kind, priority: MessagePriority, /, **options: Any) 
     check_seconds(idle_timeout_s=idle_s)
     idempotent = options.get("idempotent", False)
     check_hedge(idempotent, hedge_after_s)
-    return RequestSettings(kind, checked.priority, idle_s or inf, idempotent, hedge_after_s, checked.encoding)
+    wait_for_ready = options.get("wait_for_ready", False)
+    check_wait_for_ready(wait_for_ready)
+    pings_first = wait_for_ready and not idempotent
+    return RequestSettings(
+        kind, checked.priority, idle_s or inf, idempotent, hedge_after_s, checked.encoding, wait_for_ready, pings_first
+    )
 
 
 # A node that has just started does not know all agents yet. An ``UntilKnown`` function takes a destination and a
@@ -124,6 +152,7 @@ class Requester:
         plane: DataPlane,
         router: Router,
         slot_requester: SlotRequester,
+        readiness: Readiness,
         peers: InitialSync,
         check_open: Callable[[], None],
         until_known: UntilKnown,
@@ -141,6 +170,7 @@ class Requester:
         self.requests = plane.requests
         self.router = router
         self.slot_requester = slot_requester
+        self.readiness = readiness
         self.until_known = until_known
         self._tracing = plane.runtime.tracing
         self._full_mailboxes = plane.dispatcher.full_mailboxes
@@ -175,7 +205,8 @@ class Requester:
         # A *probe* is the trial request to an agent whose circuit breaker is open.
         was_probe = chosen is not None and self.router.begin(chosen)
         try:
-            request = self.open_at_once(to, data, settings, timeout_s, followed)
+            if not settings.pings_first:
+                request = self.open_at_once(to, data, settings, timeout_s, followed)
             if request is None:
                 request = await self.open(to, data, settings, timeout_s, followed)
             answer = await request.future
@@ -230,7 +261,12 @@ class Requester:
         if not self._initial_sync.is_synced:
             self._check_open()
             wait_s -= await self.until_known(to, wait_s)
-        route = self._route(to, settings, timeout_s)
+        remaining_s = timeout_s
+        if settings.pings_first:
+            pinged_s = await self._ping(to, wait_s)
+            wait_s -= pinged_s
+            remaining_s = max(timeout_s - pinged_s, MIN_TIMEOUT_S)
+        route = self._route(to, settings, remaining_s)
         outbox = route.outbox
         # A large request is sent in chunks during the wait, and so gets its record number before it is registered.
         large_request_number = None
@@ -246,6 +282,23 @@ class Requester:
         if self._tracing.has_spans and self._tracing.is_recording():
             self._tracing.request_sent(f"{outbox.receipt_prefix}{outbox.ensure_numbered(request):x}")
         return request
+
+    async def _ping(self, to: int, timeout_s: float) -> float:
+        """Wait until the node of the agent ``to`` acknowledges a record. Returns the seconds waited.
+
+        The registry learns of an outage only after a while. A request that is sent meanwhile could not be repeated,
+        because nobody knows whether it has arrived. Raises ``UnknownAgent`` if the node is lost, or ``RequestTimeout``.
+        """
+        began = self.requests.clock()
+        try:
+            outbox = self._outbox_to(to)
+            if isinstance(outbox, Link):
+                await self.requests.unless_dead(outbox, outbox.flush_control_messages(), timeout_s)
+        except PeerLost:
+            raise UnknownAgent(f"the node of agent {to} was lost before the request was sent") from None
+        except TimeoutError:
+            raise not_ready(timeout_s, f"the node of agent {to} is not responding") from None
+        return self.requests.clock() - began
 
     def _route(self, to: int, settings: RequestSettings, timeout_s: float) -> Route:
         """Return a cached or new route for a request. A route with trace headers is never cached."""
@@ -296,6 +349,27 @@ class Requester:
         with self._tracing.request(to, self.agent_id, data):
             return await answer
 
+    async def ask_when_ready(
+        self,
+        to: int | Capability,
+        data: bytes,
+        settings: RequestSettings,
+        timeout_s: float,
+        on_progress: OnProgress | None,
+    ) -> AgentMessage:
+        """Wait until a receiver is ready, and then ``ask`` or ``ask_any`` with the remaining time."""
+        # A call of ``map`` may queue for any time, so its timeout limits each wait for a receiver separately.
+        deadline = self.requests.deadline_for(None if RESTARTS_TIMEOUT.get() else timeout_s)
+
+        def attempt() -> Awaitable[AgentMessage]:
+            left_s = max(min(timeout_s, deadline - self.requests.clock()), MIN_TIMEOUT_S)
+            if isinstance(to, Capability):
+                return self.ask_any(to, data, settings, left_s, on_progress)
+            return self.ask(int(to), data, settings, left_s, on_progress)
+
+        idle_s = timeout_s if timeout_s < inf else settings.idle_s
+        return await self.readiness.run(to, attempt, deadline, idle_s, is_idempotent=settings.idempotent)
+
     # -- to any agent with a capability --------------------------------------------------------------------------------
 
     async def ask_any(
@@ -319,13 +393,14 @@ class Requester:
         while True:
             try:
                 chosen = router.choose(to, self.agent_id, tried)
-                # If the workers limit their concurrency and any of them will do, take the first that has a free slot.
-                if chosen.limit and to.choice in ANY_AGENT and to.node is None:
+                if chosen.limit and settings.waits_for_slot(to, chosen):
                     chosen, remaining_s = await self.slot_requester.wait(
                         to, self.agent_id, settings.priority, remaining_s, tried
                     )
                     # The wait for a slot may have restarted the timeout (see ``RESTARTS_TIMEOUT``).
                     deadline = clock() + remaining_s
+                    if settings.pings_first and chosen.limit:
+                        settings = replace(settings, pings_first=False)  # The grant has shown that the node answers.
             except UnknownAgent as error:
                 # No agent is left to try. An earlier agent's error explains the failure better.
                 raise earlier_error or error from None

@@ -18,6 +18,8 @@ from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
+from msgspec.structs import replace
+
 from zmesh.base.model import Capability
 from zmesh.base.process.loop import LoopThread
 from zmesh.base.public import exported_from
@@ -30,7 +32,7 @@ from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.protocol.streams import StreamSink
 from zmesh.messaging.routes.router import Destination
 from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S, Requester, RequestSettings
-from zmesh.messaging.rpc.slot_requests import ANY_AGENT
+from zmesh.messaging.rpc.slot_requests import RESTARTS_TIMEOUT
 from zmesh.messaging.validation import check_destination
 
 if TYPE_CHECKING:
@@ -121,6 +123,9 @@ class Stream:
             # The overall deadline also applies to items that have arrived but were not read.
             if followed.items and followed.until < inf and self._runtime.clock() >= followed.until:
                 raise self._requests.timeout_error(self._agent_id, followed)
+            if self._opened is None and self._settings.wait_for_ready:
+                await self._begin_when_ready()
+                followed = self._followed
             while not followed.items:
                 await self._advance()
                 followed = self._followed
@@ -135,6 +140,28 @@ class Stream:
             credit = encode_credit(granted.items, granted.size)
             route.outbox.append_for_request(Kind.CREDIT, route, self._opened.number, credit)
         return item
+
+    async def _begin_when_ready(self) -> None:
+        """Wait for a receiver, and for its first item. Until then, a failed attempt can start over."""
+        settings = self._settings
+        timeout_s = self._followed.timeout_s
+        # A stream of ``map`` may queue for any time, so its timeout limits each wait for a receiver separately.
+        is_of_map = RESTARTS_TIMEOUT.get()
+        deadline = self._requests.deadline_for(None) if is_of_map else self._followed.until
+
+        async def attempt() -> None:
+            if is_of_map:
+                self._followed.until = self._requests.deadline_for(timeout_s)
+            self._settings = settings
+            self._tried.clear()
+            while not self._followed.items:
+                if self._is_over:
+                    raise StopAsyncIteration
+                await self._advance()
+
+        await self._requester.readiness.run(
+            self._to, attempt, deadline, timeout_s or settings.idle_s, is_idempotent=settings.idempotent
+        )
 
     async def _advance(self) -> None:
         """Take one step towards the next item. Raises ``StopAsyncIteration`` or the error that ends the stream."""
@@ -289,13 +316,15 @@ class Stream:
         await requester.until_known(to, max(self._followed.deadline(now) - now, MIN_TIMEOUT_S))
         try:
             chosen = requester.router.choose(to, requester.agent_id, self._tried)
-            # If the workers limit their concurrency and any of them will do, take the first that has a free slot.
-            if chosen.limit and to.choice in ANY_AGENT and to.node is None:
+            if chosen.limit and self._settings.waits_for_slot(to, chosen):
                 left_s = self._followed.until - self._runtime.clock()
                 chosen, left_s = await requester.slot_requester.wait(
                     to, requester.agent_id, self._settings.priority, left_s, self._tried
                 )
                 self._followed.until = self._runtime.clock() + left_s
+                if self._settings.pings_first and chosen.limit:
+                    # The grant has shown that the node answers.
+                    self._settings = replace(self._settings, pings_first=False)
         except UnknownAgent:
             # An agent that comes back may be asked again.
             self._tried.clear()

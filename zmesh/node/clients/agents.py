@@ -79,7 +79,11 @@ class AgentOperations:
             raise UsageError(f"{request.op} needs an agent id or a capability")
         positional = options.to, request.payload, options.timeout_s
         priority = MessagePriority.NORMAL if options.priority is None else options.priority
-        common: dict[str, Any] = {"priority": priority, "encoding": arguments.encoding}
+        common: dict[str, Any] = {
+            "priority": priority,
+            "encoding": arguments.encoding,
+            "wait_for_ready": options.wait_for_ready,
+        }
         if request.op is Op.SEND:
             return await self._messages.send(*positional, **common, ttl_ms=arguments.ttl_ms, durable=arguments.durable)
         reply = await self._messages.request(*positional, **common, idempotent=bool(options.idempotent))

@@ -60,6 +60,8 @@ class FunctionOperations:
             case Op.DESCRIBE:
                 return encode(await self._describe(request))
         # The remaining operation is ``Op.FUNCTIONS``, in which an empty name asks for all functions.
+        if request.options.wait_for_ready:
+            await self._backend(request, None).wait_for_worker()
         functions = await self._network.functions(request.function or None)
         return encode(list(filter(self._may_call, functions)))
 
@@ -67,7 +69,9 @@ class FunctionOperations:
         """Describe a function. If no worker serves it yet, wait for one as a call would."""
         catalog = self._functions.catalog
         node = self._functions.node()
-        if not node.registry.is_offered(request.function):
+        if request.options.wait_for_ready:
+            await self._backend(request, None).wait_for_worker()
+        elif not node.registry.is_offered(request.function):
             options = request.options
             await catalog.discover(
                 request.function, options.timeout_s or options.idle_timeout_s or node.config.request_timeout_s

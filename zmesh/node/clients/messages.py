@@ -29,6 +29,8 @@ VERSION: Final = 8
 MIN_VERSION: Final = 3
 # A node of an earlier version ignores ``Capability.node``, and would choose an agent on any machine.
 NAMED_NODES_VERSION: Final = 7
+# A node of an earlier version ignores ``wait_for_ready``.
+WAIT_FOR_READY_VERSION: Final = 8
 # The name of the socket in a node's directory.
 SOCKET_NAME: Final = "clients"
 # The limit on the open requests of one connection.
@@ -191,6 +193,16 @@ class Options(Struct, frozen=True, cache_hash=True, omit_defaults=True):
     delay_s: float | None = None
     start_at: datetime | None = None
     time_limit_s: float | None = None
+    wait_for_ready: bool = False
+
+    @property
+    def min_version(self) -> int:
+        """The oldest version whose nodes honour all these options, or 0 for any."""
+        if self.wait_for_ready:
+            return WAIT_FOR_READY_VERSION
+        if isinstance(self.to, Capability) and self.to.node is not None:
+            return NAMED_NODES_VERSION
+        return 0
 
 
 class Request(Struct, tag="request", omit_defaults=True):
