@@ -23,15 +23,18 @@ from zmesh.messaging.durable.storage.dead_letters import NewDeadLetter
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.durable.codec import (
+    JOURNAL_ID_BYTES,
     MAX_DURABLE_BATCH,
     MAX_ERROR_CHARS,
     BookmarkMessage,
     DurableBatchAck,
     DurableOutcome,
+    InboxMove,
     LetterAck,
     LetterReport,
     SequencePosition,
     SequenceSpan,
+    SiblingAck,
     encode_durable,
 )
 from zmesh.messaging.protocol.durable.effects import AckStored, Gap, ReceivedSpan, SequenceKey
@@ -45,6 +48,10 @@ LETTERS_PER_ACK: Final = 48  # Even with the longest errors, this many reports t
 # An outcome may be delayed this long, so that several outcomes share one ack. That is done only if more messages
 # follow, or if the sender has allowed it.
 OUTCOMES_S: Final = 0.002
+# Refused messages go back after this delay, in which their sender learns where their agent is.
+REFUSAL_S: Final = 0.1
+# An ack that concerns no sender's journal has this id.
+NO_JOURNAL: Final = bytes(JOURNAL_ID_BYTES)
 
 
 class DurableBatchAcks:
@@ -71,6 +78,7 @@ class DurableBatchAcks:
         # Maps a sender's journal id to its open ack, which collects reports and has not been sent yet.
         self._open_acks: dict[bytes, DurableBatchAck] = {}
         self._ended_up_to: dict[SequenceKey, int] = {}
+        self._refused: set[SequenceKey] = set()
         self._is_leaving = False
         # While any ack is open, at least one of these two is set. The earlier one sends all open acks.
         self._sends_next_tick = False
@@ -104,6 +112,18 @@ class DurableBatchAcks:
         """Report that messages are missing after ``effect.last``, so that the sender resends them."""
         key = effect.sequence
         self._scheduled_ack(key.journal_id).gaps.append(SequencePosition(key.to_agent, key.priority, effect.last))
+
+    def add_refused(self, key: SequenceKey) -> None:
+        """Have the sender send its unacknowledged messages again, to wherever their agent is by then."""
+
+        def report() -> None:
+            self._refused.remove(key)
+            if not self._is_leaving:
+                self.add_gap(Gap(key, 0))
+
+        if key not in self._refused:
+            self._refused.add(key)
+            self._runtime.loop.call_later(REFUSAL_S, report)
 
     def add_ended(self, key: SequenceKey, last: int, *, has_more: bool) -> None:
         """Report that all messages of the sequence up to ``last`` have ended. ``has_more`` means that others wait."""
@@ -223,6 +243,22 @@ class DurableBatchAcks:
         # A bookmark says how far an ephemeral node has handled a sequence. Despite its name, ``LetterAck`` carries
         # these too.
         self._transmit(route, encode_durable(LetterAck(journal_id, bookmarks=message)))
+
+    def send_move(self, node_id: str, move: InboxMove) -> None:
+        self._send_to_sibling(node_id, SiblingAck(NO_JOURNAL, move=move))
+
+    def request_revival(self, node_id: str) -> bool:
+        """Ask a stopped node's machine to run that node briefly. Returns False if there is nobody to ask."""
+        reviver = self._locator.reviver_of(node_id)
+        if reviver is not None:
+            self._send_to_sibling(reviver, SiblingAck(NO_JOURNAL, revive=node_id))
+        return reviver is not None
+
+    def _send_to_sibling(self, node_id: str, ack: SiblingAck) -> None:
+        if node_id == self._runtime.node_id:
+            self._loopback(ack)
+        else:
+            self._transmit(Route(self._link_to(node_id), Kind.DURABLE_ACK, 0, 0, 0, 0, 0), encode_durable(ack))
 
     def _transmit(self, route: Route, payload: bytes) -> None:
         if len(payload) > INLINE_BYTES:

@@ -18,12 +18,19 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 from msgspec import Struct
 
-from zmesh.base.model import Capability
+from zmesh.base.model import Capability, has_generated_name
 from zmesh.base.wildcards import matches
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.control_codec import GroupState
 from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.messaging.routes.router import KEYED
+from zmesh.security.policy.enforcer import machine_of
+
+
+def are_interchangeable(node_id: str, other: str) -> bool:
+    """Whether one program may get either of these two different names, depending on the order of the starts."""
+    is_sibling = node_id != other and machine_of(node_id) == machine_of(other)
+    return is_sibling and has_generated_name(node_id) and has_generated_name(other)
 
 
 class GroupQueue(Struct, frozen=True, omit_defaults=True, tag="queue"):
@@ -180,6 +187,20 @@ class AgentLocator(Protocol):
 
     def lacks_producer_ids(self, agent_id: int) -> bool:
         """Whether the agent's last known node is too old (0.3.0 or less) to tell a sender's processes apart."""
+
+    # -- the nodes of one machine (``siblings/``) ----------------------------------------------------------------------
+
+    def shares_inboxes(self, node_id: str, running_node: str) -> bool:
+        """Whether received messages move between these two nodes."""
+
+    def inbox_successor(self, node_id: str, agent_id: int) -> str | None:
+        """The running node that takes the messages which ``node_id`` has received for an agent, if there is one."""
+
+    def reviver_of(self, node_id: str) -> str | None:
+        """A running node that can revive this stopped node with its journal, if there is one."""
+
+    def has_random_id(self, agent_id: int) -> bool:
+        """Whether this is an agent of this node whose id no earlier agent can have had."""
 
     # -- forwarding, and the access policy -----------------------------------------------------------------------------
 

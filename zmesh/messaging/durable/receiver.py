@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Final
 
@@ -32,9 +32,10 @@ from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_orig
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
 from zmesh.messaging.durable.locator import AgentLocator, address_of
+from zmesh.messaging.durable.siblings.keys import SiblingKeys
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates
 from zmesh.messaging.durable.storage.dead_letters import FailedAttempts
-from zmesh.messaging.durable.storage.message_table import MessageJournal
+from zmesh.messaging.durable.storage.message_table import MessageJournal, SequenceEnd
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.tables import DeadLetter, InboxTable
@@ -53,6 +54,7 @@ from zmesh.messaging.protocol.durable.effects import (
     RemovalCause,
     SequenceKey,
     parts_by_attempts,
+    parts_in,
 )
 from zmesh.messaging.protocol.durable.receiver import DurableReceiver
 from zmesh.messaging.protocol.frames import SEALED
@@ -111,6 +113,7 @@ class DurableInbox:
         *,
         locator: AgentLocator,
         signer: BroadcastSigning,
+        sibling_keys: SiblingKeys,
         on_room: Callable[[], object],
         take_over: Callable[[StoredSpan, int], Awaitable[object]],
         is_ephemeral: bool,
@@ -128,6 +131,7 @@ class DurableInbox:
         self._on_room = on_room
         self._take_over = take_over
         self._signer = signer
+        self._sibling_keys = sibling_keys
         self._max_attempts = attempts
         self.table = InboxTable(journal)
         # The seed differs for each start of a node, but is the same when a simulation is repeated.
@@ -136,7 +140,7 @@ class DurableInbox:
         self.spans = InboxSpans(self.table, self.machine)
         self._policy = InboxPolicy(runtime, locator, self.spans)
         self._losses = InboxLosses(runtime, self.spans)
-        self._path_order = PathOrder(self.spans)
+        self._path_order = PathOrder(self.spans, self.machine)
         self.letter_expiries = LetterExpiries(runtime, self.table)
         # The progress goes to the senders that keep copies: it tells them of attempts, and of ended messages.
         self._progress = WorkProgress(self.machine, acks, is_ephemeral=is_ephemeral)
@@ -168,6 +172,8 @@ class DurableInbox:
         """Begin to deliver the messages that an earlier process has left in the journal."""
         now = self._runtime.clock()
         restored = [part for stored in self._restored for part in self._restore(stored, now)]
+        for stored in self._restored:
+            self.spans.add_leftover(stored)
         self._restored = []
         for _, stored, failure in self._restored_letters:
             self.letter_expiries.add(stored, [stored.message_id])
@@ -190,10 +196,15 @@ class DurableInbox:
 
     # -- storing batches -----------------------------------------------------------------------------------------------
 
-    def receive(self, node_id: str, batch: DurableBatch, release: Callable[[], None]) -> None:
-        """Store a batch, then acknowledge it. ``release`` is called when it is stored, or will not be."""
+    def receive(
+        self, node_id: str, batch: DurableBatch, release: Callable[[], None], refused: Container[int] = ()
+    ) -> None:
+        """Store a batch, then acknowledge it. ``release`` is called when it is stored, or will not be.
+
+        The messages for the agents in ``refused`` go back to their sender.
+        """
         self._acks.senders[batch.journal_id] = node_id
-        first_new_numbers, new_spans = self._deduplicator.check(node_id, batch)
+        first_new_numbers, new_spans = self._deduplicator.check(node_id, batch, refused)
         for stored in new_spans:
             if stored.expires_ms:
                 start_ttl(stored, self._runtime)
@@ -328,8 +339,16 @@ class DurableInbox:
             self._apply(self.machine.handled(self._runtime.clock(), span, span.last, cause=RemovalCause.MOVED))
 
     async def _deliver_in_order(self, effect: DeliverSpan, prefix: ReceivedSpan, stored: StoredSpan) -> None:
-        await self._path_order.wait_for_turn(effect.span.sequence, stored)
-        if not self._is_leaving:
+        span = effect.span
+        await self._path_order.wait_for_turn(span.sequence, stored)
+        if self._is_leaving:
+            return
+        now = self._runtime.clock()
+        if span.expires_at is not None and span.expires_at <= now:
+            self._apply(self.machine.handled(now, span, span.last, cause=RemovalCause.EXPIRED))
+        elif not self.machine.is_served(stored.to_agent):
+            self.machine.shorten(span, span.first - 1)
+        else:
             await self._commit_attempt_and_deliver(effect, prefix, stored)
 
     async def _commit_attempt_and_deliver(self, effect: DeliverSpan, prefix: ReceivedSpan, stored: StoredSpan) -> None:
@@ -363,14 +382,28 @@ class DurableInbox:
         # Senders mark a sealed message by adding ``SEALED`` to its type.
         if stored.message_type >= SEALED:
             node_id = stored.sender_node or self._runtime.node_id
+            purpose = purpose_of_message(stored.senders[0], stored.to_agent)
             try:
-                purpose = purpose_of_message(stored.senders[0], stored.to_agent)
                 dispatched.opened = unsealed(self._runtime, node_id, stored.payloads or (), purpose)
             except Refused as error:
+                if any(map(self._sibling_keys.reader_of, stored.payloads or ())):
+                    self._runtime.tasks.spawn(self._open_as_sibling(dispatched, node_id, purpose))
+                    return
                 text = f"cannot decrypt a sealed message: {error}"
                 self._runtime.loop.call_soon(self._drop, dispatched.span, LossCause.REFUSED, text)
                 return
         self._dispatcher.dispatch(dispatched)
+
+    async def _open_as_sibling(self, dispatched: DispatchedSpan, sender: str, purpose: str) -> None:
+        """Dispatch messages that are sealed for the agent's former node. Without its keys, they become dead letters."""
+        try:
+            dispatched.opened = await self._sibling_keys.open(sender, dispatched.stored.payloads or (), purpose)
+        except Refused as error:
+            text = f"cannot decrypt a sealed message: {error}"
+            self._apply(self.machine.failed(self._runtime.clock(), dispatched.span, text))
+        else:
+            if not self._is_leaving:
+                self._dispatcher.dispatch(dispatched)
 
     def _on_handler_progress(self, dispatched: DispatchedSpan) -> None:
         """Tell the state machine which messages a handler has finished or failed, and count its next attempt.
@@ -501,6 +534,8 @@ class DurableInbox:
         """Start or stop delivering to an agent of this node."""
         if is_present:
             self.work.agent_registered(agent_id)
+        else:
+            self._path_order.row_ended.set()
         self._apply(self.machine.serve(self._runtime.clock(), agent_id, SLOTS if is_present else 0))
 
     def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
@@ -553,6 +588,52 @@ class DurableInbox:
             self._acks.forget_senders(key.journal_id for key in self.machine.sequences)
         forget_at = self._forget_at if self.machine.sequences else None
         return earliest(due, self.machine.next_deadline(), self.work.next_deadline(), forget_at)
+
+    # -- sequences that follow their agent (``siblings/moves.py``) -----------------------------------------------------
+
+    async def adopt(self, agent_id: int, spans: list[StoredSpan], ends: Mapping[SequenceKey, SequenceEnd]) -> None:
+        """Merge sequences from another journal. The agent must get no batch meanwhile. Raises ``JournalError``."""
+        while self.is_storing_for(agent_id):
+            await wait_for_callback(partial(self.table.payloads, []))  # An empty read waits for all earlier commits.
+        for key, end in ends.items():
+            of_sequence = [span for span in spans if (span.journal_id, agent_id, span.priority) == key]
+            own_last = self.machine.last(key)
+            if not of_sequence and end.last <= own_last:
+                continue
+            new = list(self._missing_parts(key, of_sequence))
+            await self._updates.wait_until_submitted()
+            await wait_for_callback(partial(self.table.adopt, key, own_last, end, new))
+            now = self._runtime.clock()
+            parts = []
+            for stored in new:
+                if stored.earlier_attempts:
+                    stored.attempts[stored.first] = stored.earlier_attempts
+                parts += self._restore(stored, now)
+                self.spans.add_leftover(stored)
+            self._apply(self.machine.adopt(now, key, end.last, parts))
+
+    def _missing_parts(self, key: SequenceKey, spans: list[StoredSpan]) -> Iterator[StoredSpan]:
+        """Leave out the messages that an interrupted move, or their sender, has brought here already.
+
+        A low number does not prove that: before version 0.10, new messages overtook those on an agent's former node.
+        """
+        last = self.machine.last(key)
+        may_overlap = bool(spans) and spans[0].first <= last
+        waiting = sorted((span.first, span.last) for span in self.machine.unended_spans(key)) if may_overlap else []
+        for span in spans:
+            # A sender resends its work items before any later message.
+            known = [(0, last)] if span.is_reassignable else waiting
+            for begin, end, is_known in parts_in(span.first, span.last, known):
+                if not is_known:
+                    yield span.part(begin, end, span.payloads or [])
+
+    async def give_up(self, key: SequenceKey, spans: list[ReceivedSpan], last: int) -> None:
+        """Delete spans that another journal has now, and end their sequence at ``last``. Raises ``JournalError``."""
+        rows = dict.fromkeys(span.row for span in spans)
+        await self._updates.wait_until_submitted()
+        await wait_for_callback(partial(self.table.give_up, key, list(rows), last))
+        self.machine.set_last(key, last)
+        self.give_away(key, [span for span in self.machine.waiting_spans(key) if span.row in rows])
 
     # -- shutting down -------------------------------------------------------------------------------------------------
 
@@ -686,7 +767,9 @@ class Deduplicator:
         # Maps a sequence to its first conflicting number.
         self._conflicts: dict[SequenceKey, int] = {}
 
-    def check(self, node_id: str, batch: DurableBatch) -> tuple[FirstNewNumbers, list[StoredSpan]]:
+    def check(
+        self, node_id: str, batch: DurableBatch, refused: Container[int]
+    ) -> tuple[FirstNewNumbers, list[StoredSpan]]:
         """Drop the duplicates and conflicts from a batch, and return ``(first_new_numbers, new_spans)``.
 
         ``new_spans`` must be stored. ``first_new_numbers`` determines the acks to send after that commit.
@@ -697,6 +780,9 @@ class Deduplicator:
         # ``after`` is the number of the message that precedes the span at its sender.
         for stored, after in spans_of(batch, node_id, self._runtime.wall_ms(), self._locator.may_send, is_own=is_own):
             sequence = SequenceKey(batch.journal_id, stored.to_agent, stored.priority)
+            if stored.to_agent in refused:
+                self._acks.add_refused(sequence)
+                continue
             # ``follows`` is the highest number that this inbox has accepted in the sequence so far.
             stored.follows = self._machine.accepted(sequence)
             may_conflict = self._conflicts or stored.first <= stored.follows
@@ -845,20 +931,22 @@ class InboxLosses:
 
 
 class PathOrder:
-    """Keeps an ephemeral sender's messages in order when they arrive by several paths.
+    """Keeps a sender's messages in order when they arrive by several paths.
 
-    Such a sender has a permanent node forward its messages. If it switches from node A to node B, they arrive here in
-    two sequences. A span from B is then *held back* until the earlier ones from A have ended.
+    An ephemeral sender has a permanent node forward its messages. If it switches from node A to node B, they arrive
+    here in two sequences. A span from B is then *held back* until the earlier ones from A have ended. The same applies
+    to a sender that had the generated name A before this node started, and has B now.
     """
 
-    def __init__(self, spans: InboxSpans) -> None:
+    def __init__(self, spans: InboxSpans, machine: DurableReceiver) -> None:
         self._spans = spans
+        self._machine = machine
         self.held_back_rows: dict[SequenceKey, int] = {}
         # While rows are held back, the inbox sets this event whenever it removes a row.
         self.row_ended = asyncio.Event()
 
     async def wait_for_turn(self, sequence: SequenceKey, stored: StoredSpan) -> None:
-        """Return when no earlier span on another path must be delivered first."""
+        """Return when no earlier span on another path must be delivered first, or the agent is not served."""
 
         def must_wait_for(earlier: StoredSpan) -> bool:
             # Do not wait for a span that is stuck behind another held-back span, because that could deadlock.
@@ -868,6 +956,8 @@ class PathOrder:
 
         self.held_back_rows[sequence] = stored.row
         while any(map(must_wait_for, self._spans.earlier_on_other_paths(stored))):
+            if not self._machine.is_served(sequence.to_agent):
+                break
             self.row_ended.clear()
             await self.row_ended.wait()
         del self.held_back_rows[sequence]

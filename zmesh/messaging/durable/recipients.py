@@ -22,7 +22,7 @@ from itertools import chain, starmap
 from typing import Any, Final, NamedTuple
 
 from zmesh.base.limits import ATTACHMENT_BYTES
-from zmesh.base.model import Capability, Encoding, MessageState
+from zmesh.base.model import Capability, Encoding, MessageState, has_generated_name
 from zmesh.base.wildcards import matches
 from zmesh.errors import JournalError, Refused, UnknownAgent, UsageError
 from zmesh.messaging.durable.forwarding.proofs import certificate_of, has_proof
@@ -35,6 +35,7 @@ from zmesh.messaging.durable.locator import (
     GroupQueue,
     Target,
     address_of,
+    are_interchangeable,
     decode_target,
     encode_target,
     group_for_event,
@@ -56,7 +57,7 @@ from zmesh.messaging.validation import SendOptions, checked_payload
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.crypto.sealing import purpose_of_message
-from zmesh.security.policy.enforcer import NOBODY
+from zmesh.security.policy.enforcer import NOBODY, machine_of
 from zmesh.security.policy.rules import Act, subscription_act
 
 # A copy waits only this long for an agent with a random id, because a restart gives that agent another id.
@@ -339,6 +340,32 @@ class Recipients:
 
     def is_up(self, node_id: str) -> bool:
         return bool(self._registry.incarnation_of(node_id)) and self._registry.is_alive(node_id)
+
+    # -- ``AgentLocator``: the nodes of one machine --------------------------------------------------------------------
+
+    def shares_inboxes(self, node_id: str, running_node: str) -> bool:
+        node = self._registry.table.nodes.get(running_node)
+        if node is None or not are_interchangeable(node_id, running_node):
+            return False
+        # The senders keep the messages for an ephemeral machine, and resend them to the agent's next node.
+        return node.record.is_revision_10 and not node.record.client and not is_ephemeral(node.record.certificate)
+
+    def inbox_successor(self, node_id: str, agent_id: int) -> str | None:
+        home = self.home_of(agent_id)
+        return home if home is not None and self.shares_inboxes(node_id, home) and self.is_up(home) else None
+
+    def reviver_of(self, node_id: str) -> str | None:
+        if not has_generated_name(node_id):
+            return None
+        own = self._runtime.node_id
+        machine = machine_of(node_id)
+        if machine == machine_of(own) and self._durable.machine is not None:
+            return own
+        capable = (each.node_id for each in self._registry.records_up() if each.is_revision_10 and not each.client)
+        return min((name for name in capable if name != own and machine_of(name) == machine), default=None)
+
+    def has_random_id(self, agent_id: int) -> bool:
+        return agent_id in self._agents and not self._agents[agent_id].is_lasting
 
     # -- ``AgentLocator``: who can take a work item --------------------------------------------------------------------
 

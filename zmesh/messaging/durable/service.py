@@ -31,6 +31,7 @@ from zmesh.base.lazy import cached_property
 from zmesh.base.model import (
     Capability,
     MessageState,
+    has_generated_name,
 )
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.threads import BlockingResource, in_thread
@@ -49,6 +50,8 @@ from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
 from zmesh.messaging.durable.locator import AgentLocator, encode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox, new_producer_id
 from zmesh.messaging.durable.receiver import NOT_HANDLED, DurableInbox
+from zmesh.messaging.durable.siblings.keys import SiblingKeys
+from zmesh.messaging.durable.siblings.moves import InboxMoves
 from zmesh.messaging.durable.siblings.stopped import MachineJournals, StoppedSiblings
 from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize
 from zmesh.messaging.durable.stopped_node import (
@@ -73,6 +76,7 @@ from zmesh.messaging.protocol.durable.codec import (
     ForwardedBatch,
     LetterAck,
     LetterKey,
+    SiblingAck,
     decode_durable_ack,
     decode_durable_batch,
 )
@@ -93,6 +97,8 @@ INBOX_FULL: Final = "the durable inbox is full (durable_inbox_limit_bytes)"
 RETRY_S: Final = 5.0
 # The inbox is reported as full for this long after a batch had to wait, because a busy inbox refills immediately.
 REPORT_FULL_FOR_S: Final = 5.0
+# Up to this size, batches that wait for a move return their credit, because the move may need the same link.
+MAX_UNCREDITED_BYTES: Final = 16 * 1024 * 1024
 # The loss log knows a durable message only by its id. These values stand in for its session and its number.
 NO_SESSION: Final = ""
 NO_NUMBER: Final = 0
@@ -195,6 +201,11 @@ class DurableMessages:
         self._copies: LetterCopies | None = None
         self._recovery: KeptRecovery | None = None
 
+        # Only a node with a generated name on a permanent machine has this. Batches wait here for their agents' moves.
+        self._moves: InboxMoves | None = None
+        self._awaiting_moves: dict[bytes, list[PendingBatch]] = {}  # The key is the id of the sender's journal.
+        self._awaiting_bytes = 0
+
         # If batches have arrived but the journal cannot be opened, this says why.
         self._open_error = ""
         self._opening = asyncio.Lock()
@@ -277,8 +288,19 @@ class DurableMessages:
         self._runtime.timers.add(self._tick)
         self._incidents.end(IncidentKind.JOURNAL_FAILED, source=str(self._storage))
         inbox.start()
+        if has_generated_name(self._runtime.node_id) and not on_ephemeral:
+            self._moves = InboxMoves(
+                self._runtime,
+                self.locator,
+                inbox,
+                outbox.acks,
+                self.machine,
+                self._ready_agents,
+                self._resume_after_move,
+            )
+            self._moves.offer_soon()
         for agent_id in self._ready_agents:
-            inbox.serve(agent_id, is_present=True)
+            self.serve(agent_id, is_present=True)
         outbox.start()
         if on_ephemeral:
             self._forwarder = Forwarder(
@@ -311,6 +333,7 @@ class DurableMessages:
                 self._silence_s,
                 locator=self.locator,
                 signer=self._signer,
+                sibling_keys=SiblingKeys(self._runtime, self.machine),
                 on_room=self._room_made,
                 take_over=outbox.take_over,
                 is_ephemeral=on_ephemeral,
@@ -335,7 +358,7 @@ class DurableMessages:
 
     @cached_property
     def _stopped_siblings(self) -> StoppedSiblings:
-        return StoppedSiblings(self.locator)
+        return StoppedSiblings(self.locator, self._runtime.clock)
 
     def can_progress(self, node_id: str, summary: JournalSummary) -> bool:
         """Whether a stopped node of this machine, whose journal has this summary, should run now."""
@@ -346,6 +369,37 @@ class DurableMessages:
         if self._journal is None or self._is_closed:
             return JournalSummary([], [], {})
         return await wait_for_callback(partial(self._journal.submit, summarize))
+
+    def _await_move(self, arrived: PendingBatch) -> None:
+        self._awaiting_bytes += size_of(arrived.batch)
+        if self._awaiting_bytes <= MAX_UNCREDITED_BYTES:
+            arrived.release()
+            arrived = arrived._replace(release=lambda: None)
+        self._awaiting_moves.setdefault(arrived.batch.journal_id, []).append(arrived)
+
+    def _resume_after_move(self) -> None:
+        for batches in self._awaiting_moves.values():
+            self._pending.put_back(batches)
+        self._awaiting_moves = {}
+        self._awaiting_bytes = 0
+        self._take_pending()
+        if self._pending:
+            self._report_full()
+        if self._moves is not None and not self._awaiting_moves:
+            self._moves.may_store_once.clear()
+
+    def _receive_about_siblings(self, node_id: str, ack: SiblingAck) -> None:
+        if ack.revive and self.machine is not None and has_generated_name(ack.revive):
+            self._stopped_siblings.request(ack.revive)
+            self.machine.check_soon()
+        if ack.move is None:
+            return
+        if self._moves is not None:
+            self._moves.receive(node_id, ack.move)
+            return
+        lacks_journal = self.inbox is None and self._storage is not None and not self._storage.exists()
+        if lacks_journal and self.locator.shares_inboxes(self._runtime.node_id, node_id):
+            self._runtime.tasks.spawn(self._open_and_answer(node_id, ack))
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
@@ -374,19 +428,39 @@ class DurableMessages:
     def _receive_batch(self, arrived: PendingBatch) -> None:
         """Pass a batch to the inbox. It waits if the inbox is full or not open, or if earlier batches are waiting."""
         if self.inbox is not None and not self._pending and self.has_room(arrived.batch):
-            self.inbox.receive(arrived.node_id, arrived.batch, arrived.release)
+            self._store(self.inbox, arrived)
             return
         self._pending.add(arrived)
         if self.inbox is not None:
-            reason = (
-                f"the durable inbox is full ({self._inbox_limit_bytes} bytes, durable_inbox_limit_bytes), so new "
-                "messages wait at their senders: make sure that this node's agents are handling messages, or raise "
-                "the limit"
-            )
-            self._full_at = self._runtime.clock()
-            self._incidents.begin(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
+            self._report_full()
         elif len(self._pending) == 1:
             self._runtime.tasks.supervise("opening the journal", self._open_for_pending)
+
+    def _report_full(self) -> None:
+        reason = (
+            f"the durable inbox is full ({self._inbox_limit_bytes} bytes, durable_inbox_limit_bytes), so new "
+            "messages wait at their senders: make sure that this node's agents are handling messages, or raise "
+            "the limit"
+        )
+        self._full_at = self._runtime.clock()
+        self._incidents.begin(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
+
+    def _store(self, inbox: DurableInbox, arrived: PendingBatch) -> None:
+        """Store a batch, unless one of its agents must first get its earlier messages from a sibling."""
+        batch = arrived.batch
+        refused: list[int] | None = []
+        if batch.journal_id in self._awaiting_moves:
+            refused = None
+        elif self._moves is not None:
+            for span in batch.spans or batch.messages:
+                if span.to_agent not in self._moves.complete:
+                    agents = dict.fromkeys(each.to_agent for each in batch.spans or batch.messages)
+                    refused = self._moves.refused_among(agents)
+                    break
+        if refused is None:
+            self._await_move(arrived)
+        else:
+            inbox.receive(arrived.node_id, batch, arrived.release, refused)
 
     def has_room(self, batch: DurableBatch) -> bool:
         """Whether the inbox has room for a batch. An empty one accepts any batch, whatever the limit is."""
@@ -398,7 +472,7 @@ class DurableMessages:
         inbox = self.inbox
         if inbox is not None and not self._is_closed:
             while (pending := self._pending.next(self.has_room)) is not None:
-                inbox.receive(pending.node_id, pending.batch, pending.release)
+                self._store(inbox, pending)
 
     def _room_made(self) -> None:
         if self._pending and not self._is_take_scheduled:
@@ -441,6 +515,9 @@ class DurableMessages:
 
         The last two differ in ``ack.journal_id``, which always names the journal of the messages' sender.
         """
+        if type(ack) is SiblingAck and (ack.move or ack.revive):
+            self._receive_about_siblings(node_id, ack)
+            return
         if self._journal is None or self.outbox is None or self.inbox is None:
             self._receive_ack_without_journal(node_id, ack)
             return
@@ -487,8 +564,9 @@ class DurableMessages:
         """Pass an ack between the outbox and the inbox of this node."""
         if self.outbox is None or self.inbox is None:
             return
-        # Only an outbox sends these two fields.
-        if ack.assignments or ack.reclaimed:
+        if type(ack) is SiblingAck:
+            self._receive_about_siblings(self._runtime.node_id, ack)
+        elif ack.assignments or ack.reclaimed:  # Only an outbox sends these two fields.
             self.inbox.receive_ack(self._runtime.node_id, ack)
         else:
             self.outbox.receive_ack(self._runtime.node_id, ack)
@@ -581,7 +659,9 @@ class DurableMessages:
             self._ready_agents[agent_id] = None
         else:
             self._ready_agents.pop(agent_id, None)
-        if self.inbox is not None:
+        if self._moves is not None:
+            self._moves.serve(agent_id)
+        elif self.inbox is not None:
             self.inbox.serve(agent_id, is_present=is_present)
 
     def mesh_changed(self) -> None:
@@ -589,6 +669,8 @@ class DurableMessages:
         if self.outbox is not None and self.inbox is not None and not self._is_closed:
             self.outbox.mesh_changed()
             self.inbox.work.mesh_changed()
+            if self._moves is not None:
+                self._moves.offer_soon()
             if self._copies is not None:
                 self._copies.mesh_changed()
             if self._forwarder is not None:
@@ -664,6 +746,9 @@ class DurableMessages:
         """Receive, send and deliver nothing more, because the node leaves. What handlers have done still counts."""
         self._is_closed = True
         self._dispatcher.unregister(Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
+        if self._moves is not None:
+            self._moves.close()
+            self._moves = None
         if self._forwarder is not None:
             self._forwarder.close(error)
         if self._recovery is not None:
@@ -713,7 +798,10 @@ class DurableMessages:
         if self._expiries is not None:
             await self._expiries.correct()
         if to is None:
-            return await inbox.replay(numbers) + await self._send_unsent(outbox, inbox, numbers)
+            replayed = await inbox.replay(numbers)
+            if self._moves is not None:
+                self._moves.offer_soon()
+            return replayed + await self._send_unsent(outbox, inbox, numbers)
         found = await inbox.letters(numbers)
         sent = [self._redirect_dead_letter(outbox, letter, to) for letter in found]
         await asyncio.gather(*sent)
@@ -858,6 +946,9 @@ class PendingBatches:
                 else:
                     self._waiting.append(each)
         self._waiting.append(arrived)
+
+    def put_back(self, batches: list[PendingBatch]) -> None:
+        self._waiting.extendleft(reversed(batches))
 
     def next(self, has_room: Callable[[DurableBatch], bool]) -> PendingBatch | None:
         """Take the first batch, if there is room for it."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
+from heapq import heappop, heappush
 from typing import Final
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
@@ -24,6 +25,7 @@ from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.acks import WorkProgress
 from zmesh.messaging.durable.forwarding.proofs import has_proof
+from zmesh.messaging.durable.locator import are_interchangeable
 from zmesh.messaging.durable.storage.dead_letters import FailedAttempts, NewDeadLetter
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.tables import InboxTable, OutboxTable, SpanTable
@@ -199,6 +201,9 @@ class InboxSpans:
         # forwards them. This maps (original node, agent, priority) to the journal id of each path, and then to that
         # path's spans by row.
         self._paths: dict[tuple[str, int, int], dict[bytes, dict[int, StoredSpan]]] = {}
+        # *Leftovers* are messages that an earlier process has received. Their sender may have another generated name
+        # by now. This maps (agent, priority) to each sender's journal id, and then to a heap of rows.
+        self._leftovers: dict[tuple[int, int], dict[bytes, list[int]]] = {}
         self._cached_bytes = 0
 
     def add(self, stored: StoredSpan) -> None:
@@ -211,8 +216,33 @@ class InboxSpans:
         else:
             stored.payloads = None
 
+    def add_leftover(self, stored: StoredSpan) -> None:
+        """Mark an added span as a leftover. Work items are left out, because they are not ordered across senders."""
+        if not stored.target:
+            paths = self._leftovers.setdefault((stored.to_agent, stored.priority), {})
+            heappush(paths.setdefault(stored.journal_id, []), stored.row)
+
+    def _prune_leftovers(self, removed: StoredSpan) -> None:
+        key = removed.to_agent, removed.priority
+        paths = self._leftovers.get(key, {})
+        rows = paths.get(removed.journal_id, [])
+        while rows and rows[0] not in self.by_row:
+            heappop(rows)
+        if not rows:
+            paths.pop(removed.journal_id, None)
+        if not paths:
+            self._leftovers.pop(key, None)
+
+    def _earlier_leftovers(self, stored: StoredSpan) -> list[StoredSpan]:
+        paths = self._leftovers.get((stored.to_agent, stored.priority), {})
+        oldest = (self.by_row[rows[0]] for journal_id, rows in paths.items() if journal_id != stored.journal_id)
+        earlier = (other for other in oldest if other.timestamp_ms < stored.timestamp_ms)
+        return [other for other in earlier if are_interchangeable(other.sender_node, stored.sender_node)]
+
     def remove(self, stored: StoredSpan) -> None:
         del self.by_row[stored.row]
+        if self._leftovers:
+            self._prune_leftovers(stored)
         if stored.payloads is not None:
             self._cached_bytes -= stored.payload_bytes
         key = stored.origin or stored.from_node, stored.to_agent, stored.priority
@@ -224,7 +254,9 @@ class InboxSpans:
                 del self._paths[key]
 
     def earlier_on_other_paths(self, stored: StoredSpan) -> list[StoredSpan]:
-        """The oldest span on each other path from the same ephemeral node, if it was sent before this span."""
+        """The oldest span on each other path from the same sender, if it was sent before this span."""
+        if self._leftovers and not stored.target and (leftovers := self._earlier_leftovers(stored)):
+            return leftovers
         paths = self._paths.get((stored.origin or stored.from_node, stored.to_agent, stored.priority), {})
         if len(paths) < 2:
             return []

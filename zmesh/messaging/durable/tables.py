@@ -43,6 +43,7 @@ from zmesh.messaging.durable.storage.message_table import (
     MessageJournal,
     MessageTable,
     ProducerTable,
+    SequenceEnd,
     SequenceNumbers,
 )
 from zmesh.messaging.durable.storage.rows import (
@@ -53,6 +54,7 @@ from zmesh.messaging.durable.storage.rows import (
     part_of,
 )
 from zmesh.messaging.durable.storage.sender_epochs import ProducerHistory
+from zmesh.messaging.protocol.durable.effects import SequenceKey
 
 SCANNED_ROWS: Final = 1024
 
@@ -206,6 +208,10 @@ class OutboxTable(SpanTable):
 # -- received messages, until a handler has finished them --------------------------------------------------------------
 
 _INBOX_KEY: Final = struct.Struct(f"<{JOURNAL_ID_BYTES}sQB")
+
+
+def inbox_sequence(key: bytes) -> SequenceKey:
+    return SequenceKey(*_INBOX_KEY.unpack(key))
 
 
 class InboxEntry(NamedTuple):
@@ -365,6 +371,42 @@ class InboxTable(SpanTable):
             return self._table.delete(connection, rows)
 
         self.journal.remove(write, deleted_rows, done, may_wait=True)
+
+    # -- sequences that move between the journals of a machine ---------------------------------------------------------
+
+    def sequences_of(self, agent_id: int) -> list[SequenceKey]:
+        return [key for key in map(inbox_sequence, self._sequences.states) if key.to_agent == agent_id]
+
+    def adopt(
+        self, sequence: SequenceKey, own_last: int, end: SequenceEnd, spans: Sequence[StoredSpan], done: Done[None]
+    ) -> None:
+        """Store spans from another journal, and advance their sequence from ``own_last`` to ``end``, all or none."""
+        key = _INBOX_KEY.pack(*sequence)
+        (sequence_id,) = self._table.id_allocator.ids_of([key])
+        last = max(own_last, end.last)
+
+        def write(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
+            self._table.insert(connection, rows)
+            self._sequences.put(connection, sequence_id, key, last)
+
+        # This process cannot tell what became of the earlier messages (see ``last_at_start``).
+        self._sequences.update(key, last_in_file=last)
+        self._producers.extend(key, own_last, end)
+        self._producers.store(write, [pack_row(sequence_id, span) for span in spans], done)
+
+    def give_up(self, sequence: SequenceKey, rows: Sequence[int], last: int, done: Done[None]) -> None:
+        """Delete rows that another journal has now, and make their sequence end at ``last``, all or none."""
+        key = _INBOX_KEY.pack(*sequence)
+        sequence_id = self._sequences.get(key).id
+        base = sequence_id << NUMBER_BITS
+
+        def write(connection: sqlite3.Connection) -> None:
+            self._table.delete(connection, rows)
+            # Rows that have ended may still wait for their deletion, and none may be beyond the sequence's end.
+            connection.execute("DELETE FROM inbox WHERE row > ? AND row <= ?", (base | last, base | MAX_NUMBER))
+            self._sequences.put(connection, sequence_id, key, last)
+
+        self.journal.submit(write, done)
 
     # -- dead letters --------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import Capability
+from zmesh.base.model import Capability, has_generated_name
 from zmesh.messaging.durable.groups.backlogs import MAX_NAMED
 from zmesh.messaging.durable.locator import (
     HELD,
@@ -79,6 +79,8 @@ class OrphanedWork:
         self._movable = MovableWork(runtime, locator, inbox)
         # Records since when each sequence has had work that others could do, while its agent or sender is away.
         self._orphaned_since: dict[SequenceKey, float] = {}
+        # The stopped senders of these sequences are being revived.
+        self._reviving: set[SequenceKey] = set()
         # These sequences are being taken over.
         self._moving: dict[SequenceKey, None] = {}
         self._check_at = 0.0
@@ -92,6 +94,8 @@ class OrphanedWork:
         self._check_at = now + CHECK_S
         previously_orphaned = self._orphaned_since
         self._orphaned_since = {}
+        were_reviving = self._reviving
+        self._reviving = set()
         senders = self._inbox.work.prune_and_list_senders()
         for sequence, sender in senders.items():
             is_served = self._inbox.machine.is_served(sequence.to_agent)
@@ -104,7 +108,14 @@ class OrphanedWork:
             if not has_movable_work:
                 continue
 
+            if is_sender_up and sequence in were_reviving:
+                del previously_orphaned[sequence]  # The sender now gets its time to reassign the work.
             since = self._orphaned_since[sequence] = previously_orphaned.get(sequence, now)
+            # The sender may have reassigned the work before it stopped, so try to ask it.
+            must_ask = not (is_sender_up or is_served) and now - since < SUSPENSION_S
+            if must_ask and self._outbox.acks.request_revival(sender):
+                self._reviving.add(sequence)
+                continue
             if is_sender_up and sequence not in previously_orphaned:
                 # The sender may have reassigned the work already. Pause until it says which items still belong here.
                 self._inbox.work.suspend_and_ask([sequence])
@@ -273,6 +284,7 @@ class WaitingMessages:
     def __init__(self, runtime: NodeRuntime, inbox: DurableInbox, outbox: DurableOutbox) -> None:
         self._incidents = runtime.incidents
         self._access = runtime.access
+        self._has_generated_name = has_generated_name(runtime.node_id)
         self._inbox = inbox
         self._outbox = outbox
         # Maps each absent agent to the time since which messages have waited for it.
@@ -363,6 +375,8 @@ class WaitingMessages:
         if self._access.enforced_or_observed is not None and has_foreign_work:
             return ", on this node (unless the policy allows this node to forward such messages)"
         if is_in_inbox and not all(span.target for span in spans):
+            if self._has_generated_name:
+                return ", on this node or another one of its machine that has no fixed name"
             return ", on this node (messages that it has received for an id do not move to another node)"
         return ""
 

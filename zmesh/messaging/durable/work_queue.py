@@ -37,6 +37,7 @@ from functools import cache, partial
 from itertools import islice
 from typing import Final, NamedTuple
 
+from zmesh.base.model import has_generated_name
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.dispatch import STALLED_S, DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.expiry import expiry_of
@@ -88,6 +89,9 @@ MAX_STALE_SEQUENCES: Final = 10_000
 # Half of the messages behind a slow item are reclaimed, but at least this many, and at most ``MAX_PREFETCH``. The rest
 # stay, as the item may end soon.
 MIN_RECLAIMED: Final = 64
+
+# A restarted sender waits up to this long for the stopped node that had its work, which may have handled it.
+HOLDER_WAIT_S: Final = 10.0
 
 # A move is a span and the id of its new agent.
 Move = tuple[SentSpan, int]
@@ -213,6 +217,9 @@ class WorkQueue:
         self._acks = acks
         self._journal_id = spans.table.journal.journal_id
         self._absences = AbsenceTracker(takeover_s)
+        self._holder_wait_s = min(HOLDER_WAIT_S, takeover_s)
+        # Maps an agent to the end of the wait for its former node.
+        self._holder_deadlines: dict[int, float] = {}
         # These spans belong to a ``Reassignment`` that has not ended.
         self._moving: dict[SentSpan, None] = {}
         self._stale_copies = _StaleCopies(locator)
@@ -237,6 +244,9 @@ class WorkQueue:
         self.report_stale_copies()
         agents_with_work = self._workload.unfinished
         self._absences.keep_only(agents_with_work)
+        if self._holder_deadlines:
+            deadlines = self._holder_deadlines.items()
+            self._holder_deadlines = {agent: deadline for agent, deadline in deadlines if agent in agents_with_work}
         return True
 
     def poll_assigned_work(self, now: float) -> None:
@@ -278,6 +288,8 @@ class WorkQueue:
             is_lost = self._absences.must_reassign(now, agent_id, reachability)
             if reachability is Reachability.PRESENT:
                 continue
+            if reachability is Reachability.ABSENT and self._awaits_holder(now, next(iter(spans))):
+                is_lost = False
             # ``end_state`` is None unless the target is a queue group that was deleted or replaced.
             end_state = self._locator.end_state_of(decode_target(encoded))
             if end_state is None:
@@ -287,6 +299,32 @@ class WorkQueue:
                     self._shipper.end_unwanted(span, self._spans.stored[span], end_state)
                     self.revoke(span, [span])
         return self._begin_reassignment(moves)
+
+    def _awaits_holder(self, now: float, oldest: SentSpan) -> bool:
+        """Whether an absent agent's former node has yet to report what it has handled.
+
+        That node's reports were lost if it has finished the work while this node was stopped.
+        """
+        stored = self._spans.stored[oldest]
+        has_followed_progress = stored.producer_id == self._shipper.producer_id or oldest in self._assigned
+        if has_followed_progress or not stored.node or not has_generated_name(stored.node):
+            return False
+        if stored.node == self._runtime.node_id:
+            return False
+        # Only a queue group's events also wait for a machine on which nothing runs yet, as after a restart of all.
+        if not (is_queue(stored.target) or self._locator.reviver_of(stored.node)):
+            return False
+        if oldest.to_agent not in self._holder_deadlines:
+            if not self._has_substitute(stored):
+                return True  # The wait begins when it delays anything.
+            self._holder_deadlines[oldest.to_agent] = now + self._holder_wait_s
+        return now < self._holder_deadlines[oldest.to_agent]
+
+    def _has_substitute(self, stored: StoredSpan) -> bool:
+        target = decode_target(stored.target)
+        if isinstance(target, GroupQueue):
+            return bool(self._locator.eligible_groups(target))
+        return self._substitute_for(stored) is not None
 
     def _oldest_not_moving(self, spans: Iterable[SentSpan]) -> list[SentSpan]:
         return list(islice((span for span in spans if span not in self._moving), MOVED_AT_ONCE))
@@ -365,10 +403,16 @@ class WorkQueue:
         agents_with_work = self._workload.unfinished
         self._reclaims.keep_only(agents_with_work)
         for node_id, last_numbers in reclaims.items():
+            now = self._runtime.clock()
+            is_awaited = any(now < self._holder_deadlines.get(agent_id, 0.0) for agent_id, _ in last_numbers)
             if self._locator.is_up(node_id):
                 self._reclaims.begin(last_numbers)
                 positions = [SequencePosition(*sequence, last) for sequence, last in last_numbers.items()]
-                self._acks.send(node_id, DurableBatchAck(self._journal_id, reclaimed=positions))
+                # A reclaim has no answer if nothing has ended, whereas a question always has one.
+                asked = positions if is_awaited and node_id != self._runtime.node_id else []
+                self._acks.send(node_id, DurableBatchAck(self._journal_id, asked=asked, reclaimed=positions))
+            elif is_awaited:
+                self._acks.request_revival(node_id)
 
     def _to_reclaim(self, agent_id: int, oldest: SentSpan, newest: SentSpan) -> list[SentSpan]:
         """Return those of an agent's oldest and newest span that should be reclaimed.
@@ -514,6 +558,8 @@ class WorkQueue:
         for position in ack.ended:
             if self._may_report_on(node_id, position.to_agent) or self._holds_kept_messages(node_id, position):
                 self.end_up_to(position)
+                if position.to_agent in self._holder_deadlines:
+                    self._holder_deadlines[position.to_agent] = 0.0
         if ack.gone:
             self._receive_gone(report for report in ack.gone if self._may_report_on(node_id, report.to_agent))
 
@@ -762,6 +808,8 @@ class ReceivedWork:
                 del self._asking_until[sequence]
             elif self._locator.is_up(self._sender_of(sequence)):
                 self._acks.add_question(sequence, self._machine.accepted(sequence))
+            else:
+                self._acks.request_revival(self._sender_of(sequence))
 
     def receive_assignment(self, now: float, journal_id: bytes, update: AssignmentUpdate) -> tuple[ReceiverEffect, ...]:
         """Resume a sequence with the work that its sender has left here. Returns the machine's effects."""

@@ -11,6 +11,7 @@ from msgspec import Struct, field
 from zmesh.base.config import NetworkConfig
 from zmesh.base.incidents import Incident
 from zmesh.messaging.durable.siblings.summary import JournalSummary
+from zmesh.security.crypto.certificates import Identity
 from zmesh.security.node_identities import NameUse
 from zmesh.state.storage import Holders
 
@@ -66,6 +67,9 @@ class MachineHome(Protocol):
 
     def summarize_journal(self, name: str) -> JournalSummary | None:
         """Read a stopped node's journal, or return None if its name is in use. Blocks. Raises ``JournalError``."""
+
+    def identity_of(self, name: str) -> Identity | None:
+        """Read a sibling's keys, if it has any. Blocks."""
 
     def without_revival(self, name: str) -> AbstractContextManager[object]:
         """End any revival of a node, and prevent another one while the caller uses its files. Blocks."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from msgspec import DecodeError, Struct, json
+from msgspec.structs import replace
 
 from zmesh.base.model import has_generated_name, is_worker_node, now_ms
 from zmesh.base.process.loop import loop_factory
@@ -19,6 +20,7 @@ from zmesh.errors import KeystoreError
 from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize_file
 from zmesh.node.revival.machine_home import NodeDirectory, Revival
 from zmesh.security import IdentityLock, Keystore, StateFiles
+from zmesh.security.crypto.certificates import Identity
 from zmesh.security.crypto.keys import explained, is_there, read_private, write_private
 from zmesh.security.node_identities import INCARNATION, JOURNAL, NameUse
 from zmesh.security.policy.enforcer import machine_of
@@ -90,6 +92,19 @@ class KeystoreMachine:
     def summarize_journal(self, name: str) -> JournalSummary | None:
         with self._nodes.borrowed(name) as is_borrowed:
             return summarize_file(self._nodes.path(name) / JOURNAL) if is_borrowed else None
+
+    def identity_of(self, name: str) -> Identity | None:
+        stored = self._nodes.load(name)
+        if stored is None:
+            return None
+        return replace(
+            self._claim.identity,
+            node_id=name,
+            curve_public=stored.keys.curve_public,
+            curve_secret=stored.keys.curve_secret,
+            signing_seed=stored.keys.signing_seed,
+            certificate=stored.certificate,
+        )
 
     def without_revival(self, name: str) -> AbstractContextManager[object]:
         return self._nodes.borrowed(name, recalls=True)

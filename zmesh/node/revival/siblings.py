@@ -16,6 +16,7 @@ from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.node.revival.machine_home import MachineHome, NodeDirectory
+from zmesh.security.crypto.certificates import Identity
 from zmesh.security.node_identities import NameUse
 from zmesh.security.policy.enforcer import machine_of
 
@@ -86,11 +87,20 @@ class Siblings:
     async def journals(self) -> Mapping[str, JournalSummary | None]:
         """See ``MachineJournals``."""
         await self.scan()
-        found: dict[str, JournalSummary | None] = dict.fromkeys(sorted(self.running))
+        found: dict[str, JournalSummary | None] = {}
         for name, sibling in self.absent.items():
             if sibling.delivers and sibling.directory.journal_version is not None and not sibling.error:
                 found[name] = sibling.summary if sibling.directory.use is NameUse.FREE else None
+        # The others are running. One without a journal is left out, because it may be too busy to answer.
+        with suppress(KeystoreError):
+            others = await in_thread(self._machine.scan, set(self.absent), whole_home=False)
+            found |= {each.name: None for each in others if each.journal_version is not None}
         return {name: summary for name, summary in found.items() if has_generated_name(name)}
+
+    async def identity_of(self, name: str) -> Identity | None:
+        with suppress(KeystoreError):
+            return await in_thread(self._machine.identity_of, name)
+        return None
 
     async def scan(self) -> None:
         async with self._scanning:

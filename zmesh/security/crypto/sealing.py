@@ -78,6 +78,14 @@ def sealed_purpose(data: bytes) -> str:
         return "unknown"
 
 
+def sealed_readers(data: bytes) -> list[str]:
+    """The nodes for which data claims to be sealed. Malformed data has none."""
+    try:
+        return [name for name, _ in _decode(data[len(MAGIC) + SIGNATURE_BYTES :]).readers]
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return []
+
+
 class Sealer:
     """Seals data in the name of a node, and decrypts data that was sealed for this node.
 
@@ -99,6 +107,10 @@ class Sealer:
         self._verifier = verifier
         self.certificate_of = certificate_of
         self.now_ms = now_ms
+
+    def with_identity(self, identity: Identity) -> Sealer:
+        """Return a sealer with the keys of another node of this machine."""
+        return Sealer(lambda: identity, self._verifier, self.certificate_of, self.now_ms, self.revocation_of)
 
     def seal(self, data: bytes, readers: object, purpose: str) -> bytes:
         """Encrypt data for the nodes named in ``readers``. The local node can decrypt it only if it is listed too.

@@ -137,6 +137,9 @@ class _SimulatedMachineHome:
             return None
         return SimulatedMessages(self._machine.hosts[name]).summary()
 
+    def identity_of(self, name: str) -> None:
+        """Return nothing, because simulated nodes have no keys."""
+
     def without_revival(self, name: str) -> AbstractContextManager[None]:
         """Do nothing, because only real nodes open the files of stopped ones for commands."""
         return nullcontext()

@@ -21,7 +21,12 @@ from zmesh.messaging.protocol.durable.codec import (
     DurableRecord,
     DurableSpan,
     ForwardedBatch,
+    InboxMove,
+    MovedSequence,
+    MovedSpan,
+    MoveStep,
     SequencePosition,
+    SiblingAck,
     decode_durable_ack,
     decode_durable_batch,
     encode_durable,
@@ -33,6 +38,8 @@ DECODERS = {
     "note": decode_durable_ack,
     "spans": decode_durable_batch,
     "outcomes": decode_durable_ack,
+    "move": decode_durable_ack,
+    "revive": decode_durable_ack,
 }
 SPAN = DurableSpan(9, 1, 15, 0, [7, 8], 1, 0, 0, "a:f", [b"one", b"two"])
 
@@ -137,3 +144,13 @@ def test_forwarded_batch_has_options_for_each_span_and_may_only_recall() -> None
     assert decode_durable_batch(encode_durable(batch)).spans == [SPAN]
     with pytest.raises(ProtocolViolation, match="its own options"):
         decode_durable_batch(encode_durable(replace(batch, options=[])))
+
+
+@pytest.mark.parametrize(
+    "spans", [[SPAN, SPAN], [replace(SPAN, first=16)], [replace(SPAN, to_agent=8)], [replace(SPAN, priority=2)]]
+)
+def test_moved_spans_must_be_ordered_parts_of_their_sequence(spans: list[DurableSpan]) -> None:
+    moved = [MovedSpan("lamp", span, DurableBatchOptions(0, 0, 0)) for span in spans]
+    move = InboxMove(MoveStep.PAGE, 9, sequences=[MovedSequence(JOURNAL, 1, 16, [], moved)])
+    with pytest.raises(ProtocolViolation, match="parts of their sequence"):
+        decode_durable_ack(encode_durable(SiblingAck(JOURNAL, move=move)))

@@ -110,7 +110,7 @@ class Shipper:
         self._locator = locator
         self._journal_id = spans.table.journal.journal_id
         # The producer id tells receivers which process has numbered the messages.
-        self._producer_id = producer_id
+        self.producer_id = producer_id
         self._link_to = link_to
         self._loopback = loopback
         # The workload tracks unfinished work items. Its ``assigned`` has the spans that are assigned to a node.
@@ -432,7 +432,7 @@ class Shipper:
         if not spans:
             return None
         # The empty list is ``messages``, which ``as_records`` fills for receivers that do not support spans.
-        return DurableBatch(self._journal_id, [], self._producer_id, options, spans, self.receipts.ignores_outcomes)
+        return DurableBatch(self._journal_id, [], self.producer_id, options, spans, self.receipts.ignores_outcomes)
 
     def _drop_damaged(self, span: SentSpan, after: int, stored: StoredSpan) -> None:
         """Drop a span whose row is damaged. The journal has set the row aside, and the spans behind it continue."""

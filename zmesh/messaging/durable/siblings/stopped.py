@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Protocol
+from collections.abc import Callable, Mapping
+from typing import Final, Protocol
 
 import msgspec
 
@@ -11,6 +11,11 @@ from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.durable.work_queue import Reachability
+from zmesh.security.crypto.certificates import Identity
+
+# A node that a peer has asked for is needed for this long after the last request, to answer that peer's questions.
+REQUESTED_S: Final = 4.0
+MAX_REQUESTED: Final = 1000
 
 
 class MachineJournals(Protocol):
@@ -22,15 +27,28 @@ class MachineJournals(Protocol):
     def check_soon(self) -> None:
         """Ask ``DurableMessages.can_progress`` about the stopped nodes again, and run those that are needed."""
 
+    async def identity_of(self, name: str) -> Identity | None:
+        """The stored keys of a node, if they can be read."""
+
 
 class StoppedSiblings:
     """Compares the journals of stopped nodes with the agents that are present."""
 
-    def __init__(self, locator: AgentLocator) -> None:
+    def __init__(self, locator: AgentLocator, clock: Callable[[], float]) -> None:
         self._locator = locator
+        self._clock = clock
+        self._requested_until: dict[str, float] = {}
+
+    def request(self, node_id: str) -> None:
+        """Record that a peer must ask a node about work items, in order not to repeat them."""
+        self._requested_until[node_id] = self._clock() + REQUESTED_S
+        if len(self._requested_until) > MAX_REQUESTED:
+            del self._requested_until[next(iter(self._requested_until))]
 
     def can_progress(self, node_id: str, summary: JournalSummary) -> bool:
-        """Whether a node with this journal could pass on any message now."""
+        """Whether a node with this journal could pass on any message now, or is requested."""
+        if node_id in self._requested_until and self._clock() < self._requested_until[node_id]:
+            return True
         if any(map(self._can_send, summary.outbox)):
             return True
         return any(self._can_pass_on(node_id, span) for span in summary.inbox)
@@ -45,7 +63,7 @@ class StoppedSiblings:
         return self._has_worker(span) or self._locator.end_state_of(decode_target(span.target)) is not None
 
     def _can_pass_on(self, node_id: str, span: StoredSpan) -> bool:
-        return self._has_worker(span)
+        return self._locator.inbox_successor(node_id, span.to_agent) is not None or self._has_worker(span)
 
     def _has_worker(self, span: StoredSpan) -> bool:
         try:

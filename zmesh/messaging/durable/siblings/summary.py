@@ -13,6 +13,8 @@ from zmesh.errors import JournalError
 from zmesh.messaging.durable.storage.members import read_groups
 from zmesh.messaging.durable.storage.message_table import MAX_ROW, SequenceEnd, read_sequence_ends
 from zmesh.messaging.durable.storage.rows import MAX_NUMBER, StoredSpan, unpack_head
+from zmesh.messaging.durable.tables import inbox_sequence
+from zmesh.messaging.protocol.durable.effects import SequenceKey
 
 
 class JournalSummary(NamedTuple):
@@ -29,6 +31,10 @@ class JournalSummary(NamedTuple):
     @property
     def has_messages(self) -> bool:
         return bool(self.outbox or self.inbox)
+
+    def ends_of(self, agent_id: int) -> dict[SequenceKey, SequenceEnd]:
+        ends = ((inbox_sequence(key), end) for key, end in self.received.items())
+        return {sequence: end for sequence, end in ends if sequence.to_agent == agent_id}
 
 
 def summarize_file(path: Path) -> JournalSummary:

@@ -406,7 +406,7 @@ class SequenceNumbers:
                 )
             if original.get(sequence_id) != copy.get(sequence_id):
                 self.repaired += 1
-                self._put(connection, sequence_id, *best)
+                self.put(connection, sequence_id, *best)
             key, last = best
             self._set_id(key, sequence_id, last_in_file=last, last=last)
 
@@ -439,7 +439,7 @@ class SequenceNumbers:
             for key, old_id in old_ids.items():
                 last = self.last(connection, old_id)
                 if last:
-                    self._put(connection, new_ids[key], key, last)
+                    self.put(connection, new_ids[key], key, last)
                 for table in self._tables:
                     connection.execute(f"DELETE FROM {table} WHERE stream = ?", (old_id,))  # noqa: S608  # as below
 
@@ -475,7 +475,9 @@ class SequenceNumbers:
         self._keys[sequence_id] = key
         self.update(key, id=sequence_id, **fields)
 
-    def _put(self, connection: sqlite3.Connection, sequence_id: int, key: bytes, last: int) -> None:
+    def put(self, connection: sqlite3.Connection, sequence_id: int, key: bytes, last: int) -> None:
+        """Store a sequence's last number, even if the table has a higher one."""
+        self.newest_row_id = None
         for table in self._tables:
             statement = f"INSERT OR REPLACE INTO {table} VALUES (?, ?, ?, ?)"  # noqa: S608  # a name of the schema's
             connection.execute(statement, (sequence_id, key, last, _sequence_checksum(sequence_id, key, last)))
@@ -552,6 +554,15 @@ class ProducerTable:
             self._uncommitted[key] = None
         if key in self._uncommitted:
             self._in_next_write[key] = None
+
+    def extend(self, key: bytes, after: int, end: SequenceEnd) -> None:
+        """Take the producers of the numbers above ``after`` from another journal. Call ``store`` next."""
+        history = self.of(key)
+        for producer_id, first, last in ProducerHistory(end.producers).ranges(end.last):
+            if last > after:
+                history.record(producer_id, max(after, first - 1), oldest=0)
+        self._sequences.update(key, encoded_producers=msgpack.encode(history.starts))
+        self._uncommitted[key] = self._in_next_write[key] = None
 
     def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
         """Store rows, and in the same transaction the producer ids that have changed with them.

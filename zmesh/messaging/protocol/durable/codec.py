@@ -299,12 +299,60 @@ class LetterAck(DurableBatchAck, frozen=True):
     bookmarks: BookmarkMessage | None = None
 
 
+class MovedSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Messages that a node has received from ``from_node``."""
+
+    from_node: WireNodeName
+    span: DurableSpan
+    options: DurableBatchOptions
+
+
+class MovedSequence(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A received sequence up to the number ``last``. Its messages that are in no page have ended."""
+
+    journal_id: _JournalId
+    priority: WirePriority
+    last: WireNumber
+    # Each pair is (producer id, the number before that producer's first message).
+    producers: Annotated[list[tuple[WireNumber, WireNumber]], Meta(max_length=MAX_DURABLE_BATCH)]
+    spans: Annotated[list[MovedSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []
+
+
+class MoveStep(enum.IntEnum):
+    """The purpose of an ``InboxMove``."""
+
+    OFFER = 0
+    FETCH = 1
+    PAGE = 2
+    STORED = 3
+    DONE = 4
+    IN_USE = 5  # The agent is registered on the asked node too, so nothing moves.
+
+
+class InboxMove(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A step in moving an agent's received messages to another node of the same machine."""
+
+    step: MoveStep
+    to_agent: WireAgentId
+    request_id: WireNumber = 0
+    page_id: WireNumber = 0
+    sequences: Annotated[list[MovedSequence], Meta(max_length=MAX_DURABLE_BATCH)] = []
+
+
+class SiblingAck(LetterAck, frozen=True):
+    """An ack about the nodes of one machine. Only nodes of version 0.10 or later get it."""
+
+    move: InboxMove | None = None
+    # The receiver is asked to revive this stopped node of its machine.
+    revive: WireNodeName | None = None
+
+
 # A ``LateDecoder`` is built at its first use, which keeps the import fast.
 _batch_decoder = LateDecoder(_ReceivedDurableBatch)
 _ack_decoder = LateDecoder(DurableBatchAck)
-_letter_ack_decoder = LateDecoder(LetterAck)
+_long_ack_decoder = LateDecoder(SiblingAck)
 # An encoded ``DurableBatchAck`` starts with this byte, which is MessagePack's header for an array of its length.
-# An ack of any other length is decoded as a ``LetterAck``, which has more fields.
+# An ack of any other length is decoded as a ``SiblingAck``, which has more fields.
 _PLAIN_ACK: Final = bytes([0x90 + len(DurableBatchAck.__struct_fields__)])
 
 
@@ -353,6 +401,23 @@ def _is_countable(message_id: str, count: int) -> bool:
 def decode_durable_ack(data: bytes) -> DurableBatchAck:
     """Decode the payload of a DURABLE_ACK record. Raises only ``ProtocolViolation``."""
     try:
-        return _ack_decoder.decode(data) if data[:1] == _PLAIN_ACK else _letter_ack_decoder.decode(data)
+        if data[:1] == _PLAIN_ACK:
+            return _ack_decoder.decode(data)
+        ack = _long_ack_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_post", str(error)) from None
+    if ack.move is not None:
+        for sequence in ack.move.sequences:
+            _check_moved(ack.move.to_agent, sequence)
+    return ack
+
+
+def _check_moved(to_agent: int, sequence: MovedSequence) -> None:
+    previous = 0
+    for moved in sequence.spans:
+        span = moved.span
+        last = span.first + _checked_length(span) - 1
+        is_of_sequence = span.to_agent == to_agent and span.priority == sequence.priority
+        if not is_of_sequence or span.first <= previous or last > sequence.last:
+            raise ProtocolViolation("malformed_post", "moved spans must be parts of their sequence, in order")
+        previous = last

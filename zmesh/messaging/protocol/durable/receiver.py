@@ -704,6 +704,24 @@ class DurableReceiver:
             self._enqueue(self._sequence_of(span.sequence), PendingSpan(span, must_record_attempt=True))
         return self.advance(now, [])
 
+    def adopt(
+        self, now: float, key: SequenceKey, last: int, spans: Sequence[ReceivedSpan]
+    ) -> tuple[ReceiverEffect, ...]:
+        """Queue committed spans from another journal, in which the sequence has reached ``last``."""
+        sequence = self._sequence_of(key)
+        has_later_messages = bool(spans) and spans[0].first <= sequence.last_committed
+        self.set_last(key, max(last, sequence.last_committed))
+        for span in spans:
+            self._enqueue(sequence, PendingSpan(span, must_record_attempt=True))
+        if has_later_messages:
+            sequence.waiting = deque(sorted(sequence.waiting, key=lambda pending: pending.span.first))
+        return self.advance(now, [])
+
+    def set_last(self, key: SequenceKey, last: int) -> None:
+        """Change the last number of a sequence, none of whose messages is being committed."""
+        sequence = self._sequence_of(key)
+        sequence.last_committed = sequence.last_accepted = last
+
     def forget_idle(self) -> None:
         """Free the state of the idle sequences, and keep only the last message number of each."""
         busy = {}
@@ -778,6 +796,12 @@ class DurableReceiver:
     def unserved(self) -> list[int]:
         """Return the agents that have waiting messages, but no handler on this node."""
         return [agent_id for agent_id, agent in self._agents.items() if not agent.slots and agent.has_messages()]
+
+    def has_messages(self, agent_id: int) -> bool:
+        return agent_id in self._agents and self._agents[agent_id].has_messages()
+
+    def is_delivering(self, agent_id: int) -> bool:
+        return agent_id in self._agents and self._agents[agent_id].running > 0
 
     def is_served(self, agent_id: int) -> bool:
         return agent_id in self._agents and self._agents[agent_id].slots > 0

@@ -1,0 +1,358 @@
+"""Durable messages when programs restart in another order, and so get other node names."""
+
+import asyncio
+import functools
+import random
+
+import pytest
+
+import zmesh
+from tests.support.directed import DirectedNode, directed
+from tests.support.real_meshes import node_of
+from zmesh.messaging.durable.siblings.moves import MOVE_TIMEOUT_S
+from zmesh.testing.environment.machine import SimulatedMachine
+
+PACKER = 2
+unhurried = functools.partial(directed, longest_s=600.0)
+
+
+class Program(DirectedNode):
+    """A program that gets its node's name from its machine."""
+
+    async def start_on(self, machine, name, settings):
+        self._settings = settings
+        self._joined = asyncio.get_running_loop().create_future()
+        self.name = (await machine.start(self._main, name)).name
+        await self._joined
+        return self
+
+    async def stop(self):
+        assert self.incidents("internal_error") == []
+        await self.leave()
+        self.host.kill()
+
+    def send(self, numbers, to=PACKER, size=0, **options):
+        sends = (self.network.send(to, (b"%d" % each).ljust(size), durable=True, **options) for each in numbers)
+        return self.call(lambda: asyncio.gather(*sends))
+
+    def publish(self, number):
+        return self.call(lambda: self.network.topic("orders", int).publish(number, durable=True))
+
+
+def machine(mesh, machine_name):
+    """Return a function that starts a program on a new machine."""
+    simulated = SimulatedMachine(mesh, machine_name)
+    return lambda name=None, **settings: Program(mesh, "").start_on(simulated, name, settings)
+
+
+class Packer:
+    """Handles orders, and gets stuck once it has handled ``limit`` of them."""
+
+    def __init__(self):
+        self.done = []
+        self.senders = set()
+
+    async def _work(self, number, limit, work_s):
+        await asyncio.sleep(1000 if len(self.done) == limit else work_s)
+        self.done.append(number)
+
+    def register(self, program, limit=None, work_s=0.001):
+        async def pack(message):
+            self.senders.add(message.sender_node)
+            await self._work(int(message.payload), limit, work_s)
+
+        return program.agent(PACKER, ["pack"], handler=pack)
+
+    def subscribe(self, program, limit=None, work_s=0.001):
+        async def bill(order: int) -> None:
+            await self._work(order, limit, work_s)
+
+        return program.call(program.network.serve, zmesh.subscriber("orders", queue="billing", durable=True)(bill))
+
+    async def expect(self, mesh, numbers, within_s=8.0):
+        await mesh.until(lambda: len(self.done) >= len(numbers), within_s)
+        await asyncio.sleep(20)
+        assert self.done == list(numbers)
+
+
+async def stuck_packer(mesh, count=10, size=0, name=None, **options):
+    """The second program of the desk has handled three orders from the lamp, and has stored the others."""
+    shop = await machine(mesh, "lamp")()
+    desk = machine(mesh, "desk")
+    first = await desk()
+    second = await desk(name)
+    packer = Packer()
+    await packer.register(second, limit=3)
+    await asyncio.sleep(1)
+    await shop.send(range(count), size=size, **options)
+    await mesh.until(lambda: second.statistics.durable_kept == count and len(packer.done) == 3, 10.0)
+    return shop, desk, first, second, packer
+
+
+@pytest.mark.parametrize(("count", "size"), [(10, 0), (300, 1000), (5, 1 << 20)])
+@pytest.mark.parametrize("former_node", ["stopped", "stopping", "running"])
+@unhurried
+async def test_messages_follow_their_agent_ahead_of_new_ones(mesh, former_node, count, size):
+    shop, desk, first, second, packer = await stuck_packer(mesh, count, size)
+    await second.leave()
+    if former_node != "stopping":
+        second.host.kill()
+    if former_node == "running":
+        await desk()
+    await shop.send([count])
+    await packer.register(first)
+    if former_node == "stopping":
+        await asyncio.sleep(2)
+        second.host.kill()
+    await packer.expect(mesh, range(count + 1))
+    assert packer.senders == {"lamp"}
+
+
+@pytest.mark.parametrize("to", [PACKER, zmesh.Capability("pack")])
+@unhurried
+async def test_messages_move_there_and_back_without_a_new_message(mesh, to):
+    _, desk, first, second, packer = await stuck_packer(mesh, to=to)
+    await second.stop()
+    await packer.register(first, limit=6)
+    await mesh.until(lambda: len(packer.done) == 6, 8.0)
+    second = await desk()
+    await first.stop()
+    await asyncio.sleep(3)  # The sender asks about the absent agent's work meanwhile.
+    await packer.register(second)
+    await packer.expect(mesh, range(10))
+
+
+@unhurried
+async def test_former_node_does_not_report_moved_work_as_done(mesh):
+    shop, desk, first, second, packer = await stuck_packer(mesh, to=zmesh.Capability("pack"))
+    await second.stop()
+    await desk()
+    await packer.register(first, limit=3)
+    await asyncio.sleep(3)
+    await first.stop()
+    await asyncio.sleep(3)
+    await packer.register(await desk())
+    await shop.send([10])
+    await packer.expect(mesh, range(11))
+
+
+@unhurried
+async def test_order_holds_when_sender_and_receiver_swap_names_twice(mesh):
+    desk = machine(mesh, "desk")
+    packer = Packer()
+    for turn, limit in enumerate([3, 6, None]):
+        programs = [await desk(), await desk()]
+        shop, receiver = reversed(programs) if turn % 2 else programs
+        await packer.register(receiver, limit, work_s=0.05)
+        await shop.send(range(10 * turn, 10 * turn + 10))
+        await asyncio.sleep(4)
+        await asyncio.gather(shop.stop(), receiver.stop())
+    assert packer.done == list(range(30))
+
+
+@pytest.mark.parametrize("former_node_runs", [False, True])
+@unhurried
+async def test_unacknowledged_messages_are_not_repeated_under_another_name(mesh, former_node_runs):
+    desk = machine(mesh, "desk")
+    lamp = machine(mesh, "lamp")
+    first = await desk()
+    second = await desk()
+    shop = await lamp()
+    packer = Packer()
+    await packer.register(second)
+    await asyncio.sleep(1)
+    await shop.send(range(5))
+    await shop.stop()
+    await mesh.until(lambda: len(packer.done) == 5, 5.0)
+    await second.stop()
+    if former_node_runs:
+        await desk()
+    await packer.register(first)
+    await (await lamp()).send([5])
+    await packer.expect(mesh, range(6))
+    assert first.statistics.durable_duplicates == 5
+
+
+@pytest.mark.parametrize("after_s", [0.01, 0.03, 0.06, 0.1, 0.15])
+@pytest.mark.parametrize("returns_to", ["desk", "desk/2"])
+@unhurried
+async def test_power_failure_during_a_move_loses_and_repeats_nothing(mesh, returns_to, after_s):
+    shop, desk, first, second, packer = await stuck_packer(mesh, 20, 20_000)
+    await second.stop()
+    second = await desk()
+    await asyncio.sleep(1)
+    await packer.register(first, limit=3)
+    await asyncio.sleep(after_s)
+    first.host.power_off()
+    second.host.power_off()
+    programs = {each.name: each for each in (await desk(), await desk())}
+    await packer.register(programs[returns_to])
+    await shop.send([20])
+    await packer.expect(mesh, range(21), 30.0)
+
+
+@unhurried
+async def test_messages_of_a_named_node_wait_for_that_name(mesh):
+    _, desk, first, second, packer = await stuck_packer(mesh, name="desk/packer")
+    await second.stop()
+    second = await desk("desk/packer")
+    agent = await packer.register(first)
+    await packer.expect(mesh, range(3))
+    await first.call(agent.close)
+    await packer.register(second)
+    await packer.expect(mesh, range(10))
+
+
+@unhurried
+async def test_moved_messages_keep_their_ttl(mesh):
+    shop, _, first, second, packer = await stuck_packer(mesh, 4)
+    await shop.send([99], ttl_ms=8000)
+    await shop.send([4], ttl_ms=60_000)
+    await asyncio.sleep(1)
+    await second.stop()
+    await packer.register(first, work_s=10)
+    await packer.expect(mesh, range(5), 30.0)
+
+
+@unhurried
+async def test_former_node_that_does_not_answer_is_reported_and_hands_over_later(mesh):
+    shop, _, first, second, packer = await stuck_packer(mesh, 5)
+    await second.leave()  # Its process keeps the name.
+    await packer.register(first)
+    await shop.send([5])
+    await packer.expect(mesh, [0, 1, 2, 5], MOVE_TIMEOUT_S + 1)
+    assert any("has not handed them over" in reason for reason in first.incidents("messages_elsewhere"))
+    second.host.kill()
+    await packer.expect(mesh, [0, 1, 2, 5, 3, 4], 30.0)
+
+
+@unhurried
+async def test_sibling_of_an_earlier_version_delays_nothing(mesh):
+    desk = machine(mesh, "desk")
+    new = await desk()
+    old = await desk()
+    await old.call(node_of(old.network).own_record.change, protocol_revision=9)
+    await asyncio.sleep(1)
+    packer = Packer()
+    await packer.register(new)
+    await old.send([0])
+    await packer.expect(mesh, [0], 1.0)
+
+
+@unhurried
+async def test_suspended_sibling_without_a_journal_delays_nothing(mesh):
+    desk = machine(mesh, "desk")
+    program = await desk()
+    other = await desk()
+    await asyncio.sleep(1)
+    other.host.pause_for(30.0)
+    packer = Packer()
+    await packer.register(program)
+    await program.send([0])
+    await packer.expect(mesh, [0], 1.0)
+
+
+@unhurried
+async def test_agent_moves_between_running_nodes_under_a_stream_of_messages(mesh):
+    shop = await machine(mesh, "lamp")()
+    desk = machine(mesh, "desk")
+    programs = [await desk(), await desk(), await desk()]
+    packer = Packer()
+    rng = random.Random(1)
+
+    async def stream():
+        for number in range(400):
+            await shop.send([number])
+
+    streaming = asyncio.ensure_future(stream())
+    while not streaming.done():
+        program = rng.choice(programs)
+        agent = await packer.register(program, work_s=0.02)
+        await asyncio.sleep(rng.choice([0.001, 0.02, 0.3]))
+        await program.call(agent.close)
+    await packer.register(programs[0])
+    await packer.expect(mesh, range(400), 30.0)
+
+
+@pytest.mark.parametrize("desk_returns_late", [False, True])
+@unhurried
+async def test_events_handled_while_their_publisher_was_stopped_are_not_repeated(mesh, desk_returns_late):
+    await machine(mesh, "shed")()
+    desk = machine(mesh, "desk")
+    lamp = machine(mesh, "lamp")
+    first = await desk()
+    second = await desk()
+    shop = await lamp()
+    packer = Packer()
+    await packer.subscribe(second, work_s=3)
+    await shop.publish(0)
+    await shop.stop()
+    await mesh.until(lambda: packer.done, 5.0)
+    await second.stop()
+    if desk_returns_late:
+        await first.stop()
+    shop = await lamp()
+    await packer.subscribe(shop)
+    if desk_returns_late:
+        await asyncio.sleep(5)
+        await desk()
+    await shop.publish(1)
+    await packer.expect(mesh, [0, 1])
+
+
+@pytest.mark.parametrize("has_same_name", [False, True])
+@unhurried
+async def test_events_reassigned_while_their_member_was_stopped_are_not_repeated(mesh, has_same_name):
+    lamp = machine(mesh, "lamp")
+    desk = machine(mesh, "desk")
+    other = await lamp()
+    shop = await lamp()
+    member = await desk()
+    packer = Packer()
+    await packer.subscribe(member, limit=0)
+    await shop.publish(0)
+    await asyncio.sleep(1)
+    await member.stop()
+    await packer.subscribe(other)
+    await packer.expect(mesh, [0])
+    await shop.stop()
+    member = await desk()
+    await packer.subscribe(member if has_same_name else await desk())
+    await packer.expect(mesh, [0])
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(6))
+@unhurried
+async def test_normal_stops_in_any_order_repeat_and_lose_nothing(mesh, seed):
+    rng = random.Random(seed)
+    desk = machine(mesh, "desk")
+    messages = Packer()
+    events = Packer()
+    running = {}
+    sent = 0
+
+    async def start(role):
+        running[role] = await desk()
+        if role == "packer":
+            await messages.register(running[role], work_s=0.2)
+            await events.subscribe(running[role], work_s=0.2)
+
+    await start("packer")
+    for _ in range(12):
+        for role in rng.sample(["packer", "shop", "till"], 2):
+            if role not in running:
+                await start(role)
+        await asyncio.sleep(rng.choice([0, 0.3, 3, 12]))
+        sender = rng.choice(list(running.values()))
+        for _ in range(3):
+            await asyncio.gather(sender.send([sent]), sender.publish(sent))
+            sent += 1
+        await asyncio.sleep(rng.choice([0, 0, 0.2, 0.5]))
+        stopping = rng.sample(list(running), rng.randint(1, len(running)))
+        await asyncio.gather(*(running.pop(role).stop() for role in stopping))
+    if "packer" not in running:
+        await start("packer")
+    await asyncio.sleep(40)
+    assert sorted(messages.done) == list(range(sent))
+    assert sorted(events.done) == list(range(sent))
