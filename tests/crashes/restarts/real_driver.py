@@ -29,6 +29,8 @@ WITH_HOST_NAME = ("unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"')
 class RealDriver:
     """Each machine has a home and a log in ``directory``. Without namespaces, one machine runs on loopback."""
 
+    lists_stopped_journals = True
+
     def __init__(self, directory: Path, namespaces: Sequence[Machine]) -> None:
         self._directory = directory
         self._namespaces = dict(zip(MACHINES, namespaces, strict=False))

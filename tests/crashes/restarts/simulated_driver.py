@@ -49,6 +49,8 @@ class SimulatedProgram:
 
 
 class SimulatedDriver:
+    lists_stopped_journals = False
+
     def __init__(self, simulation: Simulation, machines: Sequence[str]) -> None:
         self._simulation = simulation
         self._machines = {name: SimulatedMachine(simulation, name) for name in machines}

@@ -48,6 +48,9 @@ class Plan:
 class Driver(Protocol):
     """Runs programs. Its methods raise ``ChildProcessError`` if a program has failed."""
 
+    # Whether a running node lists the dead letters of stopped ones, for which it needs real files.
+    lists_stopped_journals: bool
+
     async def start(self, program: Program) -> str:
         """Return the name of the program's node, once it serves. The first program creates the mesh."""
 
@@ -142,6 +145,9 @@ class RestartTrial:
             if program.agent_id:
                 await self._start(program)
         await asyncio.gather(*map(self._audit, self._users()))
+        if not self._driver.lists_stopped_journals:
+            for program in self._stopped():
+                await self._start(program)
         await self._wait_until_right(self._check_dead_letters)
         await asyncio.gather(*map(self._driver.stop, self._running))
         self._check_history()
