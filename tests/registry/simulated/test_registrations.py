@@ -18,6 +18,9 @@ WAYS_TO_TELL = {
     "large message": lambda network, agent: agent.send(LISTENER, bytes(50_000)),
     "durable message": lambda network, agent: agent.send(LISTENER, b"", durable=True),
     "broadcast": lambda network, agent: network.broadcast_message(b""),
+    "broadcast with options": lambda network, agent: network.send_message(
+        AgentMessage(CREATOR, payload=b"", ttl=60_000)
+    ),
     "publication": lambda network, agent: agent.publish("news", b""),
 }
 

@@ -71,6 +71,7 @@ from zmesh.messaging.protocol.frames import (
     RetainedRecord,
     TopicControl,
     TopicControlKind,
+    TopicFrameWithOptions,
     TopicRecordGroup,
     TracedTopicRecordGroup,
     TraceHeaders,
@@ -500,12 +501,12 @@ class PublishedTopic(SendQueue):
         body = record_groups[0].payloads[0]
         is_large = len(body) > LAST_CHUNK_BYTES
         wire_groups = [replace(record_groups[0], payloads=[b""])] if is_large else record_groups
-        runtime = self._runtime
-        wire_frame = VersionedTopicFrame(
-            WIRE_VERSION, runtime.incarnation, frame.first, frame.timestamp, wire_groups, frame.options
-        )
-        wire_frame.agents_version = runtime.registrations.version
-        encoded = encode(wire_frame)
+        agents_version = self._runtime.registrations.version
+        fields = WIRE_VERSION, self._runtime.incarnation, frame.first, frame.timestamp, wire_groups
+        if frame.options is None:
+            encoded = encode(VersionedTopicFrame(*fields, agents_version=agents_version))
+        else:
+            encoded = encode(TopicFrameWithOptions(*fields, replace(frame.options, agents_version=agents_version)))
         if is_large:
             return LargeFrame(frame.first, frame.priority, self.topic + encoded, body)
         return self.topic + encoded

@@ -581,7 +581,7 @@ class TopicFrame(msgspec.Struct, array_like=True, gc=False):
     record_groups: list[TopicRecordGroup]
 
 
-class BroadcastOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class BroadcastOptions(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """The message fields that a user has set explicitly for one broadcast, to override the defaults."""
 
     message_id: Annotated[str, Meta(min_length=1, max_length=MESSAGE_ID_BYTES)]
@@ -589,6 +589,8 @@ class BroadcastOptions(msgspec.Struct, array_like=True, frozen=True, gc=False):
     message_type: WireMessageType
     priority: WirePriority
     ttl_ms: WireTtl
+    # Version 0.2 reads the options only if they are a frame's last field, so they also carry the frame's later field.
+    agents_version: WireNumber = 0
 
 
 class TopicFrameWithOptions(TopicFrame):
@@ -628,8 +630,11 @@ def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
         count += len(record_group.payloads)
     if not count:
         raise ProtocolViolation("malformed_frame", "invalid frame: a publish frame contains no messages")
-    if frame.options is not None and count != 1:
+    if frame.options is None:
+        return frame
+    if count != 1:
         raise ProtocolViolation("malformed_frame", "invalid frame: broadcast options in a frame with several messages")
+    frame.agents_version = frame.options.agents_version
     return frame
 
 
