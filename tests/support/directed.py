@@ -46,6 +46,14 @@ class DirectedNode:
             self._simulation.start(self.name, self._main)
         await self._joined
 
+    async def start_on(self, machine, name=None, **settings):
+        """Start a program under the name that a ``SimulatedMachine`` gives it. Returns it when it has joined."""
+        self._settings |= settings
+        self._joined = asyncio.get_running_loop().create_future()
+        self.name = (await machine.start(self._main, name)).name
+        await self._joined
+        return self
+
     async def _main(self, place):
         self._jobs = asyncio.Queue()
         if self.restarts_ephemeral:  # The node needs the mark before it opens its journal.

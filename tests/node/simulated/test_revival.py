@@ -39,10 +39,8 @@ class Program(DirectedNode):
 
 
 async def start(mesh, machine, name=None):
-    program = Program(mesh, "")
-    program._joined = asyncio.get_running_loop().create_future()
-    program.name = (await machine.start(program._main, name)).name
-    await program._joined
+    program = await Program(mesh, "").start_on(machine, name)
+    mesh.nodes.append(program)
     return program
 
 

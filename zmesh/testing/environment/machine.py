@@ -71,7 +71,7 @@ class SimulatedMachine:
             if not is_named:
                 place.network.config = place.network.config.with_changes(node_id=None)
             await main(place)
-            self._world.push_after(host.busy_s, _exit, host, host.run, None)
+            self._world.push_after(host.busy_s, _end_run, host, host.run, None)
 
         def program(host: Host) -> _ProgramProcess:
             return _ProgramProcess(host, run_and_exit, self)
@@ -84,7 +84,7 @@ class SimulatedMachine:
         return host
 
 
-def _exit(host: Host, run: int, _: None) -> None:
+def _end_run(host: Host, run: int, _: None) -> None:
     if host.run == run:
         host.kill()
 

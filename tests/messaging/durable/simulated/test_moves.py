@@ -19,13 +19,6 @@ unhurried = functools.partial(directed, longest_s=600.0)
 class Program(DirectedNode):
     """A program that gets its node's name from its machine."""
 
-    async def start_on(self, machine, name, settings):
-        self._settings = settings
-        self._joined = asyncio.get_running_loop().create_future()
-        self.name = (await machine.start(self._main, name)).name
-        await self._joined
-        return self
-
     async def stop(self):
         assert self.incidents("internal_error") == []
         await self.leave()
@@ -42,7 +35,7 @@ class Program(DirectedNode):
 def machine(mesh, machine_name):
     """Return a function that starts a program on a new machine."""
     simulated = SimulatedMachine(mesh, machine_name)
-    return lambda name=None, **settings: Program(mesh, "").start_on(simulated, name, settings)
+    return lambda name=None, **settings: Program(mesh, "").start_on(simulated, name, **settings)
 
 
 class Packer:
