@@ -466,7 +466,7 @@ class AgentManager:
                 route = cached
             else:
                 # A cached route with other options still saves looking up the outbox.
-                outbox = self._outbox_to(to) if cached is None else cached.outbox
+                outbox = self._outbox_for_message(to) if cached is None else cached.outbox
                 route = message_route(outbox, agent.agent_id, to, options, trace)
             if to in self.held.queues:
                 return await self._send_behind_held(route.copy(), data)
@@ -571,6 +571,11 @@ class AgentManager:
                 return await self._wait_and_append(route, payload, label, expires_at)
         except TimeoutError:
             raise self._record_expiry(route, ttl_ms, to_node, label) from None
+
+    def _outbox_for_message(self, to: int) -> Outbox:
+        """Like ``_outbox_to``, but return a placeholder for an unlisted agent whose messages are still accepted."""
+        queue = self.held.queues.get(to)
+        return self.local if queue is not None and queue.open_until else self._outbox_to(to)
 
     async def _send_behind_held(self, route: Route, payload: bytes, label: Label | None = None) -> Receipt:
         """Send a message behind those that are held for a restarting agent. Pass a copy, never a cached route."""
@@ -841,7 +846,7 @@ class AgentManager:
             if not self._initial_sync.is_synced:
                 check_destination(to)
                 await self._initial_sync.wait_for_agent(to, options.ttl_ms / 1000 if options.ttl_ms else inf)
-            route = message_route(self._outbox_to(to), from_agent, to, options, trace)
+            route = message_route(self._outbox_for_message(to), from_agent, to, options, trace)
             if to in self.held.queues:
                 return await self._send_behind_held(route, data, label)
             self._message_routes.remember(route)

@@ -190,6 +190,29 @@ async def test_quorum_continues_after_the_only_replica_is_killed(mesh):
     assert await second.get("plan", QUORUM) == b"done"
 
 
+@pytest.mark.parametrize("first_send_s", [0.5, 10])
+@pytest.mark.parametrize("level", [ConsistencyLevel.EVENTUAL, QUORUM])
+@directed
+async def test_revival_after_a_kill_loses_no_message_for_the_restarting_agent(mesh, level, first_send_s):
+    desk = SimulatedMachine(mesh, "desk")
+    worker = await start(mesh, desk)
+    await worker.agent(7)
+    await worker.put("plan", b"done", level)
+    planner = await start(mesh, desk)
+    sender = await planner.agent(1)
+    await asyncio.sleep(0.5)
+    worker.host.kill()
+    await asyncio.sleep(first_send_s)
+    for number in range(5):
+        await planner.call(sender.send, 7, b"%d" % number)
+        await asyncio.sleep(1)
+    assert revived(desk) == ["desk"] * (level is QUORUM)
+    received = []
+    await (await start(mesh, desk)).agent(7, handler=lambda message: received.append(int(message.payload)))
+    await asyncio.sleep(2)
+    assert received == list(range(5))
+
+
 @pytest.mark.parametrize("has_sibling", [False, True])
 @directed
 async def test_causal_write_that_a_killed_program_has_lost_blocks_no_key(mesh, has_sibling):

@@ -133,6 +133,7 @@ class HeldQueue:
         # The agent's previous process, as (node id, incarnation), gets no messages before ``avoided_until``.
         self.previous_home = ("", 0)
         self.avoided_until = 0.0
+        self.open_until = 0.0  # Until then, the queue takes messages although the agent is not listed.
         self.added_bytes = 0  # Senders have added this much behind the messages of the closed link.
         self.forwarding: asyncio.Task[None] | None = None  # This task waits for room for the first message.
         self.has_warned = False
@@ -191,6 +192,11 @@ class HeldMessages:
 
     def before_record(self, record: NodeRecord) -> None:
         """If a record shows that its node has restarted, ``take`` the messages before the registry lists it."""
+        if record.is_revived:
+            # The registry now drops the agents of the killed program, whose senders must not fail sooner for that.
+            for agent_id in sorted(self._fixed_ids_of(record.node_id)):
+                self.queues.setdefault(agent_id, HeldQueue()).open_until = self._runtime.clock() + self.resume_window_s
+            self._check_later()
         link = self._links.get(record.node_id)
         if link is None:
             return
@@ -256,10 +262,13 @@ class HeldMessages:
         if queue.forwarding is not None:
             return
         if self._is_back(agent_id, queue):
+            queue.open_until = 0.0
             self._forward(queue, self._outbox_to(agent_id))
         else:
             self._drop_overdue(agent_id, queue)
-        if not queue.batches:
+        if self._runtime.clock() >= queue.open_until:
+            queue.open_until = 0.0
+        if not queue.batches and not queue.open_until:
             del self.queues[agent_id]
             queue.is_empty.set()
 
