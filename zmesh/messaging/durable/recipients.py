@@ -516,6 +516,11 @@ class Recipients:
     ) -> bool | None:
         """Whether the policy allows a message to an agent, directly or through ``group``. None means not known yet."""
         access = self._runtime.access
+        if node_id != self._runtime.node_id and not certificate:
+            # The sending agent may have restarted under another generated name, which does not make it an impostor.
+            home = self._registry.home_of(from_agent)
+            if home is not None and home != node_id and are_interchangeable(node_id, home):
+                node_id = home
         if not group:
             return access.may_send_stored(node_id, from_agent, to_agent, group, certificate)
         if access.enforced is not None and not self.is_member(to_agent, group):

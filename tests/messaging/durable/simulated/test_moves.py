@@ -166,7 +166,7 @@ async def test_unacknowledged_messages_are_not_repeated_under_another_name(mesh,
     assert first.statistics.durable_duplicates == 5
 
 
-@pytest.mark.parametrize("after_s", [0.01, 0.03, 0.06, 0.1, 0.15])
+@pytest.mark.parametrize("after_s", [0, 0.03, 0.06, 0.1])
 @pytest.mark.parametrize("returns_to", ["desk", "desk/2"])
 @unhurried
 async def test_power_failure_during_a_move_loses_and_repeats_nothing(mesh, returns_to, after_s):
@@ -175,13 +175,16 @@ async def test_power_failure_during_a_move_loses_and_repeats_nothing(mesh, retur
     second = await desk()
     await asyncio.sleep(1)
     await packer.register(first, limit=3)
+    while not first.statistics.durable_inbox_bytes:  # noqa: ASYNC110  # no event marks the first page
+        await asyncio.sleep(0.001)
     await asyncio.sleep(after_s)
     first.host.power_off()
     second.host.power_off()
     programs = {each.name: each for each in (await desk(), await desk())}
     await packer.register(programs[returns_to])
     await shop.send([20])
-    await packer.expect(mesh, range(21), 30.0)
+    await packer.expect(mesh, range(21))
+    assert programs[returns_to].incidents("journal_failed") == []
 
 
 @unhurried
@@ -194,6 +197,27 @@ async def test_messages_of_a_named_node_wait_for_that_name(mesh):
     await first.call(agent.close)
     await packer.register(second)
     await packer.expect(mesh, range(10))
+
+
+@pytest.mark.parametrize("is_stored_at_receiver", [False, True])
+@unhurried
+async def test_messages_of_a_sending_agent_that_has_another_node_now_are_handled(mesh, is_stored_at_receiver):
+    lamp = machine(mesh, "lamp")
+    desk = machine(mesh, "desk")
+    first = await lamp()
+    second = await lamp()
+    receiver = await desk()
+    packer = Packer()
+    if is_stored_at_receiver:
+        await packer.register(receiver, limit=0)
+    await second.call((await second.agent(1)).send, PACKER, b"0", durable=True)
+    await asyncio.sleep(1)
+    await asyncio.gather(second.stop(), receiver.stop())
+    await first.agent(1)
+    receiver = await desk()
+    await receiver.call(receiver.network.registry.wait_for_agent, 1)
+    await packer.register(receiver)
+    await packer.expect(mesh, [0])
 
 
 @unhurried
@@ -243,6 +267,28 @@ async def test_suspended_sibling_without_a_journal_delays_nothing(mesh):
     await packer.register(program)
     await program.send([0])
     await packer.expect(mesh, [0], 1.0)
+
+
+@unhurried
+async def test_message_that_reaches_the_former_node_after_the_move_is_not_overtaken(mesh):
+    shop = await machine(mesh, "lamp")()
+    desk = machine(mesh, "desk")
+    first = await desk()
+    second = await desk()
+    packer = Packer()
+    agent = await packer.register(second)
+    await shop.send([0])
+    await mesh.until(lambda: packer.done, 5.0)
+    with mesh.partition(shop.name):
+        await shop.send([2])
+        await second.call(agent.close)
+        await packer.register(first)
+        await first.send([1])
+        await mesh.until(lambda: len(packer.done) == 2, 5.0)
+    await mesh.until(lambda: shop.network.registry.home_of(PACKER) == first.name, 10.0)
+    await shop.send([3])
+    await packer.expect(mesh, range(4))
+    assert second.statistics.durable_kept == 1
 
 
 @unhurried
