@@ -4,7 +4,7 @@ Run: ``python -m tests.crashes restarts --seed 1``.
 
 The programs use keys at every consistency level, CRDTs, retained values, a lock, durable messages and durable queue
 groups. While each machine runs a node, no operation may fail, and the first read must return what was confirmed. Each
-message must be handled once, in its sender's order. After a kill, recovery may take time, and messages may repeat.
+message must be handled once, and in order. After a kill, recovery may take time, and messages may repeat.
 
 A seed has the same steps with real processes and with ``--simulated``, but only the simulator repeats their timing.
 Several real machines are network namespaces, which need root.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from math import inf
 from typing import Any, Literal, NamedTuple
 
 from tests.crashes.restarts.application import LEVELS, Operation, Outcome
@@ -78,10 +79,12 @@ class SentMessage:
     # An agent's id, or a queue's name.
     receiver: str
     sender: Program
-    # Distinguishes the processes that have run the sending program.
-    sender_run: int
+    sender_node: str
     message_id: str | None = None
     may_repeat: bool = False
+    has_reached_inbox: bool = False
+    # How many handlers had finished when the receiver next started after that.
+    restart_position: float = inf
 
     def __str__(self) -> str:
         return f"{self.number} from {self.sender} to {self.receiver}"
@@ -97,6 +100,16 @@ class MessageModel:
 
     def record_send(self, message: SentMessage) -> None:
         self._sent[message.receiver, message.number] = message
+
+    def record_arrivals(self, message_ids: Collection[str]) -> None:
+        for message in self._sent.values():
+            if message.message_id in message_ids:
+                message.has_reached_inbox = True
+
+    def record_start(self, receiver: Program, handled: Handled) -> None:
+        for message in self._sent.values():
+            if message.has_reached_inbox and message.receiver == str(receiver.agent_id):
+                message.restart_position = min(message.restart_position, len(handled))
 
     def record_kill(self) -> None:
         for message in self._sent.values():
@@ -116,7 +129,10 @@ class MessageModel:
                 yield Violation("is repeated", message.feature, str(message))
 
     def check_order(self, handled: Handled) -> Iterator[Violation]:
-        """Compare the first deliveries of each sender's messages to an agent. A queue group promises no order."""
+        """Compare the first deliveries of each sender's messages to an agent. A queue group promises no order.
+
+        The order holds for each name of the sender's node. Across names, it holds for the inbox of a restarted agent.
+        """
         messages = [self._sent[key] for key in dict.fromkeys(handled) if key in self._sent]
         earlier_by_pair: dict[tuple[Program, str], list[SentMessage]] = {}
         for message in messages:
@@ -124,9 +140,12 @@ class MessageModel:
                 continue
             earlier = earlier_by_pair.setdefault((message.sender, message.receiver), [])
             for other in earlier:
-                if other.number > message.number:
-                    kind = "is reordered" if other.sender_run == message.sender_run else "is reordered by a restart"
-                    yield Violation(kind, "message", f"{message} came after {other.number}")
+                if other.number < message.number:
+                    continue
+                if other.sender_node == message.sender_node:
+                    yield Violation("is reordered", "message", f"{message} came after {other.number}")
+                elif handled.index((other.receiver, other.number)) >= message.restart_position:
+                    yield Violation("is overtaken in the inbox", "message", f"{message} came after {other.number}")
             earlier.append(message)
 
     def check_dead_letters(self, listed: Outcome) -> Iterator[Violation]:

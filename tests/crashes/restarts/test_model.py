@@ -57,30 +57,39 @@ def test_fencing_tokens_must_grow():
     ],
 )
 def test_a_message_may_wait_only_for_its_receiver_or_a_named_sender(receiver, sender, running, is_due):
-    model = model_with(SentMessage("message", 1, receiver, sender, 1))
+    model = model_with(SentMessage("message", 1, receiver, sender, "desk"))
     assert any(model.check_delivery([], running)) == is_due
     assert not any(model.check_delivery([(receiver, 1)], running))
 
 
 def test_only_messages_from_before_a_kill_may_repeat():
-    model = model_with(SentMessage("message", 1, "13", SHOP, 1))
+    model = model_with(SentMessage("message", 1, "13", SHOP, "desk"))
     model.record_kill()
-    model.record_send(SentMessage("message", 2, "13", SHOP, 2))
+    model.record_send(SentMessage("message", 2, "13", SHOP, "desk"))
     assert kinds(model.check_repeats([("13", 1), ("13", 1), ("13", 2)])) == []
     assert kinds(model.check_repeats([("13", 1), ("13", 2), ("13", 2)])) == ["is repeated"]
 
 
 @pytest.mark.parametrize(
-    ("order", "expected"),
-    [([4, 1, 2, 1, 3], []), ([2, 1, 3], ["is reordered"]), ([1, 3, 2], ["is reordered by a restart"])],
+    ("order", "in_inbox", "expected"),
+    [
+        ([4, 1, 2, 1, 3], ["1", "2"], []),
+        ([2, 1, 3], [], ["is reordered"]),
+        ([1, 3, 2], ["1"], []),
+        ([1, 3, 2], ["1", "2"], ["is overtaken in the inbox"]),
+    ],
 )
-def test_the_messages_of_one_sender_keep_their_order(order, expected):
-    senders = {1: (SHOP, 1), 2: (SHOP, 1), 3: (SHOP, 2), 4: (NAMED_SHOP, 3)}
-    model = model_with(*(SentMessage("message", number, "13", *sender) for number, sender in senders.items()))
+def test_the_messages_of_one_sender_keep_their_order(order, in_inbox, expected):
+    senders = {1: (SHOP, "desk"), 2: (SHOP, "desk"), 3: (SHOP, "desk/2"), 4: (NAMED_SHOP, "desk/shop")}
+    model = model_with(*(SentMessage("message", number, "13", *senders[number], str(number)) for number in senders))
+    model.record_arrivals(in_inbox)
+    model.record_start(PACKER, [])
     assert kinds(model.check_order([("13", number) for number in order])) == expected
 
 
 def test_each_rejected_message_must_be_listed():
-    model = model_with(SentMessage("letter", 1, "13", SHOP, 1, "id"), SentMessage("message", 2, "13", SHOP, 1))
+    model = model_with(
+        SentMessage("letter", 1, "13", SHOP, "desk", "id"), SentMessage("message", 2, "13", SHOP, "desk")
+    )
     assert kinds(model.check_dead_letters(Outcome(["id"]))) == []
     assert kinds(model.check_dead_letters(Outcome([]))) == ["is unlisted"]

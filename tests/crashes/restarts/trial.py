@@ -92,9 +92,8 @@ class RestartTrial:
         self._started_at = self._clock()
         self._machines = MACHINES[: plan.machines]
         self._programs = programs_of(plan)
-        # The number of each program's current run, oldest first.
-        self._running: dict[Program, int] = {}
-        self._run_numbers = itertools.count(1)
+        # The node name of each running program, oldest first.
+        self._running: dict[Program, str] = {}
         self._values = itertools.count(1)
         self._state = StateModel()
         self._messages = MessageModel()
@@ -219,13 +218,18 @@ class RestartTrial:
         return not self._is_recovering and all(map(self._nodes_on, self._machines))
 
     async def _start(self, program: Program) -> None:
+        self._messages.record_start(program, self._driver.handled())
         node_id = await self._driver.start(program)
         self._note(f"started {program} as {node_id}")
-        self._running[program] = next(self._run_numbers)
+        self._running[program] = node_id
         if program.queue and program.queue not in self._created_queues:
             self._created_queues.append(program.queue)
 
     async def _stop(self, *programs: Program) -> None:
+        for sender in programs:
+            if sender.agent_id:
+                (arrived,) = await self._driver.perform(sender, [Operation("read", "message")])
+                self._messages.record_arrivals(arrived.value)
         is_kill = self._random.random() < 0.4 and self._plan.kills and programs[0].kind != "script"
         if is_kill:
             await self._kill(programs)
@@ -296,14 +300,14 @@ class RestartTrial:
         features = self._random.choices(("message", "letter"), (10, 1), k=self._random.choice((1, 3, 8)))
         sends = [Operation("write", feature, agent_id, next(self._values)) for feature in ("group", *features)]
         self._note(f"  {sender} publishes {sends[0].value}, and sends {agent_id} the numbers up to {sends[-1].value}")
-        run = self._running[sender]
+        node_id = self._running[sender]
         for send in sends:
             for _, outcome in await self._perform(sender, [send]):
                 self._check_success(send, outcome)
                 if outcome.error:
                     continue
                 for receiver in self._created_queues if send.feature == "group" else [agent_id]:
-                    message = SentMessage(send.feature, send.value, receiver, sender, run, outcome.value)
+                    message = SentMessage(send.feature, send.value, receiver, sender, node_id, outcome.value)
                     self._messages.record_send(message)
 
     # -- checking ------------------------------------------------------------------------------------------------------
