@@ -9,6 +9,15 @@ case once, and a time is compared only with others from the same round.
 
 ``--against`` names another checkout of zmesh, and measures ``node`` and ``hello`` with that version too. All nodes use
 the default settings, unless ``ZMESH_*`` variables override them.
+
+``--stopped`` measures instead what a machine's stopped nodes cost, with a program that increments a counter:
+
+- ``settled``: three stopped nodes have state and journals, but nothing to hand over. ``--against`` applies here too.
+- ``stranded``: only a stopped node has the counter's last value. ``recovered`` is the start after that.
+- ``outbox/N`` and ``inbox/N``: a stopped node has N durable messages of 1 KiB. ``peak_mb`` is the peak memory of a
+  program that runs beside it, and ``drained_peak_mb`` the peak after that program has handled the messages.
+
+``--programs 1000`` instead runs that many short programs, four at a time, and counts the node directories afterwards.
 """
 
 from __future__ import annotations
@@ -18,13 +27,14 @@ import statistics
 import subprocess
 import time
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
 from harness import runner
 from harness.launcher import SideFailed
-from harness.programs import HERE, Samples, first_line, running_node, start_python, workplace
+from harness.programs import HERE, Samples, first_line, number_from, running_node, start_python, workplace
 from harness.runner import Measured, checkout, run_script, spread, verdict, write_json
 from harness.usage import memory_kib
 
@@ -54,6 +64,69 @@ import zmesh
 def shout(text: str) -> str:
     return text.upper()
 """
+COUNT = """
+import zmesh
+
+async def main():
+    async with zmesh.AgentNetwork() as network:
+        visits = network.state.counter("visits")
+        await visits.add()
+        print(await visits.value())
+
+zmesh.run(main())
+"""
+# The nodes stop in the order of their starts, so the last value stays with a name that the next program does not get.
+STRAND = """
+import sys, zmesh
+
+async def main():
+    networks = [zmesh.AgentNetwork() for _ in range(int(sys.argv[1]))]
+    for network in networks:
+        await network.join_network()
+    for network in networks:
+        agent = await network.register_agent(handler=lambda message: None)
+        await (await agent.send(agent.agent_id, b"", durable=True)).handled()
+        visits = network.state.counter("visits")
+        await visits.add()
+        count = await visits.value()
+        await network.leave_network()
+    print(count)
+
+zmesh.run(main())
+"""
+FILL = """
+import asyncio, sys, zmesh
+
+async def main(is_inbox, count):
+    async with zmesh.AgentNetwork() as first, zmesh.AgentNetwork() as second:
+        sender = await (first if is_inbox else second).register_agent(1)
+        if is_inbox:
+            await second.register_agent(2)
+        for sent in range(0, count, 500):
+            sends = [sender.send(2, bytes(1024), durable=True) for _ in range(min(500, count - sent))]
+            receipts = await asyncio.gather(*sends)
+            if is_inbox:
+                await receipts[-1].delivered()
+        await first.leave_network()
+    print(count)
+
+zmesh.run(main(sys.argv[1] == "inbox", int(sys.argv[2])))
+"""
+DRAIN = """
+import asyncio, sys, zmesh
+
+async def main(count):
+    async with zmesh.AgentNetwork() as network:
+        print(0)
+        await asyncio.to_thread(input)
+        agent = await network.register_agent(2)
+        for _ in range(count):
+            await anext(agent)
+        print(count)
+        await asyncio.to_thread(input)
+
+zmesh.run(main(int(sys.argv[1])))
+"""
 
 PROGRAMS = {"bare": BARE, "--version": VERSION, "hello": HELLO, "connect": CONNECT}
 # Each goal limits the ratio of a metric in two cases.
@@ -62,9 +135,15 @@ GOALS = (
     ("answer_s", "--version", "bare", 3.0),
     ("answer_s", "hello", "hello, against", 0.6),
     ("answer_s", "connect", "hello, against", 0.6),
+    ("ready_s", "settled node", "settled node, against", 1.05),
+    ("answer_s", "settled", "settled, against", 1.05),
 )
 # A node's memory is read this long after its banner, so that it includes what the node loads in the background.
 SETTLING_S = 1.5
+PROGRAMS_AT_ONCE = 4
+# Each run of the case ``stranded`` needs its own preparation, and its result is far above the noise.
+MAX_STRANDED_RUNS = 5
+TIMEOUT_S = 120.0
 
 
 Start = Callable[..., subprocess.Popen[str]]
@@ -75,21 +154,21 @@ def _python_of(checkout: Path, stack: ExitStack) -> Start:
     return partial(start_python, workplace(stack, shout=SHOUT), {"PYTHONPATH": str(checkout)})
 
 
-def _measure_node(start: Start) -> Measured:
+def _measure_node(start: Start, settling_s: float = SETTLING_S) -> Measured:
     began = time.perf_counter()
     with start("-c", NODE) as node:
         try:
             if not first_line(node):
                 raise SideFailed("a node did not start")
             ready_s = time.perf_counter() - began
-            time.sleep(SETTLING_S)
+            time.sleep(settling_s)
             return {"ready_s": ready_s, "resident_mb": memory_kib(node.pid, "VmRSS") / 1024}
         finally:
             node.terminate()
             node.communicate()
 
 
-def _measure_program(start: Start, program: str) -> Measured:
+def _measure_program(start: Start, program: str, expected: int | None = None) -> Measured:
     began = time.perf_counter()
     with start("-c", program) as process:
         line = first_line(process)
@@ -97,6 +176,8 @@ def _measure_program(start: Start, program: str) -> Measured:
         _, status, usage = os.wait4(process.pid, 0)
     if status or not line:
         raise SideFailed(f"this program has failed: {program}")
+    if expected is not None and int(line) != expected:
+        raise SideFailed(f"a program has counted {int(line)} instead of {expected}")
     return {"answer_s": answer_s, "end_s": time.perf_counter() - began, "cpu_s": usage.ru_utime + usage.ru_stime}
 
 
@@ -106,25 +187,110 @@ def _measure_rounds(cases: Mapping[str, Callable[[], Measured]], runs: int) -> d
     return {name: [each[name] for each in rounds[1:]] for name in cases}
 
 
+def _checkouts(against: Path | None) -> dict[str, Path]:
+    """The checkouts to measure, by the suffix of their cases' names."""
+    return {"": HERE} | ({", against": against} if against else {})
+
+
+def _measure_starts(stack: ExitStack, against: Path | None, runs: int) -> dict[str, list[Measured]]:
+    # No other node may run yet, because it would offer to pair with the measured one.
+    checkouts = _checkouts(against)
+    cases = {f"node{label}": partial(_measure_node, _python_of(path, stack)) for label, path in checkouts.items()}
+    results = _measure_rounds(cases, runs)
+    here = _python_of(HERE, stack)
+    stack.enter_context(running_node(here, "--agent", "shout"))
+    cases = {name: partial(_measure_program, here, program) for name, program in PROGRAMS.items()}
+    if against:
+        other = _python_of(against, stack)
+        stack.enter_context(running_node(other))
+        cases["hello, against"] = partial(_measure_program, other, HELLO)
+    return results | _measure_rounds(cases, runs)
+
+
+def _run_program(start: Start, program: str, *arguments: object) -> int:
+    """Run a program to its end, and return the number that it prints."""
+    with start("-c", program, *map(str, arguments)) as process:
+        return int(number_from(process, TIMEOUT_S, f"this program has failed: {program}"))
+
+
+def _measure_settled(stack: ExitStack, against: Path | None, runs: int) -> dict[str, list[Measured]]:
+    cases = {}
+    for label, path in _checkouts(against).items():
+        start = _python_of(path, stack)
+        _run_program(start, STRAND, PROGRAMS_AT_ONCE)
+        # The stopped nodes hand their data over to this one.
+        _measure_node(start, settling_s=3 * SETTLING_S)
+        cases[f"settled node{label}"] = partial(_measure_node, start, settling_s=0)
+        cases[f"settled{label}"] = partial(_measure_program, start, COUNT)
+    return _measure_rounds(cases, runs)
+
+
+def _measure_stranded(start: Start, runs: int) -> dict[str, list[Measured]]:
+    results: dict[str, list[Measured]] = {"stranded": [], "recovered": []}
+    for _ in range(runs):
+        count = _run_program(start, STRAND, 2)
+        results["stranded"].append(_measure_program(start, COUNT, expected=count + 1))
+        results["recovered"].append(_measure_program(start, COUNT, expected=count + 2))
+    return results
+
+
+def _measure_backlog(start: Start, box: str, messages: int) -> Measured:
+    _run_program(start, FILL, box, messages)
+    peaks = {}
+    with start("-c", DRAIN, str(messages)) as program:
+        for metric in "peak_mb", "drained_peak_mb":
+            number_from(program, TIMEOUT_S, f"a program has not received the {box} of a stopped node")
+            time.sleep(SETTLING_S)
+            peaks[metric] = memory_kib(program.pid, "VmHWM") / 1024
+            print(file=program.stdin, flush=True)
+    return peaks
+
+
+def _measure_recovery(stack: ExitStack, against: Path | None, runs: int, backlog: int) -> dict[str, list[Measured]]:
+    results = _measure_settled(stack, against, runs)
+    results |= _measure_stranded(_python_of(HERE, stack), min(runs, MAX_STRANDED_RUNS))
+    for box in "outbox", "inbox":
+        for messages in backlog // 10, backlog:
+            results[f"{box}/{messages}"] = [_measure_backlog(_python_of(HERE, stack), box, messages)]
+    return results
+
+
+def _count_directories(stack: ExitStack, programs: int) -> Measured:
+    """The first program creates the mesh, and the last one checks that all increments have lasted."""
+    directory = workplace(stack)
+    start = partial(start_python, directory, {"PYTHONPATH": str(HERE)})
+    _run_program(start, COUNT)
+    with ThreadPoolExecutor(PROGRAMS_AT_ONCE) as pool:
+        list(pool.map(partial(_run_program, start), [COUNT] * (programs - 2)))
+    _measure_program(start, COUNT, expected=programs)
+    return {"at_once": PROGRAMS_AT_ONCE, "directories": len(list(directory.glob("home/*/nodes/*/")))}
+
+
 def main(argv: list[str]) -> int:
     parser = runner.script_parser(__doc__)
     parser.add_argument("--runs", type=runner.at_least(1), default=11, help="default: 11")
     parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="a checkout of another version")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument(
+        "--stopped",
+        type=runner.at_least(10),
+        nargs="?",
+        const=50_000,
+        metavar="MESSAGES",
+        help="measure starts beside stopped nodes, with this backlog and a tenth of it (default: 50000)",
+    )
+    mode.add_argument("--programs", type=runner.at_least(2), help="count the directories that so many programs leave")
     runner.add_json_option(parser)
     options = parser.parse_args(argv)
-    checkouts = {"": HERE} | ({", against": options.against} if options.against else {})
+    if options.programs and options.against:
+        parser.error("--against cannot be combined with --programs")
     with ExitStack() as stack:
-        # No other node may run yet, because it would offer to pair with the measured one.
-        cases = {f"node{label}": partial(_measure_node, _python_of(path, stack)) for label, path in checkouts.items()}
-        results = _measure_rounds(cases, options.runs)
-        here = _python_of(HERE, stack)
-        stack.enter_context(running_node(here, "--agent", "shout"))
-        cases = {name: partial(_measure_program, here, program) for name, program in PROGRAMS.items()}
-        if options.against:
-            other = _python_of(options.against, stack)
-            stack.enter_context(running_node(other))
-            cases["hello, against"] = partial(_measure_program, other, HELLO)
-        results |= _measure_rounds(cases, options.runs)
+        if options.programs:
+            results = {f"{options.programs} programs": [_count_directories(stack, options.programs)]}
+        elif options.stopped:
+            results = _measure_recovery(stack, options.against, options.runs, options.stopped)
+        else:
+            results = _measure_starts(stack, options.against, options.runs)
     samples = Samples()
     for name, runs in results.items():
         for metric, value in (item for run in runs for item in run.items()):

@@ -412,3 +412,20 @@ def test_idle_measures_a_node_with_workers(tmp_path: Path) -> None:
     (row,) = json.loads((tmp_path / "rows").read_text())
     assert row["workers"] == 2
     assert row["start_cpu_s"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "cases"),
+    [
+        (["--runs", 1], {"node", "hello", "connect"}),
+        (["--runs", 1, "--stopped", 20], {"settled", "stranded", "recovered", "outbox/2", "inbox/20"}),
+        (["--programs", 10], {"10 programs"}),
+    ],
+    ids=["starts", "stopped", "programs"],
+)
+def test_start_measures_its_cases(arguments: list[object], cases: set[str], tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setenv("ZMESH_LISTEN", "tcp://127.0.0.1:0")
+    monkeypatch.setenv("ZMESH_MDNS", "no")
+    run("start.py", *arguments, "--json", tmp_path / "results.json", preset="lan")
+    assert json.loads((tmp_path / "results.json").read_text()).keys() >= cases
