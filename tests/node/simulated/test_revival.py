@@ -342,6 +342,58 @@ async def test_durable_group_of_a_stopped_program_gets_the_first_event(mesh):
     assert (await billing.call(orders.receive, 10)).value == "tea"
 
 
+@directed
+async def test_revival_that_hangs_delays_a_start_by_thirty_seconds_and_is_logged(mesh, caplog):
+    desk = SimulatedMachine(mesh, "desk")
+    await strand(mesh, desk)
+    desk.hosts["desk/2"].slow_down(1000)
+    began = mesh.now
+    await start(mesh, desk)
+    assert 30 <= mesh.now - began < 31
+    assert "the stopped node desk/2 has not handed over its state yet" in caplog.text
+
+
+@directed
+async def test_state_of_a_killed_program_returns_after_its_resume_window(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    reader = await start(mesh, desk)
+    writer = await start(mesh, desk)
+    await writer.agent(7)
+    await writer.put("plan", b"open")
+    await asyncio.sleep(1)
+    with mesh.partition(writer.name):
+        await writer.put("plan", b"done")
+        await asyncio.sleep(8)
+        writer.host.kill()
+        await asyncio.sleep(15)
+    assert desk.revivals == []
+    await asyncio.sleep(17)
+    assert (await reader.get("plan"), revived(desk)) == (b"done", ["desk/2"])
+
+
+@directed
+async def test_first_retained_value_includes_the_reader_s_own_disk(mesh):
+    machines = [SimulatedMachine(mesh, name) for name in ("desk", "lamp", "shed")]
+
+    def publish(program, value):
+        return program.call(lambda: program.network.topic("setpoint", int).publish(value, retain=True))
+
+    async def first_value(network):
+        async with network.topic("setpoint", int).subscribe(last_values=True) as events:
+            return (await events.receive(5)).value
+
+    for value, machine in enumerate(machines):
+        alone = await start(mesh, machine)
+        await publish(alone, value)
+        await asyncio.sleep(3)
+        await alone.stop()
+        others = [await start(mesh, other) for other in machines if other is not machine]
+        await asyncio.sleep(3)
+        reader = await start(mesh, machine)
+        assert await reader.call(first_value, reader.network) == value
+        await asyncio.gather(*(program.stop() for program in (reader, *others)))
+
+
 POLICY = """
 [servers]
 nodes = ["desk"]

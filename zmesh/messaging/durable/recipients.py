@@ -361,7 +361,7 @@ class Recipients:
         machine = machine_of(node_id)
         if machine == machine_of(own) and self._durable.machine is not None:
             return own
-        capable = (each.node_id for each in self._registry.records_up() if each.is_revision_10 and not each.client)
+        capable = (each.node_id for each in self._registry.records_up() if each.revives_siblings)
         return min((name for name in capable if name != own and machine_of(name) == machine), default=None)
 
     def has_random_id(self, agent_id: int) -> bool:

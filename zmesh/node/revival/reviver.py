@@ -13,6 +13,7 @@ from zmesh.base.config import NetworkConfig, endpoint_of, parse_advertised, pars
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
+from zmesh.base.process.timers import TIMER_STEP_S
 from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.service import DurableMessages
@@ -39,6 +40,8 @@ IDLE_INTERVALS: Final = 2
 IDLE_INTERVALS_ALONE: Final = 5
 # A start, and the first read of a shard, wait at most this long for the state of stopped nodes.
 RECOVERY_S: Final = 30.0
+# First reads wait this long for a sibling that has its name, but is no member. It may be about to end, or suspended.
+EXIT_WAIT_S: Final = 3.0
 # A killed node stays this long, so that its peers can remind it of CAUSAL writes that it has announced and lost.
 AFTER_KILL_S: Final = 6.0
 # At most this many stranded nodes hand over their state at a time, because each loads all of it.
@@ -92,6 +95,7 @@ class Reviver:
         self._scan_at = 0.0
         # While reads wait for the state of stopped nodes, this is their deadline.
         self._recovery_ends_at = inf
+        self._exit_wait_ends_at = 0.0
         self._was_any_stranded = False
         # This event is set once the mesh has the state of the nodes that had stopped before this one started.
         self.has_recovered = asyncio.Event()
@@ -168,7 +172,7 @@ class Reviver:
         if self._runs:
             return now + REVIVAL_POLL_S
         intervals = IDLE_INTERVALS if self._siblings.absent else IDLE_INTERVALS_ALONE
-        return self._runtime.timers.next_idle_check(now, intervals)
+        return self._runtime.timers.next_idle_check(now, intervals) + TIMER_STEP_S
 
     # -- which nodes are needed ----------------------------------------------------------------------------------------
 
@@ -300,6 +304,7 @@ class Reviver:
 
     def _hold_reads(self) -> None:
         self._recovery_ends_at = min(self._recovery_ends_at, self._clock() + self._runtime.with_min_wait(RECOVERY_S))
+        self._exit_wait_ends_at = self._clock() + EXIT_WAIT_S
         self._weak.hold_first_reads(also_of_clients=not self.has_recovered.is_set())
 
     def _is_worth_waiting_for(self, stranded: Sibling) -> bool:
@@ -319,10 +324,13 @@ class Reviver:
             self._was_any_stranded = False
             await self._weak.refresh_observed_copies()
         self._end_start()
-        if self._scan_at and not any(map(self._is_starting_or_stopping, self._siblings.absent.values())):
+        is_scan_due = self._scan_at == 0.0
+        if not is_scan_due and not any(map(self._may_be_ending, self._siblings.absent.values())):
             self._release_reads()
 
-    def _is_starting_or_stopping(self, sibling: Sibling) -> bool:
+    def _may_be_ending(self, sibling: Sibling) -> bool:
+        if self._clock() >= self._exit_wait_ends_at:
+            return False
         node = self._table.nodes.get(sibling.directory.name)
         is_unlisted = node is None or node.has_left
         return is_unlisted and sibling.directory.use is NameUse.RUNNING and sibling.directory.has_state
