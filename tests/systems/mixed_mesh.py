@@ -80,6 +80,22 @@ def publish_durably() -> None:
         topic.publish(f"event {number}", durable=True)
 
 
+async def restart_in_another_order() -> None:
+    quorum = zmesh.ConsistencyLevel.QUORUM
+    async with zmesh.AgentNetwork() as first, zmesh.AgentNetwork() as second:
+        await first.leave_network()
+        name = second.node_id
+        await second.state.counter("visits").add()
+        await second.state.put("plan", b"done", consistency=quorum)
+        await second.send(9, b"order", durable=True)
+    async with zmesh.AgentNetwork() as first:
+        assert await first.state.counter("visits").value() == 1
+        assert (await first.state.get("plan", consistency=quorum)).data == b"done"
+        assert (await anext(await first.register_agent(9))).payload == b"order"
+        async with zmesh.AgentNetwork() as second:
+            assert second.node_id == name
+
+
 async def send_durably() -> None:
     """Store messages for an agent that does not read them, and wait to be killed."""
     async with zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="pc/sender")) as network:

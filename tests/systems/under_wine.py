@@ -241,6 +241,10 @@ class TestMixedMesh:
                 assert "CURVE" in windows.run(f"python ../perf/{script}.py --peer server --scale 0.1")
 
 
+def test_a_machine_keeps_the_data_of_the_program_that_ended_last(windows: WindowsUser) -> None:
+    windows.run("python mixed_mesh.py restart_in_another_order")
+
+
 def test_a_browser_shows_the_dashboard(windows_machine: Machine, windows: WindowsUser, invitation: str) -> None:
     type_in_checkout(r".venv\Scripts\pip install .[gateway]")
     with windows.serve(f"--join {invitation} --http 8080"):

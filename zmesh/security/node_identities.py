@@ -30,7 +30,7 @@ from msgspec import Struct
 from zmesh.base.config import parse_peer_address
 from zmesh.base.model import is_store_node, is_worker_node
 from zmesh.base.public import exported_from
-from zmesh.base.system import open_private
+from zmesh.base.system import open_private, remove_file
 from zmesh.errors import ConfigurationError, KeystoreError
 from zmesh.security.ca.authority import (
     DAY_MS,
@@ -496,7 +496,7 @@ class NodeStore:
 def _remove_flag(path: Path) -> None:
     """Delete a file that matters only to running processes, and so without waiting for the disk."""
     with explained("remove", path):
-        path.unlink(missing_ok=True)
+        remove_file(path)
 
 
 # -- names and certificates for the nodes of this machine --------------------------------------------------------------
