@@ -340,14 +340,18 @@ class DurableInbox:
 
     async def _deliver_in_order(self, effect: DeliverSpan, prefix: ReceivedSpan, stored: StoredSpan) -> None:
         span = effect.span
-        await self._path_order.wait_for_turn(span.sequence, stored)
+        must_wait = self._path_order.must_wait(span.sequence, stored)
+        if must_wait:
+            self._apply(self.machine.hold_back(self._runtime.clock(), span))
+            await self._path_order.wait_for_turn(span.sequence, stored)
         if self._is_leaving:
             return
         now = self._runtime.clock()
         if span.expires_at is not None and span.expires_at <= now:
             self._apply(self.machine.handled(now, span, span.last, cause=RemovalCause.EXPIRED))
-        elif not self.machine.is_served(stored.to_agent):
+        elif must_wait:
             self.machine.shorten(span, span.first - 1)
+            self._apply(self.machine.advance(now, []))
         else:
             await self._commit_attempt_and_deliver(effect, prefix, stored)
 
@@ -945,19 +949,20 @@ class PathOrder:
         # While rows are held back, the inbox sets this event whenever it removes a row.
         self.row_ended = asyncio.Event()
 
-    async def wait_for_turn(self, sequence: SequenceKey, stored: StoredSpan) -> None:
-        """Return when no earlier span on another path must be delivered first, or the agent is not served."""
-
-        def must_wait_for(earlier: StoredSpan) -> bool:
+    def must_wait(self, sequence: SequenceKey, stored: StoredSpan) -> bool:
+        """Whether an earlier span on another path must be delivered first."""
+        for earlier in self._spans.earlier_on_other_paths(stored):
             # Do not wait for a span that is stuck behind another held-back span, because that could deadlock.
             held_back_row = self.held_back_rows.get(sequence._replace(journal_id=earlier.journal_id))
             is_stuck = held_back_row is not None and held_back_row != earlier.row
-            return not is_stuck
+            if not is_stuck:
+                return True
+        return False
 
+    async def wait_for_turn(self, sequence: SequenceKey, stored: StoredSpan) -> None:
+        """Return when a span need not wait any more, or its agent is not served."""
         self.held_back_rows[sequence] = stored.row
-        while any(map(must_wait_for, self._spans.earlier_on_other_paths(stored))):
-            if not self._machine.is_served(sequence.to_agent):
-                break
+        while self._machine.is_served(sequence.to_agent) and self.must_wait(sequence, stored):
             self.row_ended.clear()
             await self.row_ended.wait()
         del self.held_back_rows[sequence]

@@ -54,7 +54,6 @@ from zmesh.messaging.durable.storage.rows import (
     part_of,
 )
 from zmesh.messaging.durable.storage.sender_epochs import ProducerHistory
-from zmesh.messaging.protocol.durable.effects import SequenceKey
 
 SCANNED_ROWS: Final = 1024
 
@@ -210,8 +209,8 @@ class OutboxTable(SpanTable):
 _INBOX_KEY: Final = struct.Struct(f"<{JOURNAL_ID_BYTES}sQB")
 
 
-def inbox_sequence(key: bytes) -> SequenceKey:
-    return SequenceKey(*_INBOX_KEY.unpack(key))
+def inbox_sequence(key: bytes) -> tuple[bytes, int, int]:
+    return _INBOX_KEY.unpack(key)
 
 
 class InboxEntry(NamedTuple):
@@ -374,11 +373,16 @@ class InboxTable(SpanTable):
 
     # -- sequences that move between the journals of a machine ---------------------------------------------------------
 
-    def sequences_of(self, agent_id: int) -> list[SequenceKey]:
-        return [key for key in map(inbox_sequence, self._sequences.states) if key.to_agent == agent_id]
+    def sequences_of(self, agent_id: int) -> list[tuple[bytes, int, int]]:
+        return [(journal, agent, priority) for journal, agent, priority in self.last_numbers if agent == agent_id]
 
     def adopt(
-        self, sequence: SequenceKey, own_last: int, end: SequenceEnd, spans: Sequence[StoredSpan], done: Done[None]
+        self,
+        sequence: tuple[bytes, int, int],
+        own_last: int,
+        end: SequenceEnd,
+        spans: Sequence[StoredSpan],
+        done: Done[None],
     ) -> None:
         """Store spans from another journal, and advance their sequence from ``own_last`` to ``end``, all or none."""
         key = _INBOX_KEY.pack(*sequence)
@@ -394,7 +398,7 @@ class InboxTable(SpanTable):
         self._producers.extend(key, own_last, end)
         self._producers.store(write, [pack_row(sequence_id, span) for span in spans], done)
 
-    def give_up(self, sequence: SequenceKey, rows: Sequence[int], last: int, done: Done[None]) -> None:
+    def give_up(self, sequence: tuple[bytes, int, int], rows: Sequence[int], last: int, done: Done[None]) -> None:
         """Delete rows that another journal has now, and make their sequence end at ``last``, all or none."""
         key = _INBOX_KEY.pack(*sequence)
         sequence_id = self._sequences.get(key).id

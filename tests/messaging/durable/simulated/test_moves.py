@@ -221,6 +221,22 @@ async def test_messages_of_a_sending_agent_that_has_another_node_now_are_handled
 
 
 @unhurried
+async def test_last_attempt_does_not_wait_for_a_message_that_waits_for_it(mesh):
+    lamp = machine(mesh, "lamp")
+    desk = machine(mesh, "desk")
+    receiver = await desk(durable_attempts=2)
+    packer = Packer()
+    await packer.register(receiver, limit=0)
+    await (await lamp()).send([0])
+    await asyncio.sleep(1)
+    await (await lamp()).send([1])
+    await asyncio.sleep(1)
+    receiver.host.kill()
+    await packer.register(await desk(durable_attempts=2))
+    await packer.expect(mesh, [0, 1])
+
+
+@unhurried
 async def test_moved_messages_keep_their_ttl(mesh):
     shop, _, first, second, packer = await stuck_packer(mesh, 4)
     await shop.send([99], ttl_ms=8000)

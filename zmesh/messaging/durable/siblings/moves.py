@@ -289,7 +289,7 @@ class InboxMoves:
         # After either error, the remaining messages stay here, and are offered again.
         with suppress(JournalError, TimeoutError):
             ends = []
-            for key in self._inbox.table.sequences_of(agent_id):
+            for key in map(SequenceKey._make, self._inbox.table.sequences_of(agent_id)):
                 sequence = OutgoingSequence(self._runtime, self._inbox, key)
                 if sequence.spans:
                     await sequence.plan()

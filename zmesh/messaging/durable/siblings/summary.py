@@ -33,7 +33,7 @@ class JournalSummary(NamedTuple):
         return bool(self.outbox or self.inbox)
 
     def ends_of(self, agent_id: int) -> dict[SequenceKey, SequenceEnd]:
-        ends = ((inbox_sequence(key), end) for key, end in self.received.items())
+        ends = ((SequenceKey(*inbox_sequence(key)), end) for key, end in self.received.items())
         return {sequence: end for sequence, end in ends if sequence.to_agent == agent_id}
 
 

@@ -491,6 +491,14 @@ class DurableReceiver:
             effects += self._apply_postponed_removal(sequence)
         return self.advance(now, effects)
 
+    def hold_back(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
+        """Let other poison candidates run while a delivery waits for them. Requeue it with ``shorten`` afterwards."""
+        sequence, _ = self._delivery_of(span)
+        if sequence in self._isolation.running:
+            for unblocked in self._isolation.finish(sequence):
+                self.wake(unblocked)
+        return self.advance(now, [])
+
     def lost(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
         """Skip an undeliverable span, and deliver the next. This does not delete the span from the journal."""
         sequence, pending = self._delivery_of(span)
