@@ -46,6 +46,7 @@ def parse(argv: list[str]) -> argparse.Namespace:
     restart.add_argument("--steps", type=at_least(0), default=8, help="the number of random steps (default: 8)")
     restart.add_argument("--kills", action="store_true", help="end some programs with SIGKILL")
     restart.add_argument("--named", action="store_true", help="give two programs of each machine fixed node names")
+    restart.add_argument("--together", action="store_true", help="restart a machine with three programs at once")
     restart.add_argument("--without", nargs="+", default=[], choices=FEATURES, help="features to leave out")
     driver = restart.add_mutually_exclusive_group()
     driver.add_argument("--simulated", action="store_true", help="use the simulator instead of real processes")

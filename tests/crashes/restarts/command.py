@@ -19,10 +19,11 @@ def run(options: argparse.Namespace) -> int:
     max_machines = len(MACHINES) if options.simulated or os.geteuid() == 0 else 1
     if (options.machines or 1) > max_machines:
         raise SystemExit("several real machines need root: use --machines 1, or --simulated")
+    without = tuple(options.without)
     has_failed = False
     for seed in range(options.seed, options.seed + options.seeds):
         machines = options.machines or (seed - 1) % max_machines + 1
-        plan = Plan(seed, machines, options.steps, options.kills, options.named, tuple(options.without))
+        plan = Plan(seed, machines, options.steps, options.kills, options.named, without, options.together)
         violations = _run_plan(plan, options)
         summary = ", ".join(f"{each.feature} {each.kind}" for each in violations)
         show({f"seed {seed}, machines: {machines}": summary or "no violation"})

@@ -43,6 +43,7 @@ class Plan:
     kills: bool = False
     named: bool = False
     without: tuple[str, ...] = ()
+    together: bool = False
 
 
 class Driver(Protocol):
@@ -126,9 +127,13 @@ class RestartTrial:
 
     async def _step(self, change: Callable[[], Awaitable[None]]) -> None:
         await change()
-        for machine in self._random.sample(self._machines, len(self._machines)):
-            if not self._nodes_on(machine):
-                await self._start(self._random.choice([each for each in self._stopped(machine) if each.agent_id]))
+        idle = [each for each in self._random.sample(self._machines, len(self._machines)) if not self._nodes_on(each)]
+        for machine in idle:
+            agents = [each for each in self._stopped(machine) if each.agent_id]
+            if self._plan.together and machine == idle[-1]:
+                await self._start_together(self._random.sample(agents, len(agents)))
+            else:
+                await self._start(self._random.choice(agents))
         if not self._users():
             await self._start_script()
         user = self._users()[-1]
@@ -160,6 +165,20 @@ class RestartTrial:
     async def _start_one(self, machine: str | None = None) -> None:
         if stopped := self._stopped(machine):
             await self._start(self._random.choice(stopped))
+
+    async def _start_together(self, programs: Sequence[Program]) -> None:
+        """Each program reads as soon as it has started, while the others may still be starting."""
+
+        async def start_and_read(program: Program, delay_s: float) -> None:
+            await asyncio.sleep(delay_s)
+            await self._start(program)
+            if not self._is_recovering:
+                self._report(await self._check_reads(program), " at a simultaneous start")
+
+        await asyncio.gather(*(start_and_read(each, self._random.choice((0, 0, 0.02, 0.2))) for each in programs))
+        # Later choices must not depend on which program was the fastest.
+        for program in programs:
+            self._running[program] = self._running.pop(program)
 
     async def _stop_one(self) -> None:
         await self._stop(self._random.choice(list(self._running)))
