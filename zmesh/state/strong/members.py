@@ -515,6 +515,8 @@ class GroupDeparture:
         promote_at = self._clock() + OTHER_SHUTDOWNS_WAIT_S
         while member in voters:
             leaving = [member, *await self._leaving_members(wait_s)]
+            if self._host.replica is not replica:
+                return  # A sibling has started meanwhile, and takes the vote over with the replica.
             trusted = self._selector.trusted_successors(replica, voters)
             successors = [name for name in trusted if name not in leaving]
             # Stop if no node can take the vote, or if the voters that stay are a majority anyway.
