@@ -277,6 +277,8 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     revives_siblings: bool = False
     # The node has stopped, and another one runs it only to hand its data over. It gets no new duties, and is not shown.
     is_revived: bool = False
+    # The node has just started, and the replicas may still lack writes that are on its disk.
+    has_unshared_writes: bool = False
 
     @property
     def is_revision_7(self) -> bool:
@@ -338,6 +340,7 @@ class RecordChanges(TypedDict, total=False):
     shortage: int
     has_durable_groups: bool
     is_in_full_epoch: bool
+    has_unshared_writes: bool
 
 
 def replica_warning(record: NodeRecord) -> str:

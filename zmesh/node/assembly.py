@@ -265,7 +265,7 @@ class Node:
         self._coordination = None if is_state_lazy else self._make_coordination()
         self.drainer = self._make_drainer()
         self._grace_period = GracePeriod(self.plane, self.registry, self.drainer, self._settling_s)
-        self.reviver = self._make_reviver()
+        self.reviver = None if self.config.client else self._make_reviver()
 
     def _make_administration(self) -> None:
         """Create the parts that monitor and administer the mesh."""
@@ -400,7 +400,15 @@ class Node:
             codec_for=codec_for,
         )
         host.channel.listen(Service.RETAINED, self._receive_retained)
+        if self.config.client:
+            host.weak.on_open.append(self._start_reviver_of_client)
         return host
+
+    def _start_reviver_of_client(self) -> None:
+        if self.reviver is None and not self.is_leaving:
+            self.reviver = self._make_reviver()
+            if self.reviver is not None:
+                self.reviver.start()
 
     def _make_reviver(self) -> Reviver | None:
         machine = self.home.machine
@@ -412,6 +420,7 @@ class Node:
             machine,
             self.config,
             self.local_address,
+            self.own_record,
             self.plane.runtime,
             self.registry,
             self.initial_sync,
@@ -513,7 +522,9 @@ class Node:
         await self.policy.start(self._environment.stored_policy())
         self.peer_finder.join_addresses = addresses
         strong_part = StrongPart.NONE if self._state_host is None else self._state_host.part
-        self.own_record.register(strong_part, revives_siblings=self.reviver is not None)
+        revives = self.reviver is not None
+        has_writes = revives and self.state_host.weak.is_stored
+        self.own_record.register(strong_part, revives_siblings=revives, has_unshared_writes=has_writes)
         self._environment.start_control(self.record, self.plane.runtime.timers)
         self.plane.start()
         self.auditor.start()

@@ -73,7 +73,7 @@ class NodeHome(QuorumHome, Protocol):
 
     @property
     def machine(self) -> MachineHome | None:
-        """The directories of the machine's other nodes; None for a client."""
+        """The directories of the machine's other nodes; None if it keeps none."""
 
     @property
     def is_revived(self) -> bool:

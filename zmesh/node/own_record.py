@@ -68,7 +68,7 @@ class OwnRecord:
         self._agent_records = agent_records
         self._is_starting = is_starting
 
-    def register(self, strong: StrongPart, *, revives_siblings: bool) -> None:
+    def register(self, strong: StrongPart, *, revives_siblings: bool, has_unshared_writes: bool) -> None:
         """Complete the first version of the record, and add this node to its own registry.
 
         ``strong`` is the node's role in the Raft store.
@@ -78,6 +78,7 @@ class OwnRecord:
             voter_preference=_voter_preference_of(self._config, self.current),
             voter_count=self._config.voter_count or 0,
             replicas=(),
+            has_unshared_writes=has_unshared_writes,
             busy_limit_s=_busy_limit_s(self._config.hang_timeout_s or inf),
         )
         # These fields tell peers which features this version of zmesh has.

@@ -189,3 +189,23 @@ async def test_revoked_node_stays_stopped(home, tmp_path_factory, reader_name):
     async with Mesh(other_home) as mesh:
         assert failures(await mesh.node(reader_name)) == []
     assert (stopped / "incarnation").read_text() == incarnation
+
+
+@pytest.mark.parametrize("clients", [1, 2])
+@in_loop
+async def test_clients_without_a_local_node_read_the_state_of_their_machine(home, tmp_path_factory, clients):
+    other_home = tmp_path_factory.mktemp("lamp")
+    async with Mesh(home) as first, Mesh(other_home) as second:
+        desk = await first.node("desk")
+        await desk.state.put("plan", b"open")
+        lamp = await second.node("lamp", join=desk.invite())
+        assert await read(lamp) == b"open"
+        await desk.leave_network()
+        await lamp.state.put("plan", b"done")
+
+    async with Mesh(home) as first, Mesh(other_home) as second:
+        desk = await first.node("desk")
+        readers = [second.network(None, client=True) for _ in range(clients)]
+        for reader in readers:
+            await reader.join_network(desk.info().addresses)
+        assert await asyncio.gather(*map(read, readers)) == [b"done"] * clients

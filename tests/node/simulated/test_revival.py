@@ -125,6 +125,29 @@ async def test_programs_that_start_together_all_wait_for_the_stranded_state(mesh
     assert await asyncio.gather(*(read() for _ in range(5))) == [b"done"] * 5
 
 
+@pytest.mark.parametrize("slowness_s", [0, 0.005, 0.02])
+@pytest.mark.parametrize("writer", range(3))
+@directed
+async def test_programs_that_start_together_wait_for_the_one_that_has_the_state(mesh, writer, slowness_s):
+    desk = SimulatedMachine(mesh, "desk")
+    programs = [await start(mesh, desk) for _ in range(3)]
+    for program in programs:
+        await program.put("plan", b"open")
+    last = programs.pop(writer)
+    for program in programs:
+        await program.stop()
+    await last.put("plan", b"done")
+    await last.stop()
+    last.host.slow_down(slowness_s)
+
+    async def read():
+        return await (await start(mesh, desk)).get("plan")
+
+    began_at = asyncio.get_running_loop().time()
+    assert await asyncio.gather(*(read() for _ in range(3))) == [b"done"] * 3
+    assert slowness_s or asyncio.get_running_loop().time() < began_at + 2
+
+
 @pytest.mark.parametrize("delay_s", [0, 0.002, 0.01, 0.05, 0.2])
 @directed
 async def test_program_that_starts_while_the_other_stops_reads_its_writes(mesh, delay_s):

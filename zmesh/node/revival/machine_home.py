@@ -53,7 +53,7 @@ class MachineHome(Protocol):
     """A node's access to the other nodes in its home directory. All methods may raise ``KeystoreError``."""
 
     def is_only_node(self) -> bool:
-        """Whether no other node of this home directory runs. Blocks."""
+        """Whether no other node of this home directory runs, apart from revived ones. Blocks."""
 
     def scan(self, skipped: Container[str], *, whole_home: bool) -> list[NodeDirectory]:
         """Describe the siblings that have data, except the ``skipped`` ones. Blocks.

@@ -57,7 +57,7 @@ class KeystoreMachine:
         if not others:
             return True
         with self._nodes.guard():
-            return all(self._nodes.use_of(name) is NameUse.FREE for name in others)
+            return all(self._nodes.use_of(name) is not NameUse.RUNNING for name in others)
 
     def scan(self, skipped: Container[str], *, whole_home: bool) -> list[NodeDirectory]:
         names = self._nodes.names(machine=None if whole_home else machine_of(self._own))

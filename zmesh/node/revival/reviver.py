@@ -27,6 +27,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.node_identities import NameUse
 
 if TYPE_CHECKING:
+    from zmesh.node.own_record import OwnRecord
     from zmesh.state.weak.store import WeakStore
 
 logger = logging.getLogger("zmesh.node")
@@ -40,8 +41,8 @@ IDLE_INTERVALS: Final = 2
 IDLE_INTERVALS_ALONE: Final = 5
 # A start, and the first read of a shard, wait at most this long for the state of stopped nodes.
 RECOVERY_S: Final = 30.0
-# First reads wait this long for a sibling that has its name, but is no member. It may be about to end, or suspended.
-EXIT_WAIT_S: Final = 3.0
+# First reads wait this long for a sibling that is starting or ending. It may be blocked, or suspended.
+SIBLING_WAIT_S: Final = 3.0
 # A killed node stays this long, so that its peers can remind it of CAUSAL writes that it has announced and lost.
 AFTER_KILL_S: Final = 6.0
 # At most this many stranded nodes hand over their state at a time, because each loads all of it.
@@ -65,6 +66,7 @@ class Reviver:
     - Its journal has durable messages whose receivers are present.
 
     Every program of the machine runs this class. They need no agreement, because only one can lock a node's name.
+    A client runs it only if it uses the weak store while no node of its home runs, and only for the stranded nodes.
     """
 
     def __init__(
@@ -72,6 +74,7 @@ class Reviver:
         machine: MachineHome,
         config: NetworkConfig,
         local_address: tuple[str, int],
+        own_record: OwnRecord,
         runtime: NodeRuntime,
         registry: Registry,
         initial_sync: InitialSync,
@@ -82,38 +85,38 @@ class Reviver:
         self._machine = machine
         self._config = config
         self._local_address = local_address
+        self._own_record = own_record
         self._runtime = runtime
         self._clock = runtime.clock
         self._table = registry.table
         self._initial_sync = initial_sync
         self._weak = weak
         self._durable = durable
-        self._siblings = Siblings(machine, runtime.node_id, groups, runtime.clock)
+        self._siblings = Siblings(machine, runtime.node_id, None if config.client else groups, runtime.clock)
         self._problems = SiblingProblems(runtime.incidents)
         self._checks = Tasks(runtime.incidents)
         self._runs: dict[str, _Run] = {}
-        self._scan_at = 0.0
+        self._scan_at = inf
         # While reads wait for the state of stopped nodes, this is their deadline.
         self._recovery_ends_at = inf
-        self._exit_wait_ends_at = 0.0
-        self._was_any_stranded = False
+        self._sibling_wait_ends_at = 0.0
+        self._must_refresh = False
         # This event is set once the mesh has the state of the nodes that had stopped before this one started.
         self.has_recovered = asyncio.Event()
         # A supervisor sets this, to tell whether one of its workers is about to take a name.
         self.is_reserved: Callable[[str], bool] = lambda _name: False
-        durable.machine = self._siblings
+        if not config.client:
+            durable.machine = self._siblings
         weak.replicator.on_placement.append(self._siblings.check_soon)
         registry.table.on_change.append(self._member_changed)
         self._hold_reads()
 
     def start(self) -> None:
         self._checks.supervise("revival of stopped nodes", self._check_forever)
-        self._checks.spawn(self._weak.share_stored_writes())
 
     async def close(self) -> None:
         """Let the revived nodes leave, and revive no more. This may be called again."""
-        with suppress(ValueError):
-            self._table.on_change.remove(self._member_changed)
+        self._stop_watching()
         await self._checks.close()
         self._release_reads()
         for run in self._runs.values():
@@ -122,6 +125,10 @@ class Reviver:
             await asyncio.wait([run.task for run in self._runs.values()])
 
     # -- when to check -------------------------------------------------------------------------------------------------
+
+    def _stop_watching(self) -> None:
+        with suppress(ValueError):
+            self._table.on_change.remove(self._member_changed)
 
     def _member_changed(self, name: str) -> None:
         siblings = self._siblings
@@ -150,7 +157,11 @@ class Reviver:
         try:
             with suppress(KeystoreError):
                 self._siblings.includes_whole_home = await in_thread(self._machine.is_only_node)
-            while True:
+            if self._siblings.includes_whole_home or not self._config.client:
+                await self._siblings.scan()
+            if self._own_record.current.has_unshared_writes:
+                self._checks.spawn(self._share_own_writes())
+            while not self._is_finished():
                 self._siblings.changed.clear()
                 while self._clock() >= self._scan_at:
                     self._scan_at = inf
@@ -162,8 +173,12 @@ class Reviver:
                         await self._siblings.changed.wait()
                 except TimeoutError:
                     self._scan_at = 0.0
+            self._stop_watching()
         finally:
             self._release_reads()
+
+    def _is_finished(self) -> bool:
+        return self._config.client and not (self._runs or self._must_refresh or self._find_stranded())
 
     def _next_scan_at(self) -> float:
         now = self._clock()
@@ -222,7 +237,8 @@ class Reviver:
         return self._durable.can_progress(name, summary)
 
     def _is_needed_for_majority(self, sibling: Sibling) -> bool:
-        return sibling.is_on_machine and self._weak.shard_map.is_needed_for_majority(sibling.directory.name)
+        is_responsible = sibling.is_on_machine and not self._config.client
+        return is_responsible and self._weak.shard_map.is_needed_for_majority(sibling.directory.name)
 
     def _has_awaited_write(self, sibling: Sibling) -> bool:
         return sibling.directory.name in self._runtime.incidents.sources(IncidentKind.CAUSAL_WRITE_MISSING)
@@ -244,6 +260,8 @@ class Reviver:
         task = self._runtime.tasks.spawn(self._revive(sibling, revival), "revived node")
         was_killed = directory.has_state and directory.holders is None
         self._runs[directory.name] = _Run(revival, task, now + AFTER_KILL_S if was_killed else now)
+        if self._config.client:
+            self._hold_reads()  # Its first read may have been waiting for the node that has just appeared.
 
     def _may_hand_over(self) -> bool:
         busy = [run for run in self._runs.values() if not run.revival.has_handed_over]
@@ -254,6 +272,7 @@ class Reviver:
         host, _port = parse_listen(self._config.listen)
         return self._config.with_changes(
             node_id=name,
+            client=False,
             listen=endpoint_of(host, 0),
             # An address with a port would lead to this node.
             advertise=tuple(address for address in self._config.advertise if parse_advertised(address)[1] is None),
@@ -302,9 +321,19 @@ class Reviver:
 
     # -- keeping readers from old values -------------------------------------------------------------------------------
 
+    async def _share_own_writes(self) -> None:
+        await self._weak.share_stored_writes(self._meet_siblings)
+        self._own_record.change(has_unshared_writes=False)
+
+    async def _meet_siblings(self) -> None:
+        """Wait for the nodes that start together with this one, because they may become replicas."""
+        await self._initial_sync.wait_until_complete()
+        while self._clock() < self._sibling_wait_ends_at and self._is_any_unlisted():  # noqa: ASYNC110 - scans find it
+            await asyncio.sleep(RECOVERY_POLL_S)
+
     def _hold_reads(self) -> None:
         self._recovery_ends_at = min(self._recovery_ends_at, self._clock() + self._runtime.with_min_wait(RECOVERY_S))
-        self._exit_wait_ends_at = self._clock() + EXIT_WAIT_S
+        self._sibling_wait_ends_at = self._clock() + SIBLING_WAIT_S
         self._weak.hold_first_reads(also_of_clients=not self.has_recovered.is_set())
 
     def _is_worth_waiting_for(self, stranded: Sibling) -> bool:
@@ -318,22 +347,35 @@ class Reviver:
             self._release_reads()
             return
         if stranded:
-            self._was_any_stranded = True
+            self._must_refresh = True
             return
-        if self._was_any_stranded:
-            self._was_any_stranded = False
+        is_waiting = self._awaits_running_sibling()
+        if self._must_refresh and not is_waiting:
             await self._weak.refresh_observed_copies()
+        self._must_refresh = is_waiting
         self._end_start()
         is_scan_due = self._scan_at == 0.0
-        if not is_scan_due and not any(map(self._may_be_ending, self._siblings.absent.values())):
+        if not (is_waiting or is_scan_due):
             self._release_reads()
 
-    def _may_be_ending(self, sibling: Sibling) -> bool:
-        if self._clock() >= self._exit_wait_ends_at:
-            return False
-        node = self._table.nodes.get(sibling.directory.name)
-        is_unlisted = node is None or node.has_left
-        return is_unlisted and sibling.directory.use is NameUse.RUNNING and sibling.directory.has_state
+    def _awaits_running_sibling(self) -> bool:
+        """Whether a sibling that is starting or ending may have state that the replicas lack."""
+        if self._weak.is_opening:
+            # The siblings need as long as this node to find the replicas.
+            self._sibling_wait_ends_at = self._clock() + SIBLING_WAIT_S
+        running = filter(None, map(self._table.nodes.get, self._siblings.running))
+        is_any_sharing = any(node.record.has_unshared_writes for node in running)
+        return self._clock() < self._sibling_wait_ends_at and (is_any_sharing or self._is_any_unlisted())
+
+    def _is_any_unlisted(self) -> bool:
+        """Whether a process has the name of a sibling with state, although the registry does not list that process."""
+        for name, sibling in self._siblings.absent.items():
+            node = self._table.nodes.get(name)
+            use = sibling.directory.use
+            is_unlisted = node is None or node.has_left or (node.record.is_revived and use is NameUse.RUNNING)
+            if is_unlisted and use is not NameUse.FREE and sibling.directory.has_state:
+                return True
+        return False
 
     def _end_start(self) -> None:
         self._siblings.includes_whole_home = False
@@ -342,4 +384,5 @@ class Reviver:
     def _release_reads(self) -> None:
         self._end_start()
         self._recovery_ends_at = inf
+        self._must_refresh = False
         self._weak.release_first_reads()

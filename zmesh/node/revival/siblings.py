@@ -61,10 +61,12 @@ class Siblings:
     """Reads the directories of a node's siblings, and the journals that have changed.
 
     The durable queue groups in those journals go straight into this node's directory of groups, because their records
-    can be merged in any order.
+    can be merged in any order. Without that directory, no journal is read.
     """
 
-    def __init__(self, machine: MachineHome, own: str, groups: GroupDirectory, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, machine: MachineHome, own: str, groups: GroupDirectory | None, clock: Callable[[], float]
+    ) -> None:
         self._machine = machine
         self._own = own
         self._groups = groups
@@ -123,6 +125,8 @@ class Siblings:
         return sibling
 
     async def _read_journal(self, sibling: Sibling) -> None:
+        if self._groups is None:
+            return
         directory = sibling.directory
         sibling.summary = None
         try:
