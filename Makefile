@@ -373,6 +373,7 @@ crashes: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.crashes restarts --seeds 3
 	$(BIN)/python -m tests.crashes restarts --seed 4 --seeds 3 --kills
 	$(BIN)/python -m tests.crashes restarts --seed 7 --seeds 2 --named
+	$(BIN)/python -m tests.crashes restarts --seed 10 --together
 
 # Before a release: 100 seeds of each protocol, each replayed 100 times in processes of their own; in pieces, for example
 # `make replay SUBJECTS=membership FIRST=20 SEEDS=20 REPLAYS=100`.

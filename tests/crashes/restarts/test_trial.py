@@ -8,7 +8,13 @@ from tests.crashes.restarts.trial import Plan
 from tests.support.real_meshes import in_loop
 from zmesh.testing.environment.machine import _SimulatedMachineHome
 
-MODES = {"stops": {}, "kills": {"kills": True}, "names": {"named": True}, "both": {"kills": True, "named": True}}
+MODES = {
+    "stops": {},
+    "kills": {"kills": True},
+    "names": {"named": True},
+    "both": {"kills": True, "named": True},
+    "together": {"together": True},
+}
 
 pytestmark = pytest.mark.slow
 
@@ -24,6 +30,7 @@ pytestmark = pytest.mark.slow
         (5, 2, "kills"),
         (6, 1, "names"),
         (7, 2, "both"),
+        (1, 1, "together"),
     ],
 )
 def test_simulated_machines_keep_their_data_through_restarts(seed, machines, mode):
