@@ -36,7 +36,7 @@ RESIDUES = {
         "Groups Publisher PublishedTopic TopicPublisher TopicMeter LocalMembers ConflatingPublisher ObserverFeeds"
         " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
         " ServedSlot.keys RunningKey ActorState AgentKey StrongValue LoopThread Origin AckWaiters TicketQueue"
-        " EvictedTopics GrantedGroups ItemTtls _RunningTtl"
+        " EvictedTopics GrantedGroups ItemTtls _RunningTtl StrongClient._written_keys"
     ),
     "recent nodes": (
         "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"

@@ -192,6 +192,18 @@ async def test_plain_read_of_a_strong_key_warns_once(mesh: SimulatedMesh, caplog
     assert [record.args for record in caplog.records if "Level.STRONG" in record.msg] == [("pose",), ("typed",)]
 
 
+@simulated
+async def test_only_the_latest_strong_keys_are_remembered(
+    mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
+) -> None:
+    a, _ = await mesh.pair()
+    for keys in ["first"], ["second"], map(str, range(1023)):
+        await asyncio.gather(*(a.state.strong(key).put(b"") for key in keys))
+    for key in "first", "second":
+        await a.state.get(key)
+    assert [record.args for record in caplog.records if "Level.STRONG" in record.msg] == [("second",)]
+
+
 @pytest.mark.parametrize("level", ConsistencyLevel)
 @directed
 async def test_replicas_alone_keep_the_first_value_of_a_mesh(mesh: DirectedMesh, level: ConsistencyLevel) -> None:

@@ -134,6 +134,8 @@ def test_a_published_part_is_its_topic_and_a_topic_frame(name: str) -> None:
     frame = topic_frame_as_sent(decode_topic_frame(body))
     read = msgspec.to_builtins(frame, builtin_types=[bytes])
     assert [run[: len(said)] for run, said in zip(read[4], meaning[4], strict=True)] == meaning[4]
+    if name == "terms":
+        body = msgpack.packb([*meaning[:5], [*meaning[5], 0]])  # The vector's options predate ``agents_version``.
     if name not in ONLY_OTHERS_SEND:
         assert encode(frame) == body
 
