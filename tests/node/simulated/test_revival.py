@@ -148,6 +148,17 @@ async def test_programs_that_start_together_wait_for_the_one_that_has_the_state(
     assert slowness_s or asyncio.get_running_loop().time() < began_at + 2
 
 
+@directed
+async def test_first_read_waits_three_seconds_for_a_sibling_that_never_joins(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    await strand(mesh, desk)
+    await desk.start(lambda _place: asyncio.Event().wait(), "desk/2")
+    reader = await start(mesh, desk)
+    began_at = asyncio.get_running_loop().time()
+    await reader.get("plan")
+    assert 2.9 < asyncio.get_running_loop().time() - began_at < 6
+
+
 @pytest.mark.parametrize("delay_s", [0, 0.002, 0.01, 0.05, 0.2])
 @directed
 async def test_program_that_starts_while_the_other_stops_reads_its_writes(mesh, delay_s):
