@@ -90,6 +90,7 @@ class ExpectedRecords:
         self.by_node: dict[str, ExpectedRecord] = {}  # The entry that expires first comes first.
         # Messaging sets this to a function that makes a node name its newest agents.
         self.ask_for_agents: Callable[[str], None] = lambda _node_id: None
+        self._table.on_change.append(self._member_changed)
 
     def heard(self, node_id: str, incarnation: int, version: int, recent: RecentAgents | None) -> bool:
         """Note the agents version of a frame, and its list of agents if it has one. Returns whether that was news."""
@@ -140,6 +141,11 @@ class ExpectedRecords:
         if latest.recent is None or latest.named_version < expected.version:
             return True
         return self._listed_version(latest) < latest.recent.complete_after
+
+    def _member_changed(self, node_id: str) -> None:
+        """Drop an entry as soon as it is settled. Once its node is forgotten, its record would seem missing again."""
+        if node_id in self.by_node and not self._is_missing(self.by_node[node_id]):
+            del self.by_node[node_id]
 
     def _names(self, expected: ExpectedRecord, to: int | Capability) -> bool:
         if expected.recent is None:

@@ -163,3 +163,25 @@ async def test_the_agents_of_a_node_that_has_just_started_or_restarted_are_addre
         mesh.simulation.kill("there")
         await asyncio.sleep(10)
         mesh.simulation.restart("there")
+
+
+@pytest.mark.parametrize("has_record_arrived", [True, False])
+@simulated
+async def test_no_record_is_expected_from_a_node_that_has_left_and_is_forgotten(mesh, has_record_arrived):
+    pair = await Pair().start(mesh)
+    if not has_record_arrived:
+        pair.stop_records()
+    await pair.create(10, "skill")
+    await pair.tell()
+    here = node_of(pair.here)
+    assert list(here.initial_sync.expected_records.by_node) == ["n1"]
+    if has_record_arrived:
+        await pair.here.registry.wait_for_agent(10)
+    await pair.there.leave_network()
+    await asyncio.sleep(1)
+    here.registry.table.forget("n1")
+    assert not here.initial_sync.expected_records.by_node
+    began = mesh.now
+    with pytest.raises(UnknownAgent):
+        await pair.ask(Capability("skill"))
+    assert mesh.now == began
