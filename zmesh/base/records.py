@@ -281,23 +281,103 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     has_unshared_writes: bool = False
 
     @property
-    def is_revision_7(self) -> bool:
-        """Whether the node speaks the protocols of version 0.7. Earlier nodes are served in the old ways."""
+    def supports_group_directory(self) -> bool:
+        """Whether the node can keep the directory of durable queue groups, and lists its own groups there."""
         return self.protocol_revision >= 7
 
     @property
-    def is_revision_8(self) -> bool:
-        """Whether the node speaks the protocols of version 0.8."""
+    def supports_invitations(self) -> bool:
+        """Whether the node lists its subscriptions in its record, and sends and accepts invitations to subscribe."""
+        return self.protocol_revision >= 7
+
+    @property
+    def supports_catch_up(self) -> bool:
+        """Whether the node sends a subscriber what it has published before that subscriber could connect."""
+        return self.protocol_revision >= 7
+
+    @property
+    def supports_queue_confirmations(self) -> bool:
+        """Whether the node confirms, as a publisher, that it knows a new queue group."""
+        return self.protocol_revision >= 7
+
+    @property
+    def supports_queue_returns(self) -> bool:
+        """Whether the node returns the waiting messages of a queue group's member when their publisher asks."""
+        return self.protocol_revision >= 7
+
+    @property
+    def supports_connection_release(self) -> bool:
+        """Whether the node understands ``ReleaseConnection``."""
+        return self.protocol_revision >= 7
+
+    @property
+    def supports_watch_rules(self) -> bool:
+        """Whether the node enforces the ``may.watch`` rules of a policy."""
+        return self.protocol_revision >= 7
+
+    @property
+    def supports_heartbeat_pauses(self) -> bool:
+        """Whether the node understands ``Heartbeat.pause``."""
+        return self.protocol_revision >= 7
+
+    @property
+    def supports_state_interests(self) -> bool:
+        """Whether the node can send only the requested changes of a shard to a node that is not its replica."""
+        return self.protocol_revision >= 7
+
+    @property
+    def supports_full_epochs(self) -> bool:
+        """Whether the node knows that a placement epoch can leave out machines."""
+        return self.protocol_revision >= 7
+
+    @property
+    def supports_retained_values(self) -> bool:
+        """Whether the node can store the retained values of topics, and hides their keys from its users."""
+        return self.protocol_revision >= 7
+
+    @property
+    def supports_forwarding(self) -> bool:
+        """Whether the node can store and deliver the durable messages of an ephemeral machine."""
         return self.protocol_revision >= 8
 
     @property
-    def is_revision_9(self) -> bool:
-        """Whether the node speaks the protocols of version 0.9."""
+    def supports_proofs(self) -> bool:
+        """Whether the node reads the signature that shows the real sender of a forwarded message."""
+        return self.protocol_revision >= 8
+
+    @property
+    def supports_dead_letter_queries(self) -> bool:
+        """Whether the node answers ``AskDeadLetters``."""
+        return self.protocol_revision >= 8
+
+    @property
+    def supports_bookmarks(self) -> bool:
+        """Whether the node can store the bookmarks of durable messages for other nodes."""
         return self.protocol_revision >= 9
 
     @property
-    def is_revision_10(self) -> bool:
-        """Whether the node speaks the protocols of version 0.10."""
+    def supports_kept_copies(self) -> bool:
+        """Whether the node knows that senders keep durable messages until an ephemeral receiver has handled them."""
+        return self.protocol_revision >= 9
+
+    @property
+    def supports_shared_acks(self) -> bool:
+        """Whether the node accepts one acknowledgement for several frames."""
+        return self.protocol_revision >= 9
+
+    @property
+    def supports_throttles(self) -> bool:
+        """Whether the node understands a subscriber's request to slow down."""
+        return self.protocol_revision >= 9
+
+    @property
+    def supports_oversized_epochs(self) -> bool:
+        """Whether the node knows that a placement epoch can list more nodes than the usual limit."""
+        return self.protocol_revision >= 9
+
+    @property
+    def supports_shared_inboxes(self) -> bool:
+        """Whether the node can take over an agent's durable inbox from a stopped node of its machine."""
         return self.protocol_revision >= 10
 
     @property

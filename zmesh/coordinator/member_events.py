@@ -205,8 +205,7 @@ class MemberEventHandler:
         node_id = record.node_id
         incarnation = record.incarnation
         address = _address(notice, record.data_port, record.tls_port)
-        # Since version 0.9 (protocol revision 9), a peer accepts one acknowledgement for several frames.
-        self._links.set_peer(node_id, incarnation, address, shares_acks=record.is_revision_9)
+        self._links.set_peer(node_id, incarnation, address, shares_acks=record.supports_shared_acks)
         # If this node had closed the link, a new one tells the peer that the old session has ended.
         self._links.renew(node_id)
         self._agent_manager.groups.set_size(notice.members)

@@ -504,7 +504,7 @@ class MeshMemberTable:
         node_id = node.record.node_id
 
         # Remember what the node had, for ``former_queues`` and ``last_home_of``.
-        if not node.record.is_revision_8 and len(node.former_queues) < MAX_FORMER_QUEUES:
+        if not node.record.supports_proofs and len(node.former_queues) < MAX_FORMER_QUEUES:
             node.former_queues.update(queue for agent in (*added, *changed) for queue in agent.queues)
         if gone and (has_restarted or not node.routable):
             node.former_agents = frozenset(before)

@@ -210,8 +210,8 @@ class AgentLocator(Protocol):
     def prepare_delivery(self) -> None:
         """Learn the durable groups, because the outbox has got events that another node has published."""
 
-    def is_for_pre_0_8_group(self, work: StoredSpan) -> bool:
-        """Whether these are events of a durable group whose last recorded member ran a version before 0.8."""
+    def is_for_group_without_proofs(self, work: StoredSpan) -> bool:
+        """Whether these are events of a durable group whose last recorded member did not support proofs."""
 
     def may_receive_from_group(self, agent_id: int, group: str, queue: str) -> bool:
         """Whether the policy still lets a member receive a group's messages, in a ``queue`` unless that is ""."""

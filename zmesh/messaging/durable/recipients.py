@@ -329,7 +329,7 @@ class Recipients:
         are_both_known = sender in nodes and receiver in nodes
         if not are_both_known or not is_ephemeral(nodes[receiver].record.certificate):
             return False
-        is_supported = nodes[sender].record.is_revision_9 and nodes[receiver].record.is_revision_9
+        is_supported = nodes[sender].record.supports_kept_copies and nodes[receiver].record.supports_kept_copies
         return is_supported and not is_ephemeral(nodes[sender].record.certificate)
 
     def incarnation_of(self, node_id: str) -> int:
@@ -348,7 +348,9 @@ class Recipients:
         if node is None or not are_interchangeable(node_id, running_node):
             return False
         # The senders keep the messages for an ephemeral machine, and resend them to the agent's next node.
-        return node.record.is_revision_10 and not node.record.client and not is_ephemeral(node.record.certificate)
+        return (
+            node.record.supports_shared_inboxes and not node.record.client and not is_ephemeral(node.record.certificate)
+        )
 
     def inbox_successor(self, node_id: str, agent_id: int) -> str | None:
         home = self.home_of(agent_id)
@@ -550,7 +552,7 @@ class Recipients:
         version = self._registry.table.version
         records = self._registry.records_up()
         await self._known_members.queries.wait_for_reports(
-            record.node_id for record in records if not (record.client or record.is_revision_7)
+            record.node_id for record in records if not (record.client or record.supports_group_directory)
         )
         self._asked_at_version = version
 
@@ -566,7 +568,7 @@ class Recipients:
     def supports_proofs(self, node_id: str) -> bool:
         """Whether a node reads *proofs*: signatures that show the real sender of a forwarded message."""
         node = self._registry.table.nodes.get(node_id)
-        return node is not None and node.record.is_revision_8
+        return node is not None and node.record.supports_proofs
 
     def lacks_producer_ids(self, agent_id: int) -> bool:
         """Whether an agent's last known node is too old to tell a sender's processes apart."""
@@ -574,14 +576,14 @@ class Recipients:
         node_id = self.home_of(agent_id) or self._registry.table.last_home_of(agent_id)
         return node_id is not None and self._registry.table.lacks_voter_preference(node_id)
 
-    def is_for_pre_0_8_group(self, work: StoredSpan) -> bool:
-        """Whether these are events of a durable group whose last recorded member ran a version before 0.8."""
+    def is_for_group_without_proofs(self, work: StoredSpan) -> bool:
+        """Whether these are events of a durable group whose last recorded member did not support proofs."""
         target = decode_target(work.target) if work.target else None
         if not isinstance(target, GroupQueue):
             return False
         table = self._directory.table
         records = (table.records[key] for key in table.with_successors(target) if key in table.records)
-        return not all(record.is_revision_8 or record.has_ended for record in records)
+        return not all(record.supports_proofs or record.has_ended for record in records)
 
 
 class GroupDelivery:

@@ -214,7 +214,7 @@ class _QueryConnections:
             link.release()
             self._links.close(node_id, f"node {node_id} did not answer a query")
         elif link.transport.is_open:
-            if node.record.is_revision_7:
+            if node.record.supports_connection_release:
                 with suppress(NetworkError):
                     link.append_control(ReleaseConnection())
                     link.query_records += 1

@@ -554,7 +554,7 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
     certificate: Annotated[bytes, Meta(max_length=4096)] = b""
     signature: Annotated[bytes, Meta(max_length=64)] = b""
     # A member of version 0.8 or later sets this flag. An older node drops the flag when it rewrites the record.
-    is_revision_8: bool = False
+    supports_proofs: bool = False
 
     @property
     def key(self) -> tuple[str, str]:

@@ -196,7 +196,9 @@ class MeshPolicy:
         """A sentence about the nodes that enforce the policy without its ``may.watch`` rules, if there are any."""
         policies = filter(None, (self._access.enforced, self._access.observed))
         older = [
-            record.node_id for record in self._registry.records_up() if record.has_policies and not record.is_revision_7
+            record.node_id
+            for record in self._registry.records_up()
+            if record.has_policies and not record.supports_watch_rules
         ]
         if not older or not any(policy.has_watchers for policy in policies):
             return []

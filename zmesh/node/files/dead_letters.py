@@ -139,7 +139,7 @@ class MeshDeadLetters:
         name = record.node_id
         if name == self._runtime.node_id:
             return await self._act_on_journals(name, request)
-        if not record.is_revision_8:  # The node is older than zmesh 0.8.
+        if not record.supports_dead_letter_queries:
             return [JournalResult(name, cause="earlier_version", detail=EARLIER_VERSION_DETAIL)]
         parts: list[bytes] = []
 

@@ -124,7 +124,7 @@ class RecordStore:
     def accepts_pauses(self, node_id: str) -> bool:
         """Whether a node understands ``Heartbeat.pause``. Ask only once ``kind_of`` has found its present record."""
         try:
-            return known_record(self._stored[node_id].encoded).is_revision_7
+            return known_record(self._stored[node_id].encoded).supports_heartbeat_pauses
         except (KeyError, ProtocolViolation):
             return False
 

@@ -151,23 +151,23 @@ class StorageNodes:
         members = [node for node in self._registry.table.nodes.values() if not node.record.client]
         return len(members) >= MAX_NODES and any(node == self._own for node, _ in self.first_epoch_nodes())
 
-    # -- what older zmesh versions support: ``is_revision_7`` means 0.7 or later ---------------------------------------
+    # -- what older zmesh versions support -----------------------------------------------------------------------------
 
     def supports_interests(self, node_id: str) -> bool:
         """Whether a node can send just the requested changes to an *observer*, a non-replica that uses a shard."""
         node = self._registry.table.nodes.get(node_id)
-        return node is not None and node.record.is_revision_7
+        return node is not None and node.record.supports_state_interests
 
     def all_place_by_machine(self) -> bool:
         return all(record.places_by_machine for record in self.eligible_records())
 
     def all_support_full_epochs(self) -> bool:
         """Whether all nodes that may store shards know that an epoch can leave out machines."""
-        return all(record.is_revision_7 for record in self.eligible_records())
+        return all(record.supports_full_epochs for record in self.eligible_records())
 
     def all_support_oversized_epochs(self) -> bool:
         """Whether all nodes that may store shards know that an epoch can stay above ``MAX_NODES``."""
-        return all(record.is_revision_9 for record in self.eligible_records())
+        return all(record.supports_oversized_epochs for record in self.eligible_records())
 
     # -- the cache -----------------------------------------------------------------------------------------------------
 

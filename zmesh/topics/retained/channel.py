@@ -114,11 +114,15 @@ class RetainedChannel:
         self._chosen_for = inputs
         # Clients store nothing, so they do not count.
         records = [record for record in self._registry.records_up() if not record.client]
-        # Retained values are stored under internal keys. A node older than version 0.7 (protocol revision 7) would list
+        # Retained values are stored under internal keys. A node that does not support them would list
         # those among its user's keys, so nothing is written while such a node is up.
-        self._has_older_nodes = not all(record.is_revision_7 for record in records)
+        self._has_older_nodes = not all(record.supports_retained_values for record in records)
 
-        eligible = [record for record in records if record.is_revision_7 and access.may_replicate_state(record.node_id)]
+        eligible = [
+            record
+            for record in records
+            if record.supports_retained_values and access.may_replicate_state(record.node_id)
+        ]
         servers = sorted(_most_stable_nodes(eligible), key=_hash)[:MAX_SERVERS]
         if servers != self._servers:
             self._servers = servers

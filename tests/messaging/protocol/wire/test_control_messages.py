@@ -33,7 +33,7 @@ def test_a_control_message_is_what_the_page_says(name: str) -> None:
     elif name == "history, of an earlier version":
         assert control.waits
     elif name == "share-groups, of an earlier version":
-        assert not control.groups[0].is_revision_8
+        assert not control.groups[0].supports_proofs
     elif name.endswith("of an earlier version"):
         assert control.count == 0
     else:

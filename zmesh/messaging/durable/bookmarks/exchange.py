@@ -64,8 +64,7 @@ class BookmarkExchange:
             is_main_node = "/" not in record.node_id
             return not stays_up, not is_main_node, record.node_id
 
-        # Bookmarks were added in revision 9 of the protocol.
-        capable = (record for record in self._registry.records_up() if record.is_revision_9 and not record.client)
+        capable = (record for record in self._registry.records_up() if record.supports_bookmarks and not record.client)
         ranked = (record.node_id for record in sorted(capable, key=rank))
         # ``may_serve`` accepts the permanent nodes that the policy trusts to replicate state.
         return list(filter(self._locator.may_serve, ranked))[:TRUSTEES]

@@ -195,7 +195,7 @@ class Forwarder:
 
         # -- work for the next ``_step``
         self._must_choose_server = True
-        # The mesh has changed since ``_recall_for_pre_0_8_nodes`` last checked the undelivered spans.
+        # The mesh has changed since ``_recall_for_nodes_without_proofs`` last checked the undelivered spans.
         self._may_have_new_receivers = False
 
         # -- the spans, in the order of their stages
@@ -314,10 +314,10 @@ class Forwarder:
         if self._must_choose_server:
             await self._adapt_to_mesh()
 
-        await self._recall_for_pre_0_8_nodes()
+        await self._recall_for_nodes_without_proofs()
         while self._queue:
             await self._process_queue_head()
-            await self._recall_for_pre_0_8_nodes()
+            await self._recall_for_nodes_without_proofs()
 
         if self._may_move_to_better_server():
             # A move is safe only when the present server has confirmed every span.
@@ -335,7 +335,7 @@ class Forwarder:
         had_no_server = self._link is None
         self._choose_server()
         # A backlog for a pre-0.8 node stays here, and is not searched again at each change.
-        is_search_useful = had_no_server or self._rules.is_leaving or not self._rules.has_pre_0_8_nodes
+        is_search_useful = had_no_server or self._rules.is_leaving or not self._rules.has_nodes_without_proofs
         if self._link is not None and is_search_useful:
             await self._forward_own_journal()
 
@@ -524,7 +524,7 @@ class Forwarder:
     def _choose_server(self) -> None:
         """Connect to the best server if there is no server yet. Otherwise, note whether a better one exists."""
         records = [node.record for node in self._registry.table.nodes.values() if not node.record.client]
-        self._rules.has_pre_0_8_nodes = not all(record.is_revision_8 for record in records)
+        self._rules.has_nodes_without_proofs = not all(record.supports_proofs for record in records)
         tiers = _machine_tiers(records)
         best = self._candidates.best(records, tiers)
         self._better_server = ""
@@ -623,9 +623,9 @@ class Forwarder:
 
     # -- taking spans back for receivers before version 0.8 ------------------------------------------------------------
 
-    async def _recall_for_pre_0_8_nodes(self) -> None:
+    async def _recall_for_nodes_without_proofs(self) -> None:
         """Recall the spans that a node before version 0.8 could now receive, and put them at the head of the queue."""
-        if not (self._may_have_new_receivers and self._rules.has_pre_0_8_nodes and self._link is not None):
+        if not (self._may_have_new_receivers and self._rules.has_nodes_without_proofs and self._link is not None):
             return
         self._may_have_new_receivers = False
         await self._wait_for_answers()
@@ -726,22 +726,22 @@ class _ForwardingRules:
     """Decides which spans a server may deliver: normally, only those whose receiver will learn the real sender.
 
     A receiver takes the server for the sender in two cases: if this node has taken the span over from another node
-    (the span's ``origin``), or if the receiver is on a pre-0.8 node, whose record has ``is_revision_8`` false.
+    (the span's ``origin``), or if the receiver is on a node that does not support proofs.
     """
 
     def __init__(self, runtime: NodeRuntime, registry: Registry, locator: AgentLocator) -> None:
         self._runtime = runtime
         self._registry = registry
         self._locator = locator
-        self.has_pre_0_8_nodes = False
+        self.has_nodes_without_proofs = False
         self.is_leaving = False
 
     def can_forward(self, stored: StoredSpan, server: str) -> bool:
         """Whether ``server`` may deliver a span."""
         if len(stored.target) > MAX_TARGET_CHARS:
             return False
-        would_hide_sender = bool(stored.origin) or self._locator.is_for_pre_0_8_group(stored)
-        if not (would_hide_sender or self.has_pre_0_8_nodes):
+        would_hide_sender = bool(stored.origin) or self._locator.is_for_group_without_proofs(stored)
+        if not (would_hide_sender or self.has_nodes_without_proofs):
             return True
         # A message that stays on a leaving node may be lost, which is worse than showing the wrong sender.
         if self.is_leaving and self._is_deliverable_in_servers_name(stored, server):
@@ -769,14 +769,14 @@ class _ForwardingRules:
             if isinstance(queue, GroupQueue):
                 # The queue has no member now, so judge by the nodes that used to have one.
                 former = (node for node in table.nodes.values() if (queue.pattern, queue.name) in node.former_queues)
-                return all(node.record.is_revision_8 for node in former)
+                return all(node.record.supports_proofs for node in former)
 
         homes = []
         for agent_id in agents:
             home = self._locator.home_of(agent_id) or table.last_home_of(agent_id)
             if home:
                 homes.append(home)
-        return bool(homes) and all(table.nodes[home].record.is_revision_8 for home in homes)
+        return bool(homes) and all(table.nodes[home].record.supports_proofs for home in homes)
 
 
 class _ServerCandidates:
@@ -806,7 +806,7 @@ class _ServerCandidates:
         if record.is_revived:
             return False
         is_usable = self._locator.is_up(record.node_id) and record.node_id not in self.avoided_until
-        return record.is_revision_8 and is_usable and self._locator.may_serve(record.node_id)
+        return record.supports_forwarding and is_usable and self._locator.may_serve(record.node_id)
 
     def avoid_declining(self, server: str) -> None:
         self.declining.add(server)

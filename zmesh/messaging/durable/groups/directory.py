@@ -151,7 +151,7 @@ class GroupDirectory:
             function=function,
             machine=machine_of(self._node_id),
             seen_ms=now_ms,
-            is_revision_8=True,  # This member runs version 0.8 or later.
+            supports_proofs=True,
         )
         is_new = key not in self.table.records or self.table.records[key].has_ended
         changes = self.table.begin(own, set(self._served.by_agent.values()), former_pattern)
@@ -496,8 +496,7 @@ class DirectoryKeepers:
         uses_topics = access.enforced is None or any(
             access.enforced.allows_some(access.actor_of(record.node_id), act) for act in (Act.PUBLISH, Act.SUBSCRIBE)
         )
-        # The directory exists since version 0.7.
-        return record.is_revision_7 and not (record.client or record.is_revived) and uses_topics
+        return record.supports_group_directory and not (record.client or record.is_revived) and uses_topics
 
     # -- following and asking ------------------------------------------------------------------------------------------
 
@@ -699,8 +698,8 @@ def choose_keepers(records: Iterable[NodeRecord]) -> list[str]:
 
 def signed_part(group: DurableGroup) -> bytes:
     """Return the bytes that a record's signature covers. Their prefix distinguishes them from a broadcast."""
-    # Merging changes ``seen_ms``, and version 0.7 drops ``is_revision_8``, so neither is signed.
-    *fields, _is_revision_8 = astuple(replace(group, seen_ms=0, signature=b""))
+    # Merging changes ``seen_ms``, and version 0.7 drops ``supports_proofs``, so neither is signed.
+    *fields, _supports_proofs = astuple(replace(group, seen_ms=0, signature=b""))
     return b"\xc1durable group" + msgpack.encode(fields)
 
 

@@ -3,8 +3,6 @@
 A subscriber must connect to a publisher before it can receive anything. In a *small* mesh, of up to 32 members, the
 publisher *announces* itself with a flag in its membership record, and waits for all other nodes to connect. In a
 larger, *wide* mesh, it instead sends *invitations* to the nodes that subscribe to its groups (``invitations.py``).
-
-``NodeRecord.is_revision_7`` is true for a node that runs version 0.7 or later, and so understands invitations.
 """
 
 from __future__ import annotations
@@ -66,8 +64,8 @@ class PublisherAnnouncement:
 
     def add_peer(self, now: float, record: NodeRecord) -> None:
         """Add a node that has joined the mesh, restarted or returned."""
-        self._accepts_invitations[record.node_id] = record.is_revision_7
-        if not record.is_revision_7:
+        self._accepts_invitations[record.node_id] = record.supports_invitations
+        if not record.supports_invitations:
             # While other late nodes have yet to answer, the announcement may not have reached this node either.
             may_be_unaware = not self._is_announced or self.late
             if self._is_publisher and may_be_unaware:

@@ -5,7 +5,7 @@ wants, and its ``publications`` list groups for which subscribers should connect
 32 members) is too large for everyone to connect to everyone. There, a publisher sends an *invitation* to each node
 whose subscriptions match a group that it publishes to, and that node then connects.
 
-``NodeRecord.is_revision_7`` is true for a node of version 0.7 or later. All other nodes are called *older* here.
+Nodes that do not support invitations are called *older* here.
 
 A *group* is a name to which agents publish, and a *topic* is a group's name or pattern as encoded on the wire. An
 *observer*, such as ``zmesh listen``, watches a group without joining it.
@@ -135,7 +135,7 @@ class PublisherConnections:
                 # A feed is the subscription to one topic at one publisher.
                 feed = peer.feeds.get(topic)
                 is_unconfirmed = feed is not None and not feed.is_confirmed
-                if is_unconfirmed and self.peers[node_id].record.is_revision_7:
+                if is_unconfirmed and self.peers[node_id].record.supports_catch_up:
                     self._catch_up.start(peer)
 
     def left(self, topic: bytes) -> None:
@@ -183,7 +183,7 @@ class PublisherConnections:
         group that was a reason to connect. It also stays if the peer is older than version 0.7, is dead or has left.
         """
         record = self.peers[peer.node_id].record
-        if not record.is_revision_7 or peer.is_away:
+        if not record.supports_invitations or peer.is_away:
             return False
         if self._subscriptions.has_received(peer):
             return False
@@ -212,7 +212,7 @@ class PublisherConnections:
         self.peers[record.node_id] = PublishingPeer(record, address)
         for pattern in record.publications:
             self._publications.add(pattern, record.node_id)
-        if record.publishes and not record.is_revision_7:
+        if record.publishes and not record.supports_invitations:
             self._older_publishers[record.node_id] = None
         self._connect_or_disconnect(record, address)
 
@@ -302,7 +302,7 @@ class PublisherConnections:
         )
         # The peer may already have published messages that existing subscriptions or observers must get.
         is_late = self._catch_up.joined_at or self._observers.members.is_in_groups or self._is_invited_by(record)
-        if is_new and is_late and record.is_revision_7:
+        if is_new and is_late and record.supports_catch_up:
             self._catch_up.start(self._subscriptions.peers[record.node_id], is_new=True)
 
     def _disconnect(self, node_id: str, *, may_return: bool) -> None:

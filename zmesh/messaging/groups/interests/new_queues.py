@@ -75,8 +75,9 @@ class NewQueues:
         queue = self._served[key]
         queue.members.add(agent_id)
 
-        # ``is_revision_7`` means that the publisher runs version 0.7 or later.
-        can_ask_all = not is_wide and all(record.is_revision_7 for record in self._connections.live_publishers())
+        can_ask_all = not is_wide and all(
+            record.supports_queue_confirmations for record in self._connections.live_publishers()
+        )
         if not can_ask_all:
             await asyncio.sleep(queue.since + self.spread_s - clock())
             return []
@@ -97,7 +98,9 @@ class NewQueues:
         """Return the publishers that have yet to confirm a queue group. None need to once its members have left."""
         if not queue.members:
             return []
-        publishers = (record.node_id for record in self._connections.live_publishers() if record.is_revision_7)
+        publishers = (
+            record.node_id for record in self._connections.live_publishers() if record.supports_queue_confirmations
+        )
         return [node_id for node_id in publishers if node_id not in queue.confirmed_by]
 
     def left(self, agent_id: int, key: QueueId) -> None:

@@ -500,8 +500,7 @@ class QueueSender:
         A hung member loses half of its messages at each check. A member that is only slow keeps enough to stay busy.
         """
         node = self._registry.table.nodes.get(member.node_id)
-        # Nodes before version 0.7 cannot return messages.
-        if node is None or not node.record.is_revision_7:
+        if node is None or not node.record.supports_queue_returns:
             return
         to_return = messages[self._fair_share(member, messages) :]
         if not to_return:
