@@ -28,7 +28,7 @@ from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.expiry import LetterExpiries, expiry_of, start_ttl
-from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_origin, has_proof, ticket_of
+from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_origin, has_proof, recall_id_of
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
 from zmesh.messaging.durable.locator import AgentLocator, address_of
@@ -343,7 +343,7 @@ class DurableInbox:
         must_wait = self._path_order.must_wait(span.sequence, stored)
         if must_wait:
             self._apply(self.machine.hold_back(self._runtime.clock(), span))
-            await self._path_order.wait_for_turn(span.sequence, stored)
+            await self._path_order.wait_for_earlier_spans(span.sequence, stored)
         if self._is_leaving:
             return
         now = self._runtime.clock()
@@ -890,8 +890,8 @@ class InboxPolicy:
         certificate = certificate_of(stored)
         if certificate:
             return self._runtime.access.revocation_of(certificate)
-        # ``has_proof`` is also true for an invalid proof, whereas ``ticket_of`` returns "" for one.
-        is_unproven = has_proof(stored) and not ticket_of(stored) and self._runtime.access.enforced is not None
+        # ``has_proof`` is also true for an invalid proof, whereas ``recall_id_of`` returns "" for one.
+        is_unproven = has_proof(stored) and not recall_id_of(stored) and self._runtime.access.enforced is not None
         return f"{stored.sender_node} forwarded the message without its sender's valid signature" if is_unproven else ""
 
     def report_refusal(self, span: ReceivedSpan, stored: StoredSpan) -> str:
@@ -959,7 +959,7 @@ class PathOrder:
                 return True
         return False
 
-    async def wait_for_turn(self, sequence: SequenceKey, stored: StoredSpan) -> None:
+    async def wait_for_earlier_spans(self, sequence: SequenceKey, stored: StoredSpan) -> None:
         """Return when a span need not wait any more, or its agent is not served."""
         self.held_back_rows[sequence] = stored.row
         while self._machine.is_served(sequence.to_agent) and self.must_wait(sequence, stored):

@@ -212,6 +212,6 @@ def dead_letter_report(letters: Iterable[DeadLetter], message_id: str) -> Messag
         if letter.message.message_id == message_id:
             detail = f"dead letter {letter.letter} (attempts: {letter.message.attempts}): {letter.error}"
             cause = LossCause.DEAD_LETTER
-            no_ticket = 0  # A ticket matches a report to another node's request.
-            return MessageReport(no_ticket, MessageState.FAILED, cause, letter.failed_ms, detail[:MAX_DETAIL_CHARS])
+            request_id = 0  # No other node has asked.
+            return MessageReport(request_id, MessageState.FAILED, cause, letter.failed_ms, detail[:MAX_DETAIL_CHARS])
     return None

@@ -534,7 +534,7 @@ class Signer:
 )
 def test_proof_holds_only_for_what_its_sender_has_signed(change):
     span = StoredSpan(7, 1, 1, 2, [5, 5], 0, "a:7:1:1", 9, 0, [b"one", b"two"], 6, "server", group="g", origin="web")
-    span.trace = signed_headers(span, "ticket", b"", Signer("web"))
+    span.trace = signed_headers(span, "recall id", b"", Signer("web"))
     part = replace(span.part(2, 2, span.payloads), **change)
     assert check_origin(part, Signer("worker"), is_from_server=True) == (not change)
     assert part.sender_node == ("server" if change else "web")

@@ -1,8 +1,7 @@
 """``Forwarder``: stores the durable messages of an ephemeral machine's node on a server.
 
-Messages are forwarded in *spans*, which are runs of consecutive messages to one agent. Each span that is sent to a
-server gets a unique name, its *ticket*, by which this node can later ask the server to delete it. What a server
-stores of a span is its *copy*.
+Messages are forwarded in *spans*, which are runs of consecutive messages to one agent. What a server stores of a span
+is its *copy*, which this node can later recall by its id.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from msgspec import Struct, structs
 from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
 from zmesh.errors import JournalError, NetworkError, PeerLost
 from zmesh.messaging.durable.batches import stored_span
-from zmesh.messaging.durable.forwarding.proofs import check_origin, headers_for_handler, signed_headers, ticket_of
+from zmesh.messaging.durable.forwarding.proofs import check_origin, headers_for_handler, recall_id_of, signed_headers
 from zmesh.messaging.durable.forwarding.wire import (
     ANSWER_S,
     WINDOW_BYTES,
@@ -77,7 +76,7 @@ class ForwardedSpan(Struct, eq=False):
     futures: list[asyncio.Future[Receipt]] = []
     progress: SpanProgress | None = None
     holder: _SpanHolder = _SpanHolder.FORWARDER
-    ticket: str = ""  # The server knows its copy by this name, which is empty if there is no copy.
+    recall_id: str = ""  # Empty if the server has no copy.
 
     @property
     def key(self) -> SpanKey:
@@ -93,37 +92,37 @@ class ForwardedSpan(Struct, eq=False):
 
 
 class _RequestProgress:
-    """What the server has answered so far to one ``ServerRequest``. It answers each ticket separately."""
+    """What the server has answered so far to one ``ServerRequest``. It answers each entry separately."""
 
-    def __init__(self, spans_by_ticket: dict[str, list[ForwardedSpan]]) -> None:
-        self.spans_by_ticket = spans_by_ticket
-        self.unanswered = set(spans_by_ticket)
+    def __init__(self, spans_by_entry: dict[str, list[ForwardedSpan]]) -> None:
+        self.spans_by_entry = spans_by_entry
+        self.unanswered = set(spans_by_entry)
         self.has_server_paused = False
 
     @classmethod
     def for_recall(cls, spans: Iterable[ForwardedSpan]) -> _RequestProgress:
-        """Track a recall, which has the ticket of each copy to delete. The parts of a split span share a ticket."""
-        spans_by_ticket: dict[str, list[ForwardedSpan]] = {}
+        """Track a recall, whose entries are the ids of the copies to delete. The parts of a split span share one."""
+        spans_by_entry: dict[str, list[ForwardedSpan]] = {}
         for span in spans:
-            spans_by_ticket.setdefault(span.ticket, []).append(span)
-        return cls(spans_by_ticket)
+            spans_by_entry.setdefault(span.recall_id, []).append(span)
+        return cls(spans_by_entry)
 
     @classmethod
-    def for_ticket(cls, ticket: str) -> _RequestProgress:
-        """Track a request to pause or to send copies. It has one ticket, under which any copies are collected."""
-        return cls({ticket: []})
+    def for_entry(cls, entry: str) -> _RequestProgress:
+        """Track a request to pause or to send copies. It has one entry, under which any copies are collected."""
+        return cls({entry: []})
 
     def receive(self, report: DurableOutcome) -> None:
-        """Record an answer. The spans whose copy the server has deleted lose their ticket."""
+        """Record an answer. The spans whose copy the server has deleted lose their recall id."""
         if report.outcome == PAUSED:
             self.has_server_paused = True
-        ticket = report.error  # The answer to a request has its ticket in this field.
-        if ticket not in self.unanswered:
+        entry = report.error  # The answer repeats the request's entry in this field.
+        if entry not in self.unanswered:
             return
-        self.unanswered.remove(ticket)
+        self.unanswered.remove(entry)
         if report.outcome == RETURNED:
-            for span in self.spans_by_ticket[ticket]:
-                span.ticket = ""
+            for span in self.spans_by_entry[entry]:
+                span.recall_id = ""
 
 
 class Forwarder:
@@ -170,7 +169,7 @@ class Forwarder:
         self._outbox = outbox
         self._locator = locator
         self._link_to = link_to
-        self._ticket_numbers = count()
+        self._id_numbers = count()
         self._rules = _ForwardingRules(runtime, registry, locator)
         self._candidates = _ServerCandidates(runtime, locator)
 
@@ -348,8 +347,8 @@ class Forwarder:
         for server in returned_servers:
             with suppress(PeerLost):
                 link = self._link_to(server)
-                tickets = self._leftovers.pop(server).tickets()
-                await self._send_request(link, tickets)
+                recall_ids = self._leftovers.pop(server).recall_ids()
+                await self._send_request(link, recall_ids)
 
     async def _process_queue_head(self) -> None:
         if self._must_store_here(self._queue[0]):
@@ -375,12 +374,12 @@ class Forwarder:
             span = queue.popleft()
             stored = span.stored
             if leftovers and self._may_reuse_copy(stored, leftovers):
-                self._reuse_copy(span, ticket=leftovers.pop_reusable(stored))
+                self._reuse_copy(span, recall_id=leftovers.pop_reusable(stored))
                 continue
             room -= span.cost_bytes
-            span.ticket = self._new_ticket()
+            span.recall_id = self._new_id()
             self._unconfirmed[span.key] = span
-            headers = signed_headers(stored, span.ticket, certificate, self._signer)
+            headers = signed_headers(stored, span.recall_id, certificate, self._signer)
             add_span(batch, stored, self._runtime.node_id, headers, self._runtime)
         if batch.spans and self._link is not None:
             await transmit(self._runtime, self._link, batch)
@@ -392,9 +391,9 @@ class Forwarder:
         # The server reports no progress for an old copy, so a span whose receipts are in use must be sent again.
         return not self._outbox.receipts.is_tracked(sent_span(stored))
 
-    def _reuse_copy(self, span: ForwardedSpan, ticket: str) -> None:
+    def _reuse_copy(self, span: ForwardedSpan, recall_id: str) -> None:
         """Leave a span's delivery to the copy that the server already has, instead of sending the span again."""
-        span.ticket = ticket
+        span.recall_id = recall_id
         self._release_bytes(span)
         span.holder = _SpanHolder.SERVER
         self._add_undelivered(span)
@@ -557,14 +556,14 @@ class Forwarder:
         self._answer_deadline = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
 
     def _give_up_server(self) -> None:
-        """Queue the server's spans again, and remember their tickets, to recall them if the server returns."""
+        """Queue the server's spans again, and remember their recall ids, to recall them if the server returns."""
         leftovers = self._leftovers.setdefault(self._server, _LeftoverCopies())
         being_recalled: list[ForwardedSpan] = []
         left_with_server: set[ForwardedSpan] = set()
         for span in self._undelivered.values():
-            if span.ticket in self._request.unanswered:
+            if span.recall_id in self._request.unanswered:
                 being_recalled.append(span)
-            elif not span.ticket:
+            elif not span.recall_id:
                 continue  # The server has already deleted its copy.
             elif span.holder is _SpanHolder.SERVER:
                 # The span may have been delivered long ago, so it is neither sent again nor recalled.
@@ -573,7 +572,7 @@ class Forwarder:
                 leftovers.add_reusable(span)
         # The server has not answered for these spans, so it may or may not have their copies.
         for span in (*self._unconfirmed.values(), *being_recalled):
-            leftovers.add_uncertain(span.ticket)
+            leftovers.add_uncertain(span.recall_id)
 
         # Each span goes to the head of the queue, so the newest must go first. A span that is still in this node's
         # own outbox needs no place in the queue.
@@ -611,13 +610,13 @@ class Forwarder:
         If the present server has undelivered messages, it must first agree to pause. Otherwise nothing changes.
         """
         if self._has_backlog_to_move():
-            ticket = self._new_ticket()
+            request_id = self._new_id()
             self._next_move_at = self._runtime.clock() + AVOID_S
-            answers = await self._ask(link, _RequestProgress.for_ticket(ServerRequest.PAUSE.with_ticket(ticket)))
+            answers = await self._ask(link, _RequestProgress.for_entry(ServerRequest.PAUSE.entry_for(request_id)))
             if not answers.has_server_paused:
                 return
             # A recall ends the pause, so there must be one even if all messages have been delivered.
-            self._leftovers.setdefault(self._server, _LeftoverCopies()).add_uncertain(ticket)
+            self._leftovers.setdefault(self._server, _LeftoverCopies()).add_uncertain(request_id)
         self._give_up_server()
         self._wakeup.set()
 
@@ -635,9 +634,9 @@ class Forwarder:
         spans = self._spans_to_recall()
         await self._ask(self._link, _RequestProgress.for_recall(spans))
         # The recalled spans have stayed in ``_undelivered`` until now, so that none is lost if the server fails during
-        # the request. An empty ticket means that the server has deleted its copy.
+        # the request. An empty recall id means that the server has deleted its copy.
         for span in reversed(spans):
-            if not span.ticket:
+            if not span.recall_id:
                 self._queue_again(span)
         # The fetched copies may have filled the memory beyond its limit.
         self._evict()
@@ -657,12 +656,12 @@ class Forwarder:
 
     async def _fetch_copies(self, link: Outbox) -> None:
         """Fetch this node's spans that only the server still has, and put them at the front of ``_undelivered``."""
-        known = {span.ticket for span in self._undelivered.values()}
+        known = {span.recall_id for span in self._undelivered.values()}
         if self._server in self._leftovers:
-            known.update(self._leftovers[self._server].tickets())
-        ticket = ServerRequest.SEND_COPIES.with_ticket(self._new_ticket())
-        answers = await self._ask(link, _RequestProgress.for_ticket(ticket))
-        copies = [span for span in answers.spans_by_ticket[ticket] if span.ticket not in known]
+            known.update(self._leftovers[self._server].recall_ids())
+        entry = ServerRequest.SEND_COPIES.entry_for(self._new_id())
+        answers = await self._ask(link, _RequestProgress.for_entry(entry))
+        copies = [span for span in answers.spans_by_entry[entry] if span.recall_id not in known]
         for span in copies:
             # Give the messages the next numbers of their sequence, on which ``span.key`` depends.
             self._outbox.number(span.stored)
@@ -675,41 +674,41 @@ class Forwarder:
     async def _ask(self, link: Outbox, request: _RequestProgress) -> _RequestProgress:
         """Send a ``ServerRequest``, and return the answers once all have arrived. Raises ``PeerLost``.
 
-        A plain ticket recalls that copy. ``with_ticket`` adds a prefix that makes it another kind of request.
+        A plain id recalls that copy. ``entry_for`` adds a prefix that makes it another kind of request.
         """
         self._request = request
         self._renew_deadline()
-        await self._send_request(link, list(request.spans_by_ticket))
+        await self._send_request(link, list(request.spans_by_entry))
         await self._wait_for_answers()
         self._request = _RequestProgress({})
         return request
 
-    async def _send_request(self, link: Outbox, tickets: list[str]) -> None:
-        for start in range(0, len(tickets), MAX_DURABLE_BATCH):
-            request = self._outbox.forwarded_batch(tickets[start : start + MAX_DURABLE_BATCH])
+    async def _send_request(self, link: Outbox, entries: list[str]) -> None:
+        for start in range(0, len(entries), MAX_DURABLE_BATCH):
+            request = self._outbox.forwarded_batch(entries[start : start + MAX_DURABLE_BATCH])
             await transmit(self._runtime, link, request)
 
     def receive_copies(self, node_id: str, batch: ForwardedBatch) -> None:
         """Process a part of the answer to ``_fetch_copies``. The last part has no spans."""
-        # In this answer, ``recalled`` has only one entry: the ticket of the request.
-        ticket = "".join(batch.recalled or ())
-        if node_id != self._server or ticket not in self._request.unanswered:
+        # In this answer, ``recalled`` has only one entry: that of the request.
+        entry = "".join(batch.recalled or ())
+        if node_id != self._server or entry not in self._request.unanswered:
             return
         for span, options in zip(batch.spans, batch.options, strict=True):
             stored = stored_span(batch, span, options, node_id, self._runtime.wall_ms(), is_own=False)
             # Without this check, the server could make this node send anything.
             if stored.origin == self._runtime.node_id and check_origin(stored, self._signer, is_from_server=True):
                 own = structs.replace(stored, origin="", trace=headers_for_handler(stored))
-                self._request.spans_by_ticket[ticket].append(
-                    ForwardedSpan(own, holder=_SpanHolder.SERVER, ticket=ticket_of(stored))
+                self._request.spans_by_entry[entry].append(
+                    ForwardedSpan(own, holder=_SpanHolder.SERVER, recall_id=recall_id_of(stored))
                 )
         self._renew_deadline()
         if not batch.spans:
-            self._request.unanswered.remove(ticket)
+            self._request.unanswered.remove(entry)
             self._wakeup.set()
 
-    def _new_ticket(self) -> str:
-        return f"{self._outbox.producer_id:x}:{next(self._ticket_numbers):x}"
+    def _new_id(self) -> str:
+        return f"{self._outbox.producer_id:x}:{next(self._id_numbers):x}"
 
     async def _wait_for_answers(self) -> None:
         """Wait until the server has confirmed all spans, and answered all requests. Raises ``PeerLost``."""
@@ -826,32 +825,32 @@ class _ServerCandidates:
 
 
 class _LeftoverCopies:
-    """The tickets of the copies that one former server may still have.
+    """The ids of the copies that one former server may still have.
 
     Suppose that server A confirms a span, and is then lost. If B takes the span, A's copy is recalled when A returns.
     If A itself becomes the server again, its copy can be *reused* instead, and the span need not be sent twice.
     """
 
     def __init__(self) -> None:
-        # The key of a reusable copy is its span's ``_identity``. The key of any other copy is its ticket.
-        self._tickets: dict[tuple[str, int] | str, str] = {}
+        # The key of a reusable copy is its span's ``_identity``. The key of any other copy is its id.
+        self._recall_ids: dict[tuple[str, int] | str, str] = {}
 
     def add_reusable(self, span: ForwardedSpan) -> None:
-        self._tickets[_identity(span.stored)] = span.ticket
+        self._recall_ids[_identity(span.stored)] = span.recall_id
 
-    def add_uncertain(self, ticket: str) -> None:
+    def add_uncertain(self, recall_id: str) -> None:
         """Add a copy that the server may or may not have. It can only be recalled."""
-        self._tickets[ticket] = ticket
+        self._recall_ids[recall_id] = recall_id
 
     def can_reuse(self, stored: StoredSpan) -> bool:
-        return _identity(stored) in self._tickets
+        return _identity(stored) in self._recall_ids
 
     def pop_reusable(self, stored: StoredSpan) -> str:
-        """Return the ticket of a span's copy, which will no longer be recalled."""
-        return self._tickets.pop(_identity(stored))
+        """Return the id of a span's copy, which will no longer be recalled."""
+        return self._recall_ids.pop(_identity(stored))
 
-    def tickets(self) -> list[str]:
-        return list(self._tickets.values())
+    def recall_ids(self) -> list[str]:
+        return list(self._recall_ids.values())
 
 
 def _machine_tiers(records: list[NodeRecord]) -> dict[str, UptimeTier]:

@@ -31,7 +31,7 @@ _decoder: Final = msgpack.Decoder(tuple[str, bytes, bytes, bytes])
 class _Proof(Struct, frozen=True):
     """The content of ``PROOF_HEADER``, which is a MessagePack array of these fields."""
 
-    ticket: str = ""  # The origin can recall the span under this name.
+    recall_id: str = ""
     certificate: bytes = b""
     digests: bytes = b""  # The digests of all messages are concatenated.
     signature: bytes = b""
@@ -56,10 +56,10 @@ def _digests(span: StoredSpan) -> Iterator[bytes]:
         yield blake2b(msgpack.encode(message), digest_size=DIGEST_BYTES).digest()
 
 
-def signed_headers(span: StoredSpan, ticket: str, certificate: bytes, signer: BroadcastSigning) -> dict[str, str]:
+def signed_headers(span: StoredSpan, recall_id: str, certificate: bytes, signer: BroadcastSigning) -> dict[str, str]:
     """Return the span's headers with a proof by this node. If there are too many, tracing headers are dropped."""
     digests = b"".join(_digests(span))
-    proof = msgpack.encode((ticket, certificate, digests, signer.sign(_CONTEXT + digests)))
+    proof = msgpack.encode((recall_id, certificate, digests, signer.sign(_CONTEXT + digests)))
     existing = span.trace or {}
     classes_first = sorted(existing, key=lambda name: name != CLASSES_HEADER)
     headers = {name: existing[name] for name in classes_first[: MAX_TRACE_HEADERS - 1]}
@@ -81,9 +81,9 @@ def _proof_of(span: StoredSpan) -> _Proof:
         return _Proof()
 
 
-def ticket_of(span: StoredSpan) -> str:
+def recall_id_of(span: StoredSpan) -> str:
     """The name under which the sender can recall a span; "" if it has no valid proof."""
-    return _proof_of(span).ticket
+    return _proof_of(span).recall_id
 
 
 def certificate_of(span: StoredSpan) -> bytes:

@@ -1,7 +1,7 @@
 """``ForwardingServer``: stores and delivers the durable messages of ephemeral machines.
 
-Messages are stored in *spans*, which are runs of consecutive messages to one agent. A *ticket* is the sender's name for
-a span or a request. To *recall* a span means to have the server delete it, because the sender delivers it another way.
+Messages are stored in *spans*, which are runs of consecutive messages to one agent. To *recall* a span means to have
+the server delete it, because the sender delivers it another way.
 
 Apart from storing spans, a sender can make three requests: to get copies of its spans, to recall spans, and to pause
 before a recall. During a pause, the server does not *assign* waiting messages, that is, choose agents for them.
@@ -21,7 +21,7 @@ from msgspec import DecodeError, structs
 
 from zmesh.errors import JournalError, PeerLost
 from zmesh.messaging.durable.batches import size_of, stored_span
-from zmesh.messaging.durable.forwarding.proofs import check_origin, ticket_of
+from zmesh.messaging.durable.forwarding.proofs import check_origin, recall_id_of
 from zmesh.messaging.durable.forwarding.wire import (
     ANSWER_S,
     SPAN_COST_BYTES,
@@ -88,7 +88,7 @@ class ForwardingServer:
             link.append(Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0), answer)
             link.flush_soonest()
 
-        # A batch can also carry a request. Despite its name, ``recalled`` has the tickets of all three kinds.
+        # A batch can also carry a request. Despite its name, ``recalled`` has the entries of all three kinds.
         if batch.recalled:
             await self._answer_request(link, batch, batch.recalled, outbox)
 
@@ -145,14 +145,14 @@ class ForwardingServer:
     # -- the sender's requests -----------------------------------------------------------------------------------------
 
     async def _answer_request(
-        self, link: Outbox, batch: ForwardedBatch, tickets: list[str], outbox: DurableOutbox | None
+        self, link: Outbox, batch: ForwardedBatch, entries: list[str], outbox: DurableOutbox | None
     ) -> None:
         """Carry out a ``ServerRequest``: send copies of the sender's spans, pause, or delete recalled spans.
 
-        The prefix of the first ticket says which request this is.
+        The prefix of the first entry says which request this is.
         """
         node_id = link.origin.node_id
-        request = ServerRequest.of(tickets[0])
+        request = ServerRequest.of(entries[0])
         if request is ServerRequest.SEND_COPIES:
             await self._answer_with_copies(link, batch, outbox)
         elif outbox is None:
@@ -160,23 +160,25 @@ class ForwardingServer:
         elif request is ServerRequest.PAUSE:
             if node_id not in self._resume_events:
                 self._resume_events[node_id] = asyncio.Event()
-                self._runtime.tasks.spawn(self._pause(node_id, batch.journal_id, tickets[0], outbox))
+                self._runtime.tasks.spawn(self._pause(node_id, batch.journal_id, entries[0], outbox))
         else:
-            await self._answer_recall(node_id, batch.journal_id, tickets, outbox)
+            await self._answer_recall(node_id, batch.journal_id, entries, outbox)
 
-    async def _answer_recall(self, node_id: str, journal_id: bytes, tickets: list[str], outbox: DurableOutbox) -> None:
-        """End the sender's pause, delete the recalled spans, and report for each ticket whether it was deleted."""
+    async def _answer_recall(
+        self, node_id: str, journal_id: bytes, recall_ids: list[str], outbox: DurableOutbox
+    ) -> None:
+        """End the sender's pause, delete the recalled spans, and report for each whether it was deleted."""
         if node_id in self._resume_events:
             self._resume_events[node_id].set()
-        removed = await _delete_recalled(outbox, node_id, set(tickets))
+        removed = await _delete_recalled(outbox, node_id, set(recall_ids))
         reports = []
-        for ticket in tickets:
-            outcome = RETURNED if ticket in removed else KEPT
-            # The answer concerns no message, so its position is a placeholder, and ``error`` has the ticket.
-            reports.append(DurableOutcome(to_agent=0, priority=0, number=1, outcome=outcome, error=ticket))
+        for recall_id in recall_ids:
+            outcome = RETURNED if recall_id in removed else KEPT
+            # The answer concerns no message, so its position is a placeholder, and ``error`` has the recall id.
+            reports.append(DurableOutcome(to_agent=0, priority=0, number=1, outcome=outcome, error=recall_id))
         outbox.acks.send(node_id, DurableBatchAck(journal_id, handled=reports))
 
-    async def _pause(self, node_id: str, journal_id: bytes, ticket: str, outbox: DurableOutbox) -> None:
+    async def _pause(self, node_id: str, journal_id: bytes, entry: str, outbox: DurableOutbox) -> None:
         """Stop assigning messages while a sender moves to another server, so that none is delivered by both.
 
         1. This server pauses, and answers ``PAUSED``. It refuses with ``KEPT`` if the sender has no messages here, or
@@ -187,10 +189,10 @@ class ForwardingServer:
 
         def answer(outcome: str) -> None:
             # The answer must not overtake the reports about delivered messages. So it joins their queue, as the outcome
-            # of a placeholder message, with the ticket in ``error``.
+            # of a placeholder message, with the request's entry in ``error``.
             outbox.acks.senders.setdefault(journal_id, node_id)
             placeholder = ReceivedSpan(SequenceKey(journal_id, to_agent=0, priority=0), first=1, last=1)
-            outbox.acks.add_outcome(placeholder, outcome, error=ticket, producer_id=0, may_wait=False)
+            outbox.acks.add_outcome(placeholder, outcome, error=entry, producer_id=0, may_wait=False)
 
         try:
             if not self._watches_spans_of(node_id):
@@ -222,7 +224,7 @@ class ForwardingServer:
         node_id = link.origin.node_id
 
         def is_wanted(span: StoredSpan) -> bool:
-            return span.origin == node_id and span.to_agent != HELD and bool(ticket_of(span))
+            return span.origin == node_id and span.to_agent != HELD and bool(recall_id_of(span))
 
         # Check first whether the node has any spans here. ``locked_rows`` delays all assignments, and most nodes that
         # ask have only just started.
@@ -263,15 +265,15 @@ def _split_into_batches(spans: list[StoredSpan]) -> list[list[StoredSpan]]:
 
 
 async def _delete_recalled(outbox: DurableOutbox, node_id: str, recalled: set[str]) -> set[str]:
-    """Delete a sender's spans with these tickets, unless they are being delivered. Returns the deleted tickets."""
+    """Delete a sender's spans with these recall ids, unless they are being delivered. Returns the deleted ids."""
 
     def is_wanted(span: StoredSpan) -> bool:
-        return span.origin == node_id and ticket_of(span) in recalled
+        return span.origin == node_id and recall_id_of(span) in recalled
 
     with suppress(JournalError):
         async with outbox.assigner.locked_rows(is_wanted, deletes=True) as rows:
             outbox.postpone_earlier_versions()
-            return set(map(ticket_of, rows))
+            return set(map(recall_id_of, rows))
     # The journal has failed, and may have deleted some spans. Report all as deleted, so that the sender sends them
     # again: a duplicate is better than a loss.
     return recalled

@@ -1,11 +1,11 @@
 """Builds and sends the batches between an ephemeral sender and its server.
 
 An ephemeral sender may vanish with its disk, so a permanent node, its *server*, stores and delivers its messages. The
-sender gives each forwarded span (a run of consecutive messages) a unique name, its *ticket*.
+sender gives each forwarded span (a run of consecutive messages) a unique recall id.
 
 A batch without spans is a ``ServerRequest``. All three kinds of request use the wire field ``recalled``, and differ in
-the first character of its first entry. For example, ``["a1:7"]`` recalls the span with that ticket, ``["*a1:8"]`` asks
-for copies, and ``["!a1:9"]`` asks for a pause. In the last two, the ticket only matches the answer to its request.
+the first character of its first entry. For example, ``["a1:7"]`` recalls the span with that id, ``["*a1:8"]`` asks
+for copies, and ``["!a1:9"]`` asks for a pause. In the last two, a request id follows the prefix.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ WINDOW_BYTES: Final = 32 * 1024 * 1024
 
 
 class ServerRequest(enum.Enum):
-    """What a sender can ask of its server, apart from storing spans. The value is the prefix of the ticket."""
+    """What a sender can ask of its server, apart from storing spans. The value is the prefix of its entries."""
 
-    RECALL = ""  # Delete the spans with these tickets, because the sender delivers them in another way.
+    RECALL = ""  # Delete the spans with these ids, because the sender delivers them in another way.
     SEND_COPIES = "*"  # Send back copies of all spans of this sender.
     PAUSE = "!"  # Assign no messages until the sender's next RECALL.
 
@@ -51,9 +51,9 @@ class ServerRequest(enum.Enum):
                 return request
         return cls.RECALL
 
-    def with_ticket(self, ticket: str) -> str:
+    def entry_for(self, request_id: str) -> str:
         """Return the entry of ``recalled`` for this request. The server repeats it in its answer."""
-        return self.value + ticket
+        return self.value + request_id
 
 
 def cost_of(stored: StoredSpan) -> int:

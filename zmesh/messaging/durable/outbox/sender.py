@@ -534,13 +534,13 @@ class DurableOutbox:
         """
         self._shipper.recall_delay.recalled_at = self._runtime.clock()
 
-    def forwarded_batch(self, tickets: list[str]) -> ForwardedBatch:
+    def forwarded_batch(self, recalled: list[str]) -> ForwardedBatch:
         """Return a batch without spans, for the node that stores this node's forwarded messages.
 
-        ``tickets`` identify spans that were forwarded earlier. They make the batch a request about those spans, usually
+        ``recalled`` names spans that were forwarded earlier. It makes the batch a request about those spans, usually
         to delete them (see ``ServerRequest``).
         """
-        return ForwardedBatch(self._journal_id, messages=[], producer_id=self.producer_id, recalled=tickets)
+        return ForwardedBatch(self._journal_id, messages=[], producer_id=self.producer_id, recalled=recalled)
 
     # -- changes of the mesh, timers and acks --------------------------------------------------------------------------
 

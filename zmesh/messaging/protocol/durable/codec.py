@@ -139,7 +139,7 @@ class ForwardedBatch(DurableBatch, frozen=True):
     # - None: an ordinary ``DurableBatch``.
     # - Empty: the batch has spans to store and deliver.
     # - Otherwise: a request about spans that were forwarded earlier, usually to delete them. The entries are the
-    #   *tickets* that identify those spans (see ``ServerRequest``).
+    #   recall ids of those spans (see ``ServerRequest``).
     recalled: Annotated[list[str], Meta(max_length=MAX_DURABLE_BATCH)] | None = None
 
 

@@ -160,8 +160,8 @@ class ReceivingNode:
         """
         order = sorted((priority for priority, queue in self._queues.items() if queue), reverse=True)
         if len(order) > 1 and self._batch_count % LOW_PRIORITY_EVERY == LOW_PRIORITY_EVERY - 1:
-            turn = self._batch_count // LOW_PRIORITY_EVERY
-            lower = order.pop(1 + turn % (len(order) - 1))
+            promotions = self._batch_count // LOW_PRIORITY_EVERY
+            lower = order.pop(1 + promotions % (len(order) - 1))
             order.insert(0, lower)
         return order
 
