@@ -156,6 +156,8 @@ class OrphanedWork:
         at_once = self._max_moved_spans
         committed = []
         try:
+            # This deletes the items that were just taken back from a handler, if their sender has reassigned them.
+            self._inbox.handle_timeout(self._runtime.clock())
             candidates = self._movable.to_take_over(sequence, is_served=is_served, only_replayed=only_replayed)
             chosen = list(islice(candidates, at_once))
             storing = await self._submit_to_outbox(chosen, is_served=is_served)

@@ -125,6 +125,21 @@ def test_a_handler_finishes_what_it_has_and_gets_nothing_more_of_that_span(machi
     assert machine.last_ended(SEQUENCE) == 10
 
 
+@pytest.mark.parametrize("last_started", [0, 1, 3])
+def test_shortened_delivery_drops_its_reassigned_rest_although_the_sender_stays_silent(
+    machine: DurableReceiver, last_started: int
+) -> None:
+    (handing_out,) = machine.serve(0.0, AGENT, 1)
+    machine.keep_assigned(1.0, SEQUENCE, 10, [(5, 10)], always)
+    machine.suspend(2.0, SEQUENCE, 10.0)
+    machine.shorten(handing_out.span, last_started)
+    assert moved(machine.handle_timeout(2.0)) == [(last_started + 1, 4)]
+    if last_started:
+        effects = machine.failed(3.0, handing_out.span._replace(last=last_started), "an error")
+        assert moved(effects)[0] == (1, 1)
+    assert handed_out(machine.handle_timeout(12.0)) == [(5, 5)]
+
+
 def test_messages_that_are_this_node_s_alone_stay(machine: DurableReceiver) -> None:
     effects = machine.keep_assigned(0.0, SEQUENCE, 10, [], lambda span: span.first > 5)
     assert moved(effects) == [(6, 10)]

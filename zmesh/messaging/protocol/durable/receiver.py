@@ -488,7 +488,7 @@ class DurableReceiver:
             if pending.span.expires_at is not None and pending.span.expires_at <= now:
                 effects += self._expire(now, (sequence, pending))
         if sequence.delivering is None:
-            effects += self._apply_postponed_removal(sequence)
+            effects += self._apply_postponed_removal(now, sequence)
         return self.advance(now, effects)
 
     def hold_back(self, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
@@ -530,7 +530,7 @@ class DurableReceiver:
             pending.is_poison_candidate = False
             self._end_delivery(sequence, requeue=pending)
             self._start_backoff(now, sequence, pending.attempts)
-        effects += self._apply_postponed_removal(sequence)
+        effects += self._apply_postponed_removal(now, sequence)
         return self.advance(now, effects)
 
     def _start_backoff(self, now: float, sequence: InboundSequence, attempts: int) -> None:
@@ -616,7 +616,8 @@ class DurableReceiver:
     def shorten(self, span: ReceivedSpan, last: int) -> None:
         """Make the current delivery stop at message number ``last``, and requeue the rest of ``span``.
 
-        Call ``suspend`` first, to keep the requeued messages from being delivered immediately.
+        Call ``suspend`` first, to keep the requeued messages from being delivered immediately. The next ``advance``
+        deletes those that the sender has reassigned during the delivery.
         """
         sequence, pending = self._delivery_of(span)
         if last < pending.span.first:
@@ -626,6 +627,8 @@ class DurableReceiver:
             self._end_delivery(sequence, requeue=pending)
         elif last < pending.span.last:
             self._requeue_after(sequence, pending, last)
+        if sequence.postponed_removal is not None:
+            self._schedule(0.0, self._apply_postponed_removal, sequence)
 
     def give_away(self, now: float, key: SequenceKey, spans: Container[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """Delete ``spans``, which this node has reassigned to other agents. Then resume delivering the rest."""
@@ -636,10 +639,11 @@ class DurableReceiver:
         self.wake(sequence)
         return self.advance(now, effects)
 
-    def _apply_postponed_removal(self, sequence: InboundSequence) -> list[ReceiverEffect]:
+    def _apply_postponed_removal(self, now: float, sequence: InboundSequence) -> list[ReceiverEffect]:
         """Drop the messages that the sender reassigned to other agents while the handler was running."""
         removal = sequence.postponed_removal
-        sequence.postponed_removal = None
+        if sequence.delivering is None:
+            sequence.postponed_removal = None
         return self._remove_reassigned(sequence, removal) if removal is not None else []
 
     def _remove_reassigned(self, sequence: InboundSequence, reassignment: _Reassignment) -> list[ReceiverEffect]:
