@@ -11,6 +11,7 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     limits.py       size limits of the wire protocol
     wildcards.py    names with ``*`` and ``>``, and an index that matches them
     backoff.py      exponential backoff with jitter
+    pending_replies.py    matches the replies of other nodes to their requests
     clock_steps.py  notices when the wall clock is set
     decoders.py     MessagePack decoders that are built on first use
     public.py       gives public classes and functions the name of their public module

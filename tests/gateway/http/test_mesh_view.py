@@ -114,7 +114,8 @@ async def test_a_gateway_collects_the_history_before_anybody_reads_it(tmp_path: 
         await b.serve(plain)
         await a.remote(plain)()
         async with serving(a, ServerSettings()):
-            await until(lambda: any(reply is HistoryReport for _, reply, _ in node_of(a).rpc.pending), "the poll")
+            pending = node_of(a).rpc.pending
+            await until(lambda: any(each.context.reply_type is HistoryReport for each in pending), "the poll")
             await a.activity("b")  # its reply follows the first report
             await b.leave_network()
             (history,) = await a.function_history()

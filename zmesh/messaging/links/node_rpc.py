@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
-from itertools import count
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
+from zmesh.base.pending_replies import PendingReplies
 from zmesh.base.process.tasks import MAX_QUERIED
 from zmesh.errors import NetworkError, PeerLost
 from zmesh.messaging.links.data_plane import DataPlane
@@ -52,20 +51,19 @@ REPLY_TYPES: Final = (
 )
 
 
-class _TicketedReply(Protocol):
+class _Reply(Protocol):
+    # The encoded name of the request id.
     @property
     def ticket(self) -> int: ...
 
 
-R = TypeVar("R", bound=_TicketedReply)
-# A call is identified by (id of the called node, reply type, ticket).
-_CallKey = tuple[str, type, int]
+R = TypeVar("R", bound=_Reply)
 
 
 class _PendingCall(NamedTuple):
-    """A request that waits for its reply."""
+    """What is remembered about a request until its reply arrives."""
 
-    future: asyncio.Future[Any]
+    reply_type: type
     request_number: int  # The request has this record number on its link.
     on_part: Callable[[Any], bool] | None
 
@@ -74,8 +72,7 @@ class NodeRpc:
     """Sends requests to other nodes, and matches their replies. Used on the event loop's thread.
 
     Nodes call each other to administer the mesh. Requests and replies are control messages on the link between the two
-    nodes, so no agent or mailbox is involved. Each request carries a *ticket*, a number that its reply repeats. Only
-    the node that was called can reply.
+    nodes, so no agent or mailbox is involved. Only the node that was called can reply.
 
     A call has no timeout of its own: wrap it in ``asyncio.timeout``. To serve a type of request, register a handler
     with ``RecordDispatcher.register_control``.
@@ -84,11 +81,9 @@ class NodeRpc:
     """
 
     def __init__(self, plane: DataPlane, registry: Registry) -> None:
-        self._loop = plane.runtime.loop
         self._links = plane.links
         self._registry = registry
-        self._tickets = count(1)
-        self.pending: dict[_CallKey, _PendingCall] = {}
+        self.pending: PendingReplies[Any, _PendingCall] = PendingReplies(plane.runtime.loop)
         self._connections = _QueryConnections(plane.links, registry)
         for reply_type in REPLY_TYPES:
             plane.dispatcher.register_control(reply_type, self._receive_reply)
@@ -106,7 +101,7 @@ class NodeRpc:
     async def call(self, node_id: str, make_request: Callable[[int], ControlMessage], reply_type: type[R]) -> R:
         """Send a request to a node, and return the reply.
 
-        ``make_request`` takes the call's ticket, and builds the request. Raises ``PeerLost`` if the session ends.
+        ``make_request`` takes the request id, and builds the request. Raises ``PeerLost`` if the session ends.
         """
         return await self._call(node_id, make_request, reply_type, None)
 
@@ -134,40 +129,39 @@ class NodeRpc:
         link = self.link_to(node_id)
         link.check_open()
         self._connections.mark_used(link)
-        ticket = next(self._tickets)
-        key = node_id, reply_type, ticket
-        future: asyncio.Future[R] = self._loop.create_future()
-        self.pending[key] = _PendingCall(future, link.next_record, on_part)
         try:
-            self._connections.trim(self.pending)
-            link.append_control(make_request(ticket))
-            link.query_records += 1
-            return await future
+            with self.pending.expect(node_id, _PendingCall(reply_type, link.next_record, on_part)) as pending:
+                self._connections.trim(self.pending)
+                link.append_control(make_request(pending.request_id))
+                link.query_records += 1
+                reply: R = await pending.future
+                return reply
         finally:
-            del self.pending[key]
             self._connections.trim(self.pending)
 
-    def _receive_reply(self, outbox: Outbox, reply: _TicketedReply) -> None:
-        call = self.pending.get((outbox.origin.node_id, type(reply), reply.ticket))
+    def _receive_reply(self, outbox: Outbox, reply: _Reply) -> None:
+        pending = self.pending.find(outbox.origin.node_id, reply.ticket)
         if (link := self._links.get(outbox.origin.node_id)) is not None:
             link.query_records += 1
             # A reply that comes after its timeout does not count as a new use of the connection.
             link.renew_release()
-        if call is None or call.future.done():
+        if pending is None or type(reply) is not pending.context.reply_type:
             return
-        if call.on_part is None or call.on_part(reply):
-            call.future.set_result(reply)
+        on_part = pending.context.on_part
+        if on_part is None or on_part(reply):
+            pending.future.set_result(reply)
 
     def _fail_calls(self, node_id: str, error: NetworkError, below: int | None) -> None:
         """Fail the pending calls to a node whose session was lost.
 
         If ``below`` is set, the peer has lost only the records with lower numbers, so later calls keep waiting.
         """
-        for (called, _, _), call in self.pending.items():
-            if called != node_id or call.future.done() or call.on_part is not None:
+        for pending in self.pending:
+            call = pending.context
+            if pending.node_id != node_id or pending.future.done() or call.on_part is not None:
                 continue
             if below is None or call.request_number < below:
-                call.future.set_exception(PeerLost(str(error)))
+                pending.future.set_exception(PeerLost(str(error)))
 
 
 class _QueryConnections:
@@ -191,9 +185,9 @@ class _QueryConnections:
             self._pool.pop(node_id, None)
             self._pool[node_id] = None
 
-    def trim(self, pending: Iterable[_CallKey]) -> None:
+    def trim(self, pending: PendingReplies[Any, _PendingCall]) -> None:
         if len(self._pool) > MAX_QUERIED:
-            in_use = {called for called, _, _ in pending}
+            in_use = {reply.node_id for reply in pending}
             unused = [node_id for node_id in self._pool if node_id not in in_use]
             excess = len(self._pool) - MAX_QUERIED
             for node_id in unused[:excess]:

@@ -2,7 +2,7 @@
 
 A *retained value* is the last event of a topic and key, which is kept for later subscribers. Each topic's values are in
 one shard of the weak store. Publishers and subscribers reach that shard through a *server*: one of a few nodes that
-read and write the store on their behalf. A *ticket* is the number that matches a reply to its request.
+read and write the store on their behalf.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from hashlib import blake2b
-from itertools import count
 from math import ceil, inf
 from typing import Any, Final
 
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.pending_replies import PendingReplies
 from zmesh.base.records import NodeRecord
 from zmesh.node_interface import NodeParts
 from zmesh.security.crypto.certificates import is_ephemeral
@@ -72,10 +72,10 @@ class RetainedChannel:
         self._runtime = node.plane.runtime
         self._registry = node.registry
         self._channel = node.state_host.channel
-        # The incarnation grows with each start of the node. Tickets begin at a multiple of it, so that a late reply to
-        # the node's previous process matches no request.
-        self._tickets = count(self._runtime.incarnation * 1000)
-        self._replies: dict[tuple[str, int], asyncio.Future[ServerReply]] = {}
+        # The incarnation grows with each start of the node. Request ids begin at a multiple of it, so that a late reply
+        # to the node's previous process matches no request.
+        first_id = self._runtime.incarnation * 1000
+        self._replies: PendingReplies[ServerReply, None] = PendingReplies(self._runtime.loop, first_id=first_id)
         # ``_servers`` was computed for this version of the member table, and this policy.
         self._chosen_for: tuple[int, object] | None = None
         self._servers: list[str] = []
@@ -140,23 +140,18 @@ class RetainedChannel:
         return abs(self._runtime.wall_ms() - offset.measured_at_ms) < CLOCK_VALID_MS
 
     async def exchange(self, server: str, make_request: Callable[[int], RetainedServiceMessage]) -> ServerReply | None:
-        """Send the request ``make_request(ticket)``, and return its reply, or None after a refusal or a timeout."""
+        """Send ``make_request(request_id)``, and return its reply, or None after a refusal or a timeout."""
         runtime = self._runtime
-        ticket = next(self._tickets)
-        answered: asyncio.Future[ServerReply] = runtime.loop.create_future()
-        self._replies[server, ticket] = answered
         sent_at = runtime.clock()
         # Allow twice the time of the server's last request, within the bounds of ``REQUEST_TIMEOUT``.
         timeout_s = max(REQUEST_TIMEOUT.first_s, REQUEST_TIMEOUT.longer(self._took_s.get(server, 0.0)))
-        try:
-            self.send(server, make_request(ticket))
-            await asyncio.wait([answered], timeout=runtime.with_min_wait(timeout_s))
-        finally:
-            del self._replies[server, ticket]
+        with self._replies.expect(server) as pending:
+            self.send(server, make_request(pending.request_id))
+            await asyncio.wait([pending.future], timeout=runtime.with_min_wait(timeout_s))
         self._took_s[server] = runtime.clock() - sent_at
-        if not answered.done() or answered.result().is_refused:
+        if not pending.future.done() or pending.future.result().is_refused:
             return None
-        return answered.result()
+        return pending.future.result()
 
     async def request(self, server: str, make_request: Callable[[int], RetainedServiceMessage]) -> ServerReply | None:
         """Like ``exchange``, but avoid a server that fails, and estimate the clock of one that answers."""
@@ -187,6 +182,4 @@ class RetainedChannel:
         self.receivers[type(message)](node_id, message)
 
     def _receive_reply(self, server: str, reply: ServerReply) -> None:
-        answered = self._replies.get((server, reply.ticket))
-        if answered is not None and not answered.done():
-            answered.set_result(reply)
+        self._replies.resolve(server, reply.ticket, reply)

@@ -10,7 +10,6 @@ has no code that dials.
 from __future__ import annotations
 
 import asyncio
-import itertools
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -19,6 +18,7 @@ from contextlib import suppress
 from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.pending_replies import PendingReplies
 from zmesh.base.process.forks import close_direct
 from zmesh.base.process.tasks import Tasks
 from zmesh.security.crypto.handshake import PROOF_BYTES, ListenerProof, hello_bytes
@@ -102,11 +102,10 @@ class RelayServer:
         self._limits = limits
         # The key is the hash of the node's name, and its incarnation.
         self._relayed_nodes: dict[tuple[bytes, int], _RelayedNode] = {}
-        # The called node and the future for its answering connection, by the call's number.
-        self._pending_calls: dict[int, tuple[_RelayedNode, asyncio.Future[socket.socket]]] = {}
+        # A called node replies by opening a connection.
+        self._pending_calls: PendingReplies[socket.socket, _RelayedNode] = PendingReplies(pipes.loop)
         # The number of pending calls from or to each node.
         self._pending_by_name: Counter[str] = Counter()
-        self._numbers = itertools.count(1)
         self._handshakes_from: Counter[str] = Counter()
         self._second_began_at = 0.0
         self._accepted_this_second = 0
@@ -137,25 +136,23 @@ class RelayServer:
         for member in names:
             if self._pipes.of_owner[member] + self._pending_by_name[member] >= limits.pipes_of_member:
                 raise self._report_full(f"{limits.pipes_of_member} connections for {member}")
-        number = next(self._numbers)
-        answer = self._pipes.loop.create_future()
-        self._pending_calls[number] = relayed, answer
-        self._pending_by_name += names
-        try:
-            send_now(relayed.tunnel, encode_signal(RelaySignal(SignalKind.INCOMING_CALL, port, number)))
-            async with asyncio.timeout(limits.answer_s):
-                connection = await answer
-            # The node's tunnel may have closed in the meantime.
-            if self._relayed_nodes.get((name, incarnation)) is not relayed:
-                raise RelayRefused(Reply.ABSENT)
-            return connection, relayed
-        except BaseException:
-            if answer.done() and not answer.cancelled() and answer.exception() is None:
-                close_direct(answer.result())
-            raise
-        finally:
-            del self._pending_calls[number]
-            self._pending_by_name -= names
+        with self._pending_calls.expect(relayed.node_id, relayed) as pending:
+            answer = pending.future
+            self._pending_by_name += names
+            try:
+                send_now(relayed.tunnel, encode_signal(RelaySignal(SignalKind.INCOMING_CALL, port, pending.request_id)))
+                async with asyncio.timeout(limits.answer_s):
+                    connection = await answer
+                # The node's tunnel may have closed in the meantime.
+                if self._relayed_nodes.get((name, incarnation)) is not relayed:
+                    raise RelayRefused(Reply.ABSENT)
+                return connection, relayed
+            except BaseException:
+                if answer.done() and not answer.cancelled() and answer.exception() is None:
+                    close_direct(answer.result())
+                raise
+            finally:
+                self._pending_by_name -= names
 
     def _report_full(self, what: str) -> RelayRefused:
         reason = (
@@ -239,13 +236,11 @@ class RelayServer:
                 send_now(connection, bytes([Reply.GRANTED]))
             self._pipes.join(connection, answer, relayed, *{relayed.node_id, node_id})
         else:
-            if request.number not in self._pending_calls:
-                raise RelayRefused(Reply.ABSENT)
-            callee, waiting = self._pending_calls[request.number]
-            if waiting.done() or callee.node_id != node_id:
+            pending = self._pending_calls.find(node_id, request.number)
+            if pending is None:
                 raise RelayRefused(Reply.ABSENT)
             send_now(connection, bytes([Reply.GRANTED]))
-            waiting.set_result(connection)
+            pending.future.set_result(connection)
 
     # -- tunnels -------------------------------------------------------------------------------------------------------
 
@@ -284,8 +279,8 @@ class RelayServer:
         """End a node's tunnel and its calls, so that the callers try another path at once."""
         relayed = self._relayed_nodes.pop(node_key)
         self._pipes.close_of(relayed)
-        for callee, waiting in self._pending_calls.values():
-            if callee is relayed and not waiting.done():
-                waiting.set_exception(RelayRefused(Reply.ABSENT))
+        for pending in self._pending_calls:
+            if pending.context is relayed and not pending.future.done():
+                pending.future.set_exception(RelayRefused(Reply.ABSENT))
         if relayed.task is not None and relayed.task is not asyncio.current_task():
             relayed.task.cancel()

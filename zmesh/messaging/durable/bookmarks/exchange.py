@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
-from itertools import chain, count
+from itertools import chain
 from operator import attrgetter
 from typing import Final
 
+from zmesh.base.pending_replies import PendingReplies
 from zmesh.base.records import NodeRecord, VoterPreference
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.acks import DurableBatchAcks
@@ -51,9 +52,7 @@ class BookmarkExchange:
         self._inbox = inbox
         self._journal_id = inbox.table.journal.journal_id
         self._table = BookmarkTable(inbox.table.journal)
-        self._request_ids = count()
-        # The key is (node, request id).
-        self._answers: dict[tuple[str, int], asyncio.Future[list[Bookmark]]] = {}
+        self._answers: PendingReplies[list[Bookmark], None] = PendingReplies(runtime.loop, first_id=0)
 
     def _trustees(self) -> list[str]:
         """Choose the trustees, in the same way on every node. Those that are likely to stay up come first."""
@@ -96,27 +95,21 @@ class BookmarkExchange:
 
     async def _request(self, node_id: str, action: BookmarkAction, bookmarks: list[Bookmark]) -> list[Bookmark]:
         """Send a request, and return the bookmarks of the answer. There are none if the node does not answer."""
-        request = BookmarkMessage(action, next(self._request_ids), bookmarks)
-        answer: asyncio.Future[list[Bookmark]] = self._runtime.loop.create_future()
-        self._answers[node_id, request.request_id] = answer
-        try:
+        with self._answers.expect(node_id) as pending:
+            request = BookmarkMessage(action, pending.request_id, bookmarks)
             for _ in range(MAX_REQUEST_ATTEMPTS):
                 if not self._locator.is_up(node_id):
                     break
                 self._acks.send_bookmarks(node_id, self._journal_id, request)
-                await asyncio.wait([answer], timeout=self._runtime.with_min_wait(REPEAT_S))
-                if answer.done():
-                    return answer.result()
+                await asyncio.wait([pending.future], timeout=self._runtime.with_min_wait(REPEAT_S))
+                if pending.future.done():
+                    return pending.future.result()
             return []
-        finally:
-            del self._answers[node_id, request.request_id]
 
     async def receive(self, node_id: str, message: BookmarkMessage) -> None:
         """Process another node's request or answer."""
         if message.action is BookmarkAction.ANSWER:
-            waiting = self._answers.get((node_id, message.request_id))
-            if waiting is not None and not waiting.done():
-                waiting.set_result(message.bookmarks)
+            self._answers.resolve(node_id, message.request_id, message.bookmarks)
             return
         found = []
         with suppress(JournalError):  # The request is repeated.

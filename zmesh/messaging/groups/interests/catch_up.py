@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from itertools import count
 from math import inf
 from typing import Final
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.pending_replies import PendingReplies
 from zmesh.base.wildcards import matches
 from zmesh.messaging.groups.local_members import group_of
 from zmesh.messaging.groups.observers import Observers
@@ -53,9 +53,7 @@ class CatchUp:
         self._unicast = unicast
         self._subscriptions = subscriptions
         self._observers = observers
-        # Each request has a number, its ticket, which the reply repeats.
-        self._tickets = count(1)
-        self._replies: dict[tuple[str, int], asyncio.Future[CatchUpReply]] = {}
+        self._replies: PendingReplies[CatchUpReply, None] = PendingReplies(runtime.loop)
         # These peers need an exchange, or a further one after the current one.
         self._due: dict[PeerSubscription, None] = {}
         # This maps (node id, incarnation) to the time at which this node gave up that publisher. If the publisher
@@ -139,14 +137,9 @@ class CatchUp:
         self, peer: PeerSubscription, entries: Sequence[tuple[bytes, int]], *, is_last: bool = False
     ) -> CatchUpReply:
         """Send a request, and return its reply. Every reply has the publisher's time, even without ``entries``."""
-        ticket = next(self._tickets)
-        reply: asyncio.Future[CatchUpReply] = self._runtime.loop.create_future()
-        self._replies[peer.node_id, ticket] = reply
-        try:
-            self._unicast.send_control(peer.node_id, CatchUpRequest(ticket, list(entries), is_last))
-            return await reply
-        finally:
-            del self._replies[peer.node_id, ticket]
+        with self._replies.expect(peer.node_id) as pending:
+            self._unicast.send_control(peer.node_id, CatchUpRequest(pending.request_id, list(entries), is_last))
+            return await pending.future
 
     def _receive_reply(self, node_id: str, reply: CatchUpReply, _body: bytes | None) -> None:
         peer = self._subscriptions.peers.get(node_id)
@@ -159,6 +152,4 @@ class CatchUp:
         for start in reply.starts:
             is_resumed = any(matches(pattern, start.group) for pattern in interrupted)
             self._subscriptions.start_at(peer, start, is_resumed=is_resumed)
-        waiting = self._replies.get((node_id, reply.ticket))
-        if waiting is not None and not waiting.done():
-            waiting.set_result(reply)
+        self._replies.resolve(node_id, reply.ticket, reply)
