@@ -6,8 +6,7 @@ socket per server, with the same wire format.
 
 Requests are sent only to servers that answer pings, so that no request is queued for a server known to be dead.
 
-The public classes come first. Each has a *driver*, which connects its sockets to one of the state machines below. The
-driver identifies each waiting caller by a number, its *ticket*.
+The public classes come first. Each has a *driver*, which connects its sockets to one of the state machines below.
 """
 
 from __future__ import annotations
@@ -274,8 +273,8 @@ class _KnownServer:
 class _OpenRequest(MultiplexedRequest):
     """An unanswered request, with the servers that it was sent to. Each dict is an ordered set of endpoints."""
 
-    def __init__(self, ticket: int, frames: Frames, tries: int) -> None:
-        super().__init__(ticket, frames, tries)
+    def __init__(self, call_id: int, frames: Frames, tries: int) -> None:
+        super().__init__(call_id, frames, tries)
         # The current attempt waits for the replies of these servers. While this is empty, the request needs a server.
         self.awaited_servers: dict[str, None] = {}
         # An awaited server moves here when it stops answering pings. If it was only busy, it is later in both.
@@ -346,11 +345,11 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
 
     # -- sending requests ----------------------------------------------------------------------------------------------
 
-    def request(self, now: float, ticket: int, frames: Frames) -> list[Effect[list[bytes]]]:
+    def request(self, now: float, call_id: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self._last_number += 1
         # The server echoes this correlation id. Its prefix says that this client understands error replies.
         request_id = ACCEPTS_ERRORS + self._last_number.to_bytes(8, "big")
-        request = self._requests[request_id] = _OpenRequest(ticket, frames, self._max_attempts)
+        request = self._requests[request_id] = _OpenRequest(call_id, frames, self._max_attempts)
         return self._begin_attempt(now, request_id, request)
 
     def _begin_attempt(self, now: float, request_id: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
@@ -408,8 +407,8 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
             self._servers[socket].connection.defer(frames[0], request)
         return []
 
-    def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
-        for request_id in [request_id for request_id, request in self._requests.items() if request.ticket == ticket]:
+    def cancel(self, now: float, call_id: int) -> list[Effect[list[bytes]]]:
+        for request_id in [request_id for request_id, request in self._requests.items() if request.call_id == call_id]:
             del self._requests[request_id]
         return []
 
@@ -441,7 +440,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         server = self._servers[socket]
         if request.sent_at > server.answered_sent_at:
             server.answered_sent_at = request.sent_at
-        outcome = outcome_of(list(frames[1:]), request.ticket)
+        outcome = outcome_of(list(frames[1:]), request.call_id)
         if type(outcome) is ReportError:
             return self._receive_error(now, socket, frames[0], outcome)
         del self._requests[frames[0]]
@@ -517,7 +516,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         error = RequestTimeout(
             f"no answer after {self._max_attempts} attempt(s) of {self._timeout_s} s each; {reachability}"
         )
-        return ReportError(error, request.ticket)
+        return ReportError(error, request.call_id)
 
     # -- which servers are reachable -----------------------------------------------------------------------------------
 

@@ -158,10 +158,10 @@ STATES: Final = StateTable(
 )
 
 
-def outcome_of(reply: list[bytes], ticket: int) -> Effect[list[bytes]]:
+def outcome_of(reply: list[bytes], call_id: int) -> Effect[list[bytes]]:
     """Return ``ReportError`` if the reply contains an error, and ``DeliverItem`` otherwise."""
     error = error_in(reply)
-    return DeliverItem(reply, ticket) if error is None else ReportError(error, ticket)
+    return DeliverItem(reply, call_id) if error is None else ReportError(error, call_id)
 
 
 class LazyPirateMachine(PatternMachine[list[bytes]]):
@@ -191,19 +191,19 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         self._is_numbered = is_numbered
         self._servers = tuple(servers)  # The current server comes first.
         self._number = 0
-        self._ticket = 0  # The ticket identifies the user's call that waits for the reply.
+        self._call_id = 0
         self._message: Frames = ()
         self._tries_left = 0
         self._deadline: float | None = None
 
     # -- a request and its retries -------------------------------------------------------------------------------------
 
-    def request(self, now: float, ticket: int, frames: Frames) -> list[Effect[list[bytes]]]:
+    def request(self, now: float, call_id: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self.check_idle()
         self._change_state(LazyPirateEvent.REQUEST)
         self._number = (self._number + 1) % 2**32
         self._message = (*self._request_envelope(), *frames)
-        self._ticket = ticket
+        self._call_id = call_id
         self._tries_left = self._tries
         return self._begin_attempt(now)
 
@@ -224,7 +224,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
             self.refused += 1
             return []
         self._change_state(LazyPirateEvent.ANSWER)
-        return [outcome_of(list(frames[len(envelope) :]), self._ticket)]
+        return [outcome_of(list(frames[len(envelope) :]), self._call_id)]
 
     def progress(self, now: float, progress: Progress) -> None:
         """Restart the timeout, because a large request or reply is still in transit."""
@@ -242,13 +242,13 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
         self._change_state(LazyPirateEvent.LAST_TIMEOUT)
         waited = f"{self._tries} attempt(s) of {self._timeout_s} s each"
         error = RequestTimeout(f"no answer after {waited}: {self.timeout_explanation()}")
-        return [reopen, ReportError(error, self._ticket)]
+        return [reopen, ReportError(error, self._call_id)]
 
     def next_deadline(self) -> float | None:
         return self._deadline
 
-    def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
-        if self.state is LazyPirateState.IDLE or ticket != self._ticket:
+    def cancel(self, now: float, call_id: int) -> list[Effect[list[bytes]]]:
+        if self.state is LazyPirateState.IDLE or call_id != self._call_id:
             return []
         self._change_state(LazyPirateEvent.CANCEL)
         return [ReopenSocket(self._servers[0])]

@@ -35,7 +35,7 @@ from zmesh.patterns.machine.codec import Body, FrameCodec, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, BlockingService, Handle
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, reject
-from zmesh.patterns.machine.protocol import NO_TICKET, DeliverItem, Effect, Frames, Progress, ReportError, SendMessage
+from zmesh.patterns.machine.protocol import NO_CALL_ID, DeliverItem, Effect, Frames, Progress, ReportError, SendMessage
 from zmesh.patterns.machine.settings import Pulse, text_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 from zmesh.patterns.paranoid_pirate import (
@@ -250,7 +250,7 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
                 yield part
         finally:
             if self._driver.is_open:
-                self._driver.act(self._machine.cancel, NO_TICKET)
+                self._driver.act(self._machine.cancel, NO_CALL_ID)
             self._requesting_pid = 0
 
 
@@ -294,7 +294,7 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
             finally:
                 self._requesting_task = None
                 if self._driver.is_open:
-                    self._driver.act(self._machine.cancel, NO_TICKET)
+                    self._driver.act(self._machine.cancel, NO_CALL_ID)
 
 
 def _check_version(version: int) -> None:
@@ -508,7 +508,7 @@ class MajordomoClientMachine(LazyPirateMachine):
     def ask(self, now: float, service: bytes, body: Frames) -> list[Effect[list[bytes]]]:
         self.check_idle()
         self.service = service
-        return self.request(now, NO_TICKET, body)
+        return self.request(now, NO_CALL_ID, body)
 
     def timeout_explanation(self) -> str:
         service = self.service.decode(errors="replace")
@@ -521,7 +521,7 @@ class MajordomoClientMachine(LazyPirateMachine):
             is_plain_reply = not self._has_heard_broker and len(frames) > 1 and not frames[0]
             if is_plain_reply and self.state is LazyPirateState.WAITING:
                 reason = "the server answers like a REP socket, and not like a MajordomoBroker: use LazyPirateClient"
-                return [*self.cancel(now, NO_TICKET), ReportError(HandlerFailed(WRONG_PATTERN, reason))]
+                return [*self.cancel(now, NO_CALL_ID), ReportError(HandlerFailed(WRONG_PATTERN, reason))]
 
         header = self._answer_headers.get(WorkerCommand.PARTIAL)
         if header is None or tuple(frames[: len(header) + 1]) != (*header, self.service):
@@ -548,7 +548,7 @@ class MajordomoClientMachine(LazyPirateMachine):
             f"more than {MAX_UNREAD_PARTS_BYTES // 2**20} MiB of the reply were waiting to be read, so parts were "
             "dropped: read the stream faster, or use Transfer, which has flow control"
         )
-        return [*self.cancel(now, NO_TICKET), ReportError(error)]
+        return [*self.cancel(now, NO_CALL_ID), ReportError(error)]
 
     def _request_envelope(self) -> tuple[bytes, ...]:
         return (*self._request_header, self.service)

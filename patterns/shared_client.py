@@ -198,7 +198,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     reconnect resends requests in the middle of their attempts.
 
     The machine does no I/O: a *driver* owns the socket, calls these methods, and carries out the effects that they
-    return. A ``ticket`` identifies the call that waits for a request's outcome.
+    return.
     """
 
     wants_health = True  # The driver reports the state of the connection to ``update_health``.
@@ -222,10 +222,10 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
 
     # -- requests and replies ------------------------------------------------------------------------------------------
 
-    def request(self, now: float, ticket: int, frames: Frames) -> list[Effect[list[bytes]]]:
+    def request(self, now: float, call_id: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self._number = (self._number + 1) % 2**32
         number = self._number.to_bytes(4, "big")
-        request = self._requests[number] = MultiplexedRequest(ticket, (number, b"", *frames), self._max_attempts)
+        request = self._requests[number] = MultiplexedRequest(call_id, (number, b"", *frames), self._max_attempts)
         return self._begin_attempt(now, number, request)
 
     def _begin_attempt(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
@@ -264,14 +264,14 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
             return []
         if request.sent_at > self._answered_sent_at:
             self._answered_sent_at = request.sent_at
-        effects = [outcome_of(list(frames[2:]), request.ticket)]
+        effects = [outcome_of(list(frames[2:]), request.call_id)]
         if self._connection.deferred_ids:
             for number in self._connection.take_deferred(self._requests):
                 effects += self._send(now, number, self._requests[number])
         return effects
 
-    def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
-        for number in [number for number, request in self._requests.items() if request.ticket == ticket]:
+    def cancel(self, now: float, call_id: int) -> list[Effect[list[bytes]]]:
+        for number in [number for number, request in self._requests.items() if request.call_id == call_id]:
             del self._requests[number]
         return []
 
@@ -310,7 +310,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     def _give_up(self, request: MultiplexedRequest) -> ReportError:
         waited = f"{self._max_attempts} attempt(s) of {self._timeout_s} s each"
         error = RequestTimeout(f"no answer after {waited}: the server may or may not have processed the request")
-        return ReportError(error, request.ticket)
+        return ReportError(error, request.call_id)
 
     # -- reconnecting --------------------------------------------------------------------------------------------------
 

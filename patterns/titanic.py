@@ -40,7 +40,7 @@ from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ErrorReply, error_in
 from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
 from zmesh.patterns.machine.protocol import (
-    NO_TICKET,
+    NO_CALL_ID,
     DeliverItem,
     Effect,
     Frames,
@@ -473,7 +473,7 @@ class TitanicMachine(PatternMachine[DiskJob]):
         # Requeue the requests that were being forwarded when the server was last closed. Their replies cannot arrive on
         # the new connections.
         for name, caller in self._callers.items():
-            effects += self._translate(now, name, caller.client.cancel(now, NO_TICKET))
+            effects += self._translate(now, name, caller.client.cancel(now, NO_CALL_ID))
             self._put_back(caller)
         return [*effects, *self._start_forwarding(now)]
 

@@ -31,7 +31,7 @@ from zmesh.patterns.machine.handlers import BLOCKING_FAILURES, check_blocking, c
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.mismatches import ClientProtocol, reject
 from zmesh.patterns.machine.protocol import (
-    NO_TICKET,
+    NO_CALL_ID,
     DeliverItem,
     Effect,
     Frames,
@@ -132,7 +132,7 @@ class TransferClient(_TransferClient, BlockingHandle[Chunk]):
         finally:
             if self._driver.is_open:
                 self._driver.discard_arrived()
-                self._driver.act(self._machine.cancel, NO_TICKET)
+                self._driver.act(self._machine.cancel, NO_CALL_ID)
 
 
 @exported_from("zmesh.patterns")
@@ -155,7 +155,7 @@ class AsyncTransferClient(_TransferClient, AsyncHandle[Chunk]):
         finally:
             if self._driver.is_open:
                 self._driver.discard_arrived()
-                self._driver.act(self._machine.cancel, NO_TICKET)
+                self._driver.act(self._machine.cancel, NO_CALL_ID)
 
 
 class ChunkRequest(NamedTuple):
@@ -394,7 +394,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
         self._tries_left = self._tries
         return self._begin_attempt(now)
 
-    def cancel(self, now: float, ticket: int) -> list[Effect[Chunk]]:
+    def cancel(self, now: float, call_id: int) -> list[Effect[Chunk]]:
         """End the transfer, and tell the server to stop if the transfer is incomplete."""
         if self.state is TransferClientState.FETCHING:
             self._change_state(TransferClientEvent.CANCEL)

@@ -87,12 +87,12 @@ MAX_CHANGE_DELAY_S: Final = 120.0
 class _OpenChange:
     """A change that this client has sent, and that the server has not published yet."""
 
-    __slots__ = ("began_at", "give_up_at", "resend_at", "ticket", "tries", "update")
+    __slots__ = ("began_at", "call_id", "give_up_at", "resend_at", "tries", "update")
 
-    def __init__(self, ticket: int, update: Update, began_at: float, give_up_at: float) -> None:
+    def __init__(self, call_id: int, update: Update, began_at: float, give_up_at: float) -> None:
         self.tries = 0
         self.resend_at = 0.0
-        self.ticket = ticket
+        self.call_id = call_id
         self.update = update
         self.began_at = began_at
         self.give_up_at = give_up_at
@@ -101,14 +101,14 @@ class _OpenChange:
 class _CloneCalls:
     """The user's calls that wait for the server: for the first snapshot, or for the confirmation of a change.
 
-    A *ticket* identifies each call. The call stays here until it succeeds, times out or is cancelled.
+    A call stays here until it succeeds, times out or is cancelled.
     """
 
     def __init__(self, timeout_s: float, pulse: Pulse, random: Random) -> None:
         self.timeout_s = timeout_s
         self._pulse = pulse
         self._random = random
-        self.snapshot_deadlines: dict[int, float] = {}  # The keys are tickets.
+        self.snapshot_deadlines: dict[int, float] = {}  # The keys are call ids.
         self.changes: dict[bytes, _OpenChange] = {}  # The keys are the updates' UUIDs.
         # All changes share this timer, which fires once per heartbeat interval while there are any.
         self.check_changes_at = math.inf
@@ -125,13 +125,13 @@ class _CloneCalls:
         return [self.send(now, change, server) for change in self.changes.values() if now >= change.resend_at]
 
     def finish_snapshot_waits(self) -> list[Effect[bool]]:
-        tickets = self.snapshot_deadlines
+        call_ids = self.snapshot_deadlines
         self.snapshot_deadlines = {}
-        return [DeliverItem(True, ticket) for ticket in tickets]
+        return [DeliverItem(True, call_id) for call_id in call_ids]
 
-    def cancel(self, ticket: int) -> None:
-        self.snapshot_deadlines.pop(ticket, None)
-        self.changes = {uuid: change for uuid, change in self.changes.items() if change.ticket != ticket}
+    def cancel(self, call_id: int) -> None:
+        self.snapshot_deadlines.pop(call_id, None)
+        self.changes = {uuid: change for uuid, change in self.changes.items() if change.call_id != call_id}
 
     def postpone_timeouts(self, now: float, progress: Progress) -> None:
         self.snapshot_deadlines = dict.fromkeys(self.snapshot_deadlines, now + self.timeout_s)
@@ -146,9 +146,9 @@ class _CloneCalls:
         late = [change for change in self.changes.values() if now >= change.give_up_at]
         for change in late:
             del self.changes[change.update.uuid]
-        tickets = [ticket for ticket, until in self.snapshot_deadlines.items() if now >= until]
-        for ticket in tickets:
-            del self.snapshot_deadlines[ticket]
+        call_ids = [call_id for call_id, until in self.snapshot_deadlines.items() if now >= until]
+        for call_id in call_ids:
+            del self.snapshot_deadlines[call_id]
         unconfirmed = RequestTimeout(
             f"the server did not confirm the update within {self.timeout_s} s, so it may or may not have been applied"
         )
@@ -156,8 +156,8 @@ class _CloneCalls:
             f"no server sent a state snapshot within {self.timeout_s} s: check that a server is running"
         )
         return [
-            *(ReportError(unconfirmed, change.ticket) for change in late),
-            *(ReportError(no_snapshot, ticket) for ticket in tickets),
+            *(ReportError(unconfirmed, change.call_id) for change in late),
+            *(ReportError(no_snapshot, call_id) for call_id in call_ids),
         ]
 
 
@@ -223,22 +223,22 @@ class CloneClientMachine(PatternMachine[bool]):
         self.is_complete = False
         return self._load(now)
 
-    def wait_until_complete(self, now: float, ticket: int) -> list[Effect[bool]]:
+    def wait_until_complete(self, now: float, call_id: int) -> list[Effect[bool]]:
         if self.is_complete:
-            return [DeliverItem(True, ticket)]
-        self._calls.snapshot_deadlines[ticket] = now + self._calls.timeout_s
+            return [DeliverItem(True, call_id)]
+        self._calls.snapshot_deadlines[call_id] = now + self._calls.timeout_s
         return []
 
-    def change(self, now: float, ticket: int, update: Update) -> list[Effect[bool]]:
+    def change(self, now: float, call_id: int, update: Update) -> list[Effect[bool]]:
         """Send a change to the server. The call completes when the server publishes an update with the same UUID."""
         self._check_key(update.key)
-        change = self._calls.changes[update.uuid] = _OpenChange(ticket, update, now, now + self._calls.timeout_s)
+        change = self._calls.changes[update.uuid] = _OpenChange(call_id, update, now, now + self._calls.timeout_s)
         self._calls.check_changes_at = min(self._calls.check_changes_at, now + self._pulse.heartbeat_s)
         return [self._calls.send(now, change, self._server)]
 
-    def cancel(self, now: float, ticket: int) -> list[Effect[bool]]:
+    def cancel(self, now: float, call_id: int) -> list[Effect[bool]]:
         """Forget a cancelled call. The server may still apply its change."""
-        self._calls.cancel(ticket)
+        self._calls.cancel(call_id)
         return []
 
     def has_unread(self) -> bool:
@@ -399,7 +399,7 @@ class CloneClientMachine(PatternMachine[bool]):
     def _apply_live_update(self, now: float, update: Update) -> list[Effect[bool]]:
         """Apply a live update unless the replica has it already. If it confirms this client's change, end that call."""
         change = self._calls.changes.pop(update.uuid, None)
-        done: list[Effect[bool]] = [DeliverItem(True, change.ticket)] if change is not None else []
+        done: list[Effect[bool]] = [DeliverItem(True, change.call_id)] if change is not None else []
         if update.number <= self.number:
             return done
         if self._follows_gap(update):

@@ -4,7 +4,7 @@ A pattern's protocol is a ``PatternMachine``, which does no I/O and reads no clo
 and the current time to the machine, and performs the effects that the machine returns, in order. ``BlockingDriver`` is
 for programs without an event loop, and ``AsyncDriver`` is for asyncio. The tests' simulator is a third driver.
 
-Users hold a ``Handle``, which wraps a driver. A call that waits for a result is identified by a number, its ticket.
+Users hold a ``Handle``, which wraps a driver.
 
     protocol.py      ``PatternMachine``, its effects, and ``StateTable``
     settings.py      ``Pulse``, and the checks of users' arguments

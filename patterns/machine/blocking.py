@@ -4,8 +4,8 @@ Three kinds of threads may want the sockets: one that waits for a message, other
 and the background ``DrainThread``, which empties ZeroMQ's queues between calls. ``_SocketLock`` lets them take turns. A
 waiting thread holds that lock, so it waits in short slices, and can give way between them.
 
-The state machine's results reach the user in two ways. ``ask`` starts an operation, such as a request, under an id
-called a *ticket*, and waits for the result with that ticket. ``next`` returns the items that belong to no operation,
+The state machine's results reach the user in two ways. ``ask`` starts an operation, such as a request, under a new
+call id, and waits for the result with that id. ``next`` returns the items that belong to no operation,
 such as a subscriber's messages. Both call ``_wait`` in a loop, which passes messages and timeouts to the machine.
 
 The machine does no I/O: its methods return *effects*, such as a message to send or an item to deliver. The base class
@@ -32,7 +32,7 @@ from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
 from zmesh.patterns.machine.driver import CLOSED, SAMPLE_INTERVAL_S, Driver, P, close_sockets, logger
 from zmesh.patterns.machine.frames import NOBLOCK, POLLIN
 from zmesh.patterns.machine.protocol import (
-    NO_TICKET,
+    NO_CALL_ID,
     DeliverItem,
     Effect,
     Frames,
@@ -205,8 +205,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         owner: str = "a driver",
     ) -> None:
         super().__init__(machine, configs, context, owner)
-        # The results for ``ask`` are stored by ticket. Items and errors without a ticket are queued for ``next``.
-        self._outcome_by_ticket: dict[int, DeliverItem[Item] | ReportError] = {}
+        # The results for ``ask`` are stored by call id. Items and errors without a call id are queued for ``next``.
+        self._outcome_by_call_id: dict[int, DeliverItem[Item] | ReportError] = {}
         self._arrived: deque[DeliverItem[Item] | ReportError] = deque()
         # ``stop`` ends the waits of ``next``, ``run`` and ``wait_until``. Only ``close`` also interrupts ``ask``.
         self.is_stopped = False
@@ -226,7 +226,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         # The driver itself never takes this lock. A pattern uses it if only one thread at a time may wait for an item.
         self.caller_lock = threading.Lock()
         # These are the ids of the ``ask`` calls in progress.
-        self._pending_tickets: dict[int, None] = {}
+        self._pending_call_ids: dict[int, None] = {}
         # These sockets may have more messages waiting, and are read before the next poll.
         self._more_to_read: dict[str, None] = {}
         self._receive_timeout: tuple[Socket | None, int] = (None, 0)  # Caches the last RCVTIMEO, in ms.
@@ -279,10 +279,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def forget_after_fork(self) -> None:
         """Discard the parent's sockets in a forked child, and abandon the calls of the parent's other threads."""
         super().forget_after_fork()
-        self._abandoned_tickets += self._pending_tickets
+        self._abandoned_call_ids += self._pending_call_ids
         if self._socket_lock.is_held_by_another_thread:
-            # That thread may have been waiting in ``next``, which has no ticket of its own.
-            self._abandoned_tickets.append(NO_TICKET)
+            # That thread may have been waiting in ``next``, which has no call id of its own.
+            self._abandoned_call_ids.append(NO_CALL_ID)
         if self._wakeup is not None:
             self._wakeup.close()
         self._create_process_state()
@@ -295,28 +295,28 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         *arguments: P.args,
         **keywords: P.kwargs,
     ) -> Item:
-        """Start an operation by calling ``begin(now, ticket, ...)``, and wait for the result.
+        """Start an operation by calling ``begin(now, call_id, ...)``, and wait for the result.
 
-        ``ticket`` is a new id for the operation. If the wait is interrupted, the operation is cancelled.
+        If the wait is interrupted, the operation is cancelled.
         """
         with self._socket_lock:
             self._check_open()
-            ticket = self._new_ticket()
+            call_id = self._new_call_id()
             try:
-                self._pending_tickets[ticket] = None
-                self.perform(begin(self._now(), ticket, *arguments, **keywords))
-                while ticket not in self._outcome_by_ticket:
+                self._pending_call_ids[call_id] = None
+                self.perform(begin(self._now(), call_id, *arguments, **keywords))
+                while call_id not in self._outcome_by_call_id:
                     if self._is_closing:
                         raise UsageError(CLOSED)
                     self._wait(math.inf)
             except BaseException:
-                has_finished = self._outcome_by_ticket.pop(ticket, None) is not None
+                has_finished = self._outcome_by_call_id.pop(call_id, None) is not None
                 if not has_finished and self.is_open:
-                    self.perform(self._machine.cancel(self._now(), ticket))
+                    self.perform(self._machine.cancel(self._now(), call_id))
                 raise
             finally:
-                self._pending_tickets.pop(ticket, None)
-            return _item_or_raise(self._outcome_by_ticket.pop(ticket))
+                self._pending_call_ids.pop(call_id, None)
+            return _item_or_raise(self._outcome_by_call_id.pop(call_id))
 
     def next(self, timeout_s: float | None = None, take: Callable[[Item], object] | None = None) -> Item | None:
         """Wait for the next item from the state machine. Returns None on timeout, or once ``stop`` was called.
@@ -605,9 +605,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._poller.unregister(socket)
 
     def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:
-        """Keep a result of the state machine for the ``ask`` with its ticket, or else for ``next``."""
-        if outcome.ticket != NO_TICKET:
-            self._outcome_by_ticket[outcome.ticket] = outcome
+        """Keep a result of the state machine for the ``ask`` with its call id, or else for ``next``."""
+        if outcome.call_id != NO_CALL_ID:
+            self._outcome_by_call_id[outcome.call_id] = outcome
         else:
             self._arrived.append(outcome)
 

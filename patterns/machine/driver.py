@@ -88,10 +88,9 @@ class Driver(ABC, Generic[Item]):
         self._sampled_at = 0.0
         self._oversized = _OversizedMessages()
         self._log_overflow_at = -math.inf
-        # A *ticket* is the id of a call that waits for its own result.
-        self._last_ticket = 0
+        self._last_call_id = 0
         self._is_inherited = False  # True after a fork, until the child opens its own sockets.
-        self._abandoned_tickets: list[int] = []  # These calls were in progress at the fork.
+        self._abandoned_call_ids: list[int] = []  # These calls were in progress at the fork.
 
     # -- what subclasses implement -------------------------------------------------------------------------------------
 
@@ -198,9 +197,9 @@ class Driver(ABC, Generic[Item]):
             pattern_socket.subscribe(topic)
         self._configs = {name: pattern_socket.config for name, pattern_socket in self._sockets.items()}
 
-    def _new_ticket(self) -> int:
-        self._last_ticket += 1
-        return self._last_ticket
+    def _new_call_id(self) -> int:
+        self._last_call_id += 1
+        return self._last_call_id
 
     # -- performing effects --------------------------------------------------------------------------------------------
 
@@ -352,8 +351,8 @@ class Driver(ABC, Generic[Item]):
         self._sampled_at = self._now()
         # Cancel the calls that were in progress at the fork. The returned effects are discarded, because they concern
         # the parent's connections.
-        while self._abandoned_tickets:
-            self._machine.cancel(self._now(), self._abandoned_tickets.pop())
+        while self._abandoned_call_ids:
+            self._machine.cancel(self._now(), self._abandoned_call_ids.pop())
         self.perform(self._machine.start(self._now()))
 
     def _socket_closer(self) -> Callable[[], None]:

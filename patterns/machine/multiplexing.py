@@ -28,11 +28,10 @@ DEFERRED_PER_REPLY: Final = 2
 class MultiplexedRequest:
     """A pending request that shares its connection with other requests, and may queue behind them on a slow link."""
 
-    __slots__ = ("attempts_left", "frames", "retry_at", "sent_at", "ticket", "transmissions", "uploaded_bytes")
+    __slots__ = ("attempts_left", "call_id", "frames", "retry_at", "sent_at", "transmissions", "uploaded_bytes")
 
-    def __init__(self, ticket: int, frames: Frames, tries: int) -> None:
-        # The ticket identifies the user's call that waits for the reply.
-        self.ticket = ticket
+    def __init__(self, call_id: int, frames: Frames, tries: int) -> None:
+        self.call_id = call_id
         self.frames = frames
         self.attempts_left = tries
         # The current attempt began at ``sent_at``, and times out at ``retry_at``.

@@ -17,9 +17,9 @@ from zmesh.errors import InternalError, NetworkError, check
 # A multipart ZeroMQ message. On a ROUTER socket, the first frame is the peer's routing id.
 Frames = Sequence[bytes]
 
-# A *ticket* is the id of a call that waits for its own result. Tickets start at 1. Items that belong to no such call
-# have ``NO_TICKET``, and the user gets them from the driver's ``next`` method.
-NO_TICKET: Final = 0
+# Call ids start at 1. Items that belong to no waiting call have ``NO_CALL_ID``, and the user gets them from the
+# driver's ``next`` method.
+NO_CALL_ID: Final = 0
 
 # The type of the values that a machine delivers to its user, such as replies or requests.
 Item = TypeVar("Item")
@@ -46,23 +46,23 @@ class ReopenSocket(NamedTuple):
 
 
 class DeliverItem(Struct, Generic[Item], frozen=True):
-    """An effect that returns ``item`` from the waiting call whose id is ``ticket``.
+    """An effect that returns ``item`` from the waiting call with this id.
 
-    With ``NO_TICKET``, the item is queued for the driver's ``next`` method instead.
+    With ``NO_CALL_ID``, the item is queued for the driver's ``next`` method instead.
     """
 
     item: Item
-    ticket: int = NO_TICKET
+    call_id: int = NO_CALL_ID
 
 
 class ReportError(NamedTuple):
-    """An effect that raises ``error`` in the waiting call whose id is ``ticket``.
+    """An effect that raises ``error`` in the waiting call with this id.
 
-    With ``NO_TICKET``, the driver's ``next`` method raises the error instead.
+    With ``NO_CALL_ID``, the driver's ``next`` method raises the error instead.
     """
 
     error: NetworkError
-    ticket: int = NO_TICKET
+    call_id: int = NO_CALL_ID
 
 
 Effect = SendMessage | ReopenSocket | DeliverItem[Item] | ReportError
@@ -158,8 +158,8 @@ class PatternMachine(Generic[Item]):
     def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
         """Record that a ROUTER socket has no connection with this id. The driver then calls ``unsent``."""
 
-    def cancel(self, now: float, ticket: int) -> Iterable[Effect[Item]]:
-        """Handle the cancellation of the call whose id is ``ticket``. The driver's ``next`` has ``NO_TICKET``."""
+    def cancel(self, now: float, call_id: int) -> Iterable[Effect[Item]]:
+        """Handle the cancellation of a call. The driver's ``next`` has ``NO_CALL_ID``."""
         return ()
 
     def abandon(self, now: float, item: Item) -> Iterable[Effect[Item]]:

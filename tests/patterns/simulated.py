@@ -51,16 +51,16 @@ class PatternProcess(Process):
         self.connected = connected
         self._openings = dict.fromkeys(connected, 0)
         self._known: dict[bytes, None] = {}  # who a ROUTER here can send to
-        self._last_ticket = 0
+        self._last_call_id = 0
         self._callers: dict[int, Callable[[Any], None]] = {}
 
     # -- for the user ----------------------------------------------------------------------------------------------
 
     def ask(self, begin: Callable[[float, int], Iterable[Any]], settled: Callable[[Any], None]) -> None:
         """Begin a call of the machine. ``settled`` gets its outcome."""
-        self._last_ticket += 1
-        self._callers[self._last_ticket] = settled
-        self.perform(begin(self.host.now, self._last_ticket))
+        self._last_call_id += 1
+        self._callers[self._last_call_id] = settled
+        self.perform(begin(self.host.now, self._last_call_id))
 
     def arrived(self, outcome: DeliverItem[Any] | ReportError) -> None:
         """The machine has delivered an item that is not the outcome of a call."""
@@ -100,8 +100,8 @@ class PatternProcess(Process):
             elif isinstance(effect, ReopenSocket):
                 if effect.socket in self.connected:
                     self._openings[effect.socket] += 1
-            elif effect.ticket:
-                self._callers.pop(effect.ticket)(effect)
+            elif effect.call_id:
+                self._callers.pop(effect.call_id)(effect)
             else:
                 self.arrived(effect)
 

@@ -376,7 +376,7 @@ class ClientProcess(PatternProcess):
         self.asked += 1
         request = b"%d" % self.asked
         self.ask(
-            lambda now, ticket: self.machine.request(now, ticket, [request]),
+            lambda now, call_id: self.machine.request(now, call_id, [request]),
             lambda outcome: self._settled(request, outcome),
         )
 

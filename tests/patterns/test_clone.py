@@ -194,7 +194,7 @@ def test_a_change_is_repeated_until_it_is_confirmed_or_times_out() -> None:
     assert heard == [DeliverItem(True), DeliverItem(True, 7)]
     copy.change(1.2, 8, Update(b"k", 0, ID, b"", b"2"))
     failed = [effect for effect in copy.handle_timeout(6.2) if isinstance(effect, ReportError)]
-    assert [(type(one.error), one.ticket) for one in failed] == [(RequestTimeout, 8)]
+    assert [(type(one.error), one.call_id) for one in failed] == [(RequestTimeout, 8)]
     for key in (b"", b"HUGZ", b"\xffx"):
         with pytest.raises(UsageError, match="cannot be a key"):
             copy.change(7.0, 9, Update(key, 0, ID))
@@ -203,7 +203,7 @@ def test_a_change_is_repeated_until_it_is_confirmed_or_times_out() -> None:
 def test_open_changes_are_sent_as_soon_as_a_server_listens_for_them() -> None:
     copy = CloneClientMachine(1, ME, random=Random(1))
     copy.start(0.0)
-    sent = [copy.change(0.0, ticket, Update(b"k%d" % ticket, 0, ID[ticket:], b"", b"1"))[0] for ticket in (1, 2)]
+    sent = [copy.change(0.0, call_id, Update(b"k%d" % call_id, 0, ID[call_id:], b"", b"1"))[0] for call_id in (1, 2)]
     assert copy.receive(0.1, "changes 0", [b"\1"]) == sent  # those before the connection were lost
 
 
@@ -610,7 +610,7 @@ class ClientProcess(PatternProcess):
                 self.host.world.fail(self.host, f"{outcome}")
             self.host.after(0.1, self._set, chance)
 
-        self.ask(lambda now, ticket: self.machine.change(now, ticket, update), settled)
+        self.ask(lambda now, call_id: self.machine.change(now, call_id, update), settled)
 
 
 def _disturb(world: World, chance: random.Random, may_end: bool) -> None:

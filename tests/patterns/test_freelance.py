@@ -245,7 +245,7 @@ class ClientProcess(PatternProcess):
     def _ask(self) -> None:
         request = b"%d" % self.answers
         self.ask(
-            lambda now, ticket: self.machine.request(now, ticket, [request]),
+            lambda now, call_id: self.machine.request(now, call_id, [request]),
             lambda outcome: self._settled(request, outcome),
         )
 

@@ -224,12 +224,12 @@ def test_a_freelance_client_waits_for_the_other_servers_that_it_has_asked() -> N
     client.start(0.0)
     for server in ("one", "two"):
         client.receive(0.0, server, [PONG])
-    saved, failed, silent = (client.request(0.0, ticket, [b"x"])[0].frames[0] for ticket in (1, 2, 3))
+    saved, failed, silent = (client.request(0.0, call_id, [b"x"])[0].frames[0] for call_id in (1, 2, 3))
     for control in (saved, failed, silent):
         assert client.receive(0.1, "one", [control, *FAILURE]) == []
     assert client.receive(0.2, "two", [saved, b"y"]) == [DeliverItem([b"y"], 1)]
     outcomes = [*client.receive(0.2, "two", [failed, *FAILURE]), *client.handle_timeout(2.5)]
-    assert [(type(each.error), each.ticket) for each in outcomes] == [(HandlerFailed, 2), (HandlerFailed, 3)]
+    assert [(type(each.error), each.call_id) for each in outcomes] == [(HandlerFailed, 2), (HandlerFailed, 3)]
 
 
 @pytest.mark.parametrize("is_async", [False, True])

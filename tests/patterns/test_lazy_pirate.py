@@ -64,7 +64,7 @@ def test_a_request_is_repeated_on_a_new_connection_and_then_given_up() -> None:
     reopened, failed = machine.handle_timeout(14.0)
     assert reopened == ReopenSocket(SERVER)
     assert isinstance(failed, ReportError)
-    assert (type(failed.error), failed.ticket) == (RequestTimeout, 7)
+    assert (type(failed.error), failed.call_id) == (RequestTimeout, 7)
     assert (machine.state, machine.next_deadline()) == (LazyPirateState.IDLE, None)
 
 
@@ -211,7 +211,7 @@ class Client(PatternProcess):
         self._count += 1
         request = f"{self.host.run}/{self._count}".encode()
         self.ask(
-            lambda now, ticket: self.machine.request(now, ticket, [request]),
+            lambda now, call_id: self.machine.request(now, call_id, [request]),
             lambda outcome: self._settled(request, outcome),
         )
 

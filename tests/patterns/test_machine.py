@@ -125,8 +125,8 @@ class Echo(PatternMachine[bytes]):
         self.heard.append(f"unsent {frames[-1].decode()}")
         return ()
 
-    def cancel(self, now: float, ticket: int) -> Iterable[Effect[bytes]]:
-        self.heard.append(f"cancel {ticket}")
+    def cancel(self, now: float, call_id: int) -> Iterable[Effect[bytes]]:
+        self.heard.append(f"cancel {call_id}")
         return ()
 
     def handle_timeout(self, now: float) -> Iterable[Effect[bytes]]:
@@ -236,7 +236,7 @@ def test_a_machine_learns_that_nobody_waits_any_more() -> None:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    def begin(now: float, ticket: int) -> list[Effect[bytes]]:
+    def begin(now: float, call_id: int) -> list[Effect[bytes]]:
         signal.setitimer(signal.ITIMER_REAL, 0.01)
         return []
 
@@ -259,7 +259,7 @@ def test_a_cancelled_task_is_one_that_waits_no_more() -> None:
         await driver.open()
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0):
-                await driver.ask(lambda now, ticket: [])
+                await driver.ask(lambda now, call_id: [])
         assert machine.heard == ["cancel 1"]
         await driver.close()
 
@@ -403,7 +403,7 @@ def test_a_bug_in_a_machine_ends_all_waiting_calls() -> None:
         with raw_socket(zmq.DEALER, connect=driver.endpoint("in")) as peer:
             peer.send(b"x")
             with pytest.raises(InternalError, match="please report"):
-                await driver.ask(lambda now, ticket: [])
+                await driver.ask(lambda now, call_id: [])
             with pytest.raises(InternalError, match="please report"):
                 await driver.next()
         await driver.close()

@@ -307,7 +307,7 @@ class ClientProcess(PatternProcess):
         self._count += 1
         request = f"{self.host.name}/{self.host.run}/{self._count}".encode()
         self.ask(
-            lambda now, ticket: self.machine.request(now, ticket, [request]),
+            lambda now, call_id: self.machine.request(now, call_id, [request]),
             lambda outcome: self._settled(request, outcome),
         )
 

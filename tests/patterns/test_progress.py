@@ -123,7 +123,7 @@ def test_the_uploads_of_later_requests_do_not_postpone_a_timeout(name: str) -> N
     upload = Progress("server", 0, 50_000)  # the first request takes 5 s
     client.request(0.0, 2, [bytes(10 * len(LARGE))])
     assert not gives_up(run(client, 0.0, 7.25, upload))
-    assert [each.ticket for each in run(client, 7.25, 20.0, upload) if isinstance(each, ReportError)] == [1]
+    assert [each.call_id for each in run(client, 7.25, 20.0, upload) if isinstance(each, ReportError)] == [1]
 
 
 @pytest.mark.parametrize("name", ["shared client", "freelance"])
@@ -132,7 +132,7 @@ def test_the_replies_to_later_requests_do_not_postpone_a_timeout(name: str) -> N
     (later,) = client.request(0.25, 2, [b"later"])
     client.receive(0.5, "server", later.frames)
     effects = run(client, 0.5, 2.5, Progress("server", 50_000, 0))
-    assert [each.ticket for each in effects if isinstance(each, ReportError)] == [1]
+    assert [each.call_id for each in effects if isinstance(each, ReportError)] == [1]
 
 
 def test_a_request_is_not_kept_waiting_by_the_other_server_of_a_pair() -> None:

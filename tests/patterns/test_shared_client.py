@@ -52,7 +52,7 @@ def test_a_late_request_is_sent_again_on_a_new_connection_if_nothing_came() -> N
     assert client.receive(11.3, SERVER, second.frames) == []
     (failure,) = client.handle_timeout(12.0)  # the server is there, so the connection stays
     assert isinstance(failure, ReportError)
-    assert (failure.ticket, type(failure.error)) == (1, RequestTimeout)
+    assert (failure.call_id, type(failure.error)) == (1, RequestTimeout)
     assert client.next_deadline() is None
 
 

@@ -40,7 +40,11 @@ async def _asked_when_the_leader_is_lost(answers: int) -> list[str]:
             request.future.set_exception(TimeoutError("it waits for the dead"))
             return
         knows = node_id == "a" or len(asked) > answers + 1
-        answer = CommandResults(message.ticket, [b"done"]) if knows else NotLeader(message.ticket, "a", ["a", "b", "c"])
+        answer = (
+            CommandResults(message.request_id, [b"done"])
+            if knows
+            else NotLeader(message.request_id, "a", ["a", "b", "c"])
+        )
         loop.call_soon(requests.receive, node_id, answer)
 
     # Time goes by with each reading of the clock, a hundredth of a second in a thousand of them.
@@ -81,7 +85,7 @@ async def _asked_where_the_rest_is_not_known_yet() -> tuple[list[str], float]:
     def send(node_id: str, message: MemberRequest) -> None:
         asked.append(node_id)
         if node_id == "b":
-            loop.call_soon(requests.receive, "b", CommandResults(message.ticket, [b"done"]))
+            loop.call_soon(requests.receive, "b", CommandResults(message.request_id, [b"done"]))
         if len(asked) == 1:
             listed.append("b")
 
@@ -139,8 +143,8 @@ def test_a_command_fails_when_all_who_are_up_miss_most_voters(knows: list[str], 
     async def answered() -> bytes:
         def send(node_id: str, message: MemberRequest) -> None:
             assert isinstance(message, SubmitCommands)
-            none = NotLeader(message.ticket, "", ["x", "y", node_id])
-            said = CommandResults(message.ticket, [b"done"]) if node_id in knows else none
+            none = NotLeader(message.request_id, "", ["x", "y", node_id])
+            said = CommandResults(message.request_id, [b"done"]) if node_id in knows else none
             loop.call_soon(requests.receive, node_id, said)
 
         loop = asyncio.get_running_loop()
@@ -173,7 +177,11 @@ async def _answered_after_the_leader_stopped(size: int) -> float:
     def send(node_id: str, message: MemberRequest) -> None:
         if node_id == "b":
             leads = now >= 1.5
-            answer = CommandResults(message.ticket, [b"done"]) if leads else NotLeader(message.ticket, "a", ["a", "b"])
+            answer = (
+                CommandResults(message.request_id, [b"done"])
+                if leads
+                else NotLeader(message.request_id, "a", ["a", "b"])
+            )
             loop.call_soon(requests.receive, "b", answer)
 
     requests = GroupRequests(loop, lambda: now, send, lambda: ["b", "a"], lambda _: ())

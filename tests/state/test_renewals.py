@@ -61,7 +61,7 @@ async def test_a_renewal_is_not_repeated_to_a_member_that_has_yet_to_answer(mesh
     sent = []
     requests = GroupRequests(loop, loop.time, lambda node_id, _: sent.append(node_id), lambda: ["a", "b"], lambda _: ())
     with pytest.raises(MinorityPartition):
-        await requests.ask(lambda ticket: RenewLeases(ticket, [1]), 10.0)
+        await requests.ask(lambda request_id: RenewLeases(request_id, [1]), 10.0)
     assert sorted(sent) == ["a", "b"]
 
 
@@ -70,7 +70,7 @@ async def test_a_renewal_is_repeated_when_its_member_is_lost_and_fails_when_the_
     loop = asyncio.get_running_loop()
     sent = []
     requests = GroupRequests(loop, loop.time, lambda node_id, _: sent.append(node_id), lambda: ["b"], lambda _: ())
-    renewal = asyncio.create_task(requests.ask(lambda ticket: RenewLeases(ticket, [1]), 10.0))
+    renewal = asyncio.create_task(requests.ask(lambda request_id: RenewLeases(request_id, [1]), 10.0))
     for lost, count in [("a", 1), ("c", 1), ("b", 2)]:
         await asyncio.sleep(0.1)
         requests.node_lost(lost)

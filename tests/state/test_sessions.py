@@ -57,13 +57,13 @@ class Group:
     def _ask(self, _node_id: str, message: MemberRequest) -> None:
         if isinstance(message, SubmitCommands):
             results = [self.store.apply(self.store.applied + 1, decode_command(data)) for data in message.commands]
-            self._answer(CommandResults(message.ticket, [encode_result(result) for result in results]))
+            self._answer(CommandResults(message.request_id, [encode_result(result) for result in results]))
         elif isinstance(message, SubmitReads):
             found = [self.store.read(decode_command(data).then) for data in message.reads]
-            self._answer(CommandResults(message.ticket, [encode_result(result) for result in found]))
+            self._answer(CommandResults(message.request_id, [encode_result(result) for result in found]))
         elif isinstance(message, RenewLeases):
             leases = [lease for lease in message.leases if lease in self.store.leases]
-            self._answer(LeasesRenewed(message.ticket, leases))
+            self._answer(LeasesRenewed(message.request_id, leases))
 
     def _answer(self, answer: StrongMessage) -> None:
         self.late.append(answer)
@@ -172,7 +172,7 @@ async def test_a_write_whose_deferred_result_cannot_be_fetched_has_an_unknown_ou
         group.is_slow = True
         writing = asyncio.create_task(group.client.transact(put(b"applied"), PATIENCE_S))
         await until(lambda: group.late, "it was applied")
-        group.requests.receive("a", CommandResults(group.late.pop().ticket, [DEFERRED + b"1000000"]))
+        group.requests.receive("a", CommandResults(group.late.pop().request_id, [DEFERRED + b"1000000"]))
         group.requests.is_leaderless = True
         with pytest.raises(MinorityPartition, match="may or may not"):
             await writing

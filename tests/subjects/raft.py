@@ -302,8 +302,8 @@ class RaftProcess(Process):
 
     def _read(self) -> None:
         name = self._ask()
-        ticket, effects = self.machine.read(self.host.now)
-        self._reads[ticket] = name
+        read_id, effects = self.machine.read(self.host.now)
+        self._reads[read_id] = name
         self.perform(effects)
 
     # -- effects -------------------------------------------------------------------------------------------------------
@@ -362,8 +362,8 @@ class RaftProcess(Process):
             first = end
 
     def _reads_ready(self, effect: ReadsReady) -> None:
-        for ticket in [ticket for ticket in self._reads if ticket <= effect.ticket]:
-            self.host.observe(Answered(self._reads.pop(ticket), self.applied, is_write=False))
+        for read_id in [read_id for read_id in self._reads if read_id <= effect.read_id]:
+            self.host.observe(Answered(self._reads.pop(read_id), self.applied, is_write=False))
 
     def _reads_lost(self, _effect: ReadsLost) -> None:
         self._reads.clear()

@@ -193,7 +193,7 @@ class StoreProcess(Process):
         self._written: dict[int, Written] = {}
         self._dropped: dict[int, int] = {}
         self._claims: dict[int, Claimed] = {}
-        self._count = host.run << 32  # tickets: what was said to an earlier process may still come
+        self._count = host.run << 32  # request ids: what was said to an earlier process may still come
         self._is_committing = False
         self._rng = host.random("user")
         self._interests_rng = host.random("interests")
@@ -259,8 +259,8 @@ class StoreProcess(Process):
             elif isinstance(effect, Dropped):
                 self._dropped[effect.shard] = effect.last_counter
                 self.host.observe(LetGo(effect.shard))
-            elif isinstance(effect, Acked) and effect.ticket in self._claims:
-                self.host.observe(Confirmed(effect.node, self._claims[effect.ticket]))
+            elif isinstance(effect, Acked) and effect.request_id in self._claims:
+                self.host.observe(Confirmed(effect.node, self._claims[effect.request_id]))
         self._commit_soon()
 
     def _meet(self) -> None:
@@ -381,9 +381,9 @@ class StoreProcess(Process):
             read = ReadRequest(self._count, layout.epoch, claimed.shard, claimed.key, known)
             self._perform([SendShardMessage(node, read, is_urgent=True)])
 
-    def _forget(self, ticket: int) -> None:
-        self.machine.quorums.forget(ticket)
-        del self._claims[ticket]
+    def _forget(self, request_id: int) -> None:
+        self.machine.quorums.forget(request_id)
+        del self._claims[request_id]
 
     def _change(self, shard: Shard, key: str, written: Written) -> None:
         rng = self._rng

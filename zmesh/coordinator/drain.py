@@ -219,8 +219,9 @@ class Drainer:
         wait_s = timeout_s + self._runtime.with_min_wait(ANSWER_S)
         try:
             async with asyncio.timeout(wait_s):
-                # The ticket is the number by which the reply is matched to this request.
-                report = await self._rpc.call(node_id, lambda ticket: AskDrain(ticket, is_on, timeout_ms), DrainReport)
+                report = await self._rpc.call(
+                    node_id, lambda request_id: AskDrain(request_id, is_on, timeout_ms), DrainReport
+                )
         except TimeoutError:
             advice = ""
             if is_on:
@@ -251,7 +252,7 @@ class Drainer:
         else:
             self.set(False)
         if outbox.closed is None:
-            outbox.append_control(DrainReport(request.ticket, left, refusal))
+            outbox.append_control(DrainReport(request.request_id, left, refusal))
 
 
 async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) -> int:

@@ -12,7 +12,7 @@ three levels all work on the node's own copy of a shard, and differ in what they
 A variable named ``use`` is this node's handle for a shard, and ``number`` is a shard's number.
 
 A *dot* identifies one write, by its writer and a counter. An *epoch* numbers the agreed placement of shards on
-replicas. A *ticket* is the number that matches the answers of replicas to a request.
+replicas.
 
 In the weak store, a key holds *items*, each with the dot of its write. Concurrent writes leave several values, called
 *siblings*. A copy's ``context`` is the set of all dots that it has seen. ``Versioned`` reads and writes values in the
@@ -258,8 +258,8 @@ class CausalCrdt(LocalCrdt):
 
 # -- QUORUM ------------------------------------------------------------------------------------------------------------
 
-# Tickets begin at the incarnation, a time in ms, shifted by this many bits. No process uses a million tickets per ms.
-TICKET_BITS: Final = 20
+# Request ids begin at the incarnation, a time in ms, shifted by this many bits. No process uses a million per ms.
+REQUEST_ID_BITS: Final = 20
 # A waiting operation checks at this interval whether enough replicas are up.
 POLL_S: Final = 0.1
 # The operation fails once too few replicas have been up for this long.
@@ -329,8 +329,8 @@ class Quorum(Eventual):
     def __init__(self, store: WeakStore, versioned: Versioned, own: str, incarnation: int) -> None:
         super().__init__(store, versioned)
         self._own = own
-        # Late answers to the previous process match none of these tickets.
-        self._tickets = count(incarnation << TICKET_BITS)
+        # Late answers to the previous process match none of these request ids.
+        self._request_ids = count(incarnation << REQUEST_ID_BITS)
         self._clock = asyncio.get_running_loop().time
         self._queue = QuorumQueue()
         # An operation with the user's timeout may run for any time, so those with the default never wait behind it.
@@ -396,12 +396,12 @@ class Quorum(Eventual):
     async def _read(self, use: ShardUse, key: str, timeout_s: float, known: tuple[Dot, ...] | None) -> list[ReadAnswer]:
         """Make one round trip. ``known`` has the dots of the local items, or is None to ask for full answers."""
 
-        async def ask(ticket: int, trip: QuorumRoundTrip) -> None:
+        async def ask(request_id: int, trip: QuorumRoundTrip) -> None:
             # This creates the node's copy if there is none, since the answers are merged into it.
             self._store.shard(use)
             for node in trip.tally.awaited:
                 if node != self._own:
-                    self._store.replicator.send(node, ReadRequest(ticket, trip.epoch, use.number, key, known))
+                    self._store.replicator.send(node, ReadRequest(request_id, trip.epoch, use.number, key, known))
 
         return await self._ask_majority(use, timeout_s, ask)
 
@@ -409,17 +409,17 @@ class Quorum(Eventual):
         """Wait until most replicas have this node's copy of a key. They may get it even after ``MinorityPartition``."""
         dots = tuple(removed)
 
-        async def ask(ticket: int, _trip: QuorumRoundTrip) -> None:
-            await self._store.request_acks(ticket, use, key, dots)
+        async def ask(request_id: int, _trip: QuorumRoundTrip) -> None:
+            await self._store.request_acks(request_id, use, key, dots)
 
         await self._ask_majority(use, timeout_s, ask)
 
     async def _ask_majority(
         self, use: ShardUse, timeout_s: float, ask: Callable[[int, QuorumRoundTrip], Awaitable[None]]
     ) -> list[ReadAnswer]:
-        """Ask the replicas until a majority has answered. If an answer may be missing, ask again with a new ticket.
+        """Ask the replicas until a majority has answered. If an answer may be missing, ask again with a new request id.
 
-        Answers to all tickets of an epoch count, so the work of a slow replica is not wasted.
+        Answers to all request ids of an epoch count, so the work of a slow replica is not wasted.
         """
         store = self._store
         trip = None
@@ -427,20 +427,20 @@ class Quorum(Eventual):
         # Epochs are agreed in the Raft store, which may not exist yet. Creating it does not use up a default timeout.
         if isinstance(timeout_s, DefaultTimeout):
             await store.epochs.create_store(timeout_s)
-        async with self._time_limit(use, timeout_s), AsyncExitStack() as tickets:
+        async with self._time_limit(use, timeout_s), AsyncExitStack() as open_requests:
             while True:
                 await store.open()
                 epoch = await store.epochs.wait_for_first(timeout_s)
                 if trip is None or trip.epoch != epoch:
                     # A new epoch may have other replicas, so the earlier answers no longer count.
-                    await tickets.aclose()
+                    await open_requests.aclose()
                     trip = QuorumRoundTrip(QuorumTally(store.shard_map.quorum_groups(use.number)), epoch)
 
-                ticket = next(self._tickets)
-                store.replicator.expect_answers(ticket, trip.take)
-                tickets.callback(store.replicator.forget, ticket)
+                request_id = next(self._request_ids)
+                store.replicator.expect_answers(request_id, trip.take)
+                open_requests.callback(store.replicator.forget, request_id)
                 trip.begin_request(store.replicator.interruptions)
-                await ask(ticket, trip)
+                await ask(request_id, trip)
                 if store.counts_own_copy(use.number, epoch):
                     trip.add(self._own)
 

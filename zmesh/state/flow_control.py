@@ -76,7 +76,7 @@ def send_results(channel: Channel, node_id: str, flow: int, reply: Reply, messag
         return
 
     if flow == ASKS_PROGRESS and channel.is_transferring:
-        message = CommandResults(message.ticket, [TRANSFERRING])
+        message = CommandResults(message.request_id, [TRANSFERRING])
     elif flow == MAY_DEFER and max(map(len, message.results)) > LARGE_BYTES:
         room = WINDOW_BYTES - channel.queued_bytes(node_id)
         results = []
@@ -86,7 +86,7 @@ def send_results(channel: Channel, node_id: str, flow: int, reply: Reply, messag
             else:
                 results.append(b"%s%d" % (DEFERRED, len(result)))
             room -= len(result)
-        message = CommandResults(message.ticket, results)
+        message = CommandResults(message.request_id, results)
     reply(message)
 
 

@@ -57,7 +57,7 @@ async def test_no_node_can_answer_for_another(tmp_path: Path) -> None:
         c = await mesh.node("c")
 
         def lie(_outbox: Outbox, question: AskActivity) -> None:
-            link_of(c, "a").append_control(ActivityReport(question.ticket, {"messages_sent": 666}, {}, {}))
+            link_of(c, "a").append_control(ActivityReport(question.request_id, {"messages_sent": 666}, {}, {}))
 
         node_of(b).plane.dispatcher.register_control(AskActivity, lie)
         with pytest.raises(zmesh.RequestTimeout):

@@ -177,7 +177,7 @@ async def test_records_that_exceed_one_message_arrive_in_pages(mesh):
 async def test_a_worker_of_an_earlier_version_is_named_and_not_asked(mesh):
     a, b = await mesh.pair()
     node_of(b).plane.dispatcher.register_control(
-        AskActivity, lambda outbox, request: outbox.send_control(ActivityReport(request.ticket, {}, {}, {}))
+        AskActivity, lambda outbox, request: outbox.send_control(ActivityReport(request.request_id, {}, {}, {}))
     )
     await b.serve(work)
     await call(a)

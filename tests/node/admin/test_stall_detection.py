@@ -320,7 +320,7 @@ async def test_a_node_of_an_earlier_version_is_not_called_well(mesh: SimulatedMe
     a, b = await mesh.pair()
 
     def as_before(_: object, question: AskActivity) -> None:
-        elements = msgspec.msgpack.decode(encode_control(ActivityReport(question.ticket, {}, {}, {})))
+        elements = msgspec.msgpack.decode(encode_control(ActivityReport(question.request_id, {}, {}, {})))
         link_of(b, "a").append_control(decode_control(msgspec.msgpack.encode(elements[:6])))
 
     node_of(b).plane.dispatcher.register_control(AskActivity, as_before)

@@ -254,7 +254,9 @@ async def test_servers_adopt_the_new_time_within_seconds_when_all_clocks_are_set
         for name in "ab":
             mesh.simulation.host(name).clock.step_wall(step_s)
         await asyncio.sleep(3)
-        reply = await channel.request("a", lambda ticket: ReadValues(ticket, "level", {shard_of_topic("level"): 0}))
+        reply = await channel.request(
+            "a", lambda request_id: ReadValues(request_id, "level", {shard_of_topic("level"): 0})
+        )
         assert abs(reply.now_ms - mesh.simulation.host("a").wall_ms) < 1000
 
 
@@ -563,10 +565,11 @@ async def test_permission_for_a_topic_is_enough_and_is_checked_by_the_server(mes
     # A node that does not apply the policy to itself gets no further.
     channel = node_of(c).retained.channel
     assert (
-        await channel.request("a", lambda ticket: ReadValues(ticket, "secret", {shard_of_topic("secret"): 0})) is None
+        await channel.request("a", lambda request_id: ReadValues(request_id, "secret", {shard_of_topic("secret"): 0}))
+        is None
     )
     forged = RetainedValue("secret", "", b"\x01", zmesh.Encoding.PACKED, "c", 1, 1, 1, 1 << 50, 1 << 59, 0)
-    await channel.request("a", lambda ticket: WriteValues(ticket, [forged]))
+    await channel.request("a", lambda request_id: WriteValues(request_id, [forged]))
     assert await retained(a, "secret") == ["code"]
 
 

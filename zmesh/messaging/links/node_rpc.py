@@ -52,9 +52,8 @@ REPLY_TYPES: Final = (
 
 
 class _Reply(Protocol):
-    # The encoded name of the request id.
     @property
-    def ticket(self) -> int: ...
+    def request_id(self) -> int: ...
 
 
 R = TypeVar("R", bound=_Reply)
@@ -140,7 +139,7 @@ class NodeRpc:
             self._connections.trim(self.pending)
 
     def _receive_reply(self, outbox: Outbox, reply: _Reply) -> None:
-        pending = self.pending.find(outbox.origin.node_id, reply.ticket)
+        pending = self.pending.find(outbox.origin.node_id, reply.request_id)
         if (link := self._links.get(outbox.origin.node_id)) is not None:
             link.query_records += 1
             # A reply that comes after its timeout does not count as a new use of the connection.

@@ -54,7 +54,9 @@ class MessageReports:
     async def _answer(self, outbox: Outbox, control: AskMessageReport) -> None:
         report = await self.find(control.message_id)
         if outbox.closed is None:
-            outbox.append_control(replace(report, ticket=control.ticket, detail=report.detail[:MAX_DETAIL_CHARS]))
+            outbox.append_control(
+                replace(report, request_id=control.request_id, detail=report.detail[:MAX_DETAIL_CHARS])
+            )
 
     # -- of this node --------------------------------------------------------------------------------------------------
 
@@ -140,7 +142,7 @@ class MessageReports:
 
 
 def report_with(state: str, detail: str) -> MessageReport:
-    return MessageReport(ticket=0, state=state, cause="", when_ms=0, detail=detail)
+    return MessageReport(request_id=0, state=state, cause="", when_ms=0, detail=detail)
 
 
 def _lost(loss: Loss) -> MessageReport:

@@ -1,7 +1,7 @@
 """The control messages that nodes send each other, as the payloads of CONTROL records (docs/spec/03, section 11).
 
 Control messages report on deliveries, apply backpressure, and administer the mesh. Most come in pairs: a node answers
-an ``Ask...`` message with a ``...Report``. A *ticket* is a request id, which the answer repeats. Within a session,
+an ``Ask...`` message with a ``...Report``. Within a session,
 control messages arrive reliably and in order, so requests need no retries.
 
 Each message is a MessagePack array that begins with its ``tag``, so field names are not on the wire. Older nodes ignore
@@ -82,9 +82,9 @@ class AllowanceUpdate(msgspec.Struct, array_like=True, frozen=True, gc=False, ta
 
 
 class AskMessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
-    """Asks a node for the delivery status of a message. ``ticket`` is a request id, which the answer echoes."""
+    """Asks a node for the delivery status of a message."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     message_id: _MessageId
 
 
@@ -94,7 +94,7 @@ class MessageReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
     ``when_ms`` is 0 if unknown.
     """
 
-    ticket: WireNumber
+    request_id: WireNumber
     state: _ShortText
     cause: _ShortText
     when_ms: WireTimestamp
@@ -113,7 +113,7 @@ MAX_POLICIES: Final = 64
 class AskPolicy(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     """Asks a node for the policy that it enforces. It is sent only to nodes that announce ``has_policies``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     # Older nodes ignore the following fields. They also ignore the fields after ``refusals`` in ``PolicyReport`` and
     # ``RefusalsLeft``.
     wants_history: bool = False
@@ -132,7 +132,7 @@ class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7
     ``refusals`` counts the actions that the policy has denied. Only administrators receive these counts.
     """
 
-    ticket: WireNumber
+    request_id: WireNumber
     number: WireNumber
     refusals: _Refusals = []
     # A new policy can be tested in a dry run. These list the actions that it would newly refuse or newly allow.
@@ -168,7 +168,7 @@ _LogHash = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
 class AskCountersignature(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=8):
     """Asks the receiver to countersign the last entry of the sender's audit log. See ``CheckpointReport``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     log: _LogId
     number: WireNumber
     hash: _LogHash
@@ -177,7 +177,7 @@ class AskCountersignature(msgspec.Struct, array_like=True, frozen=True, gc=False
 class AskCheckpoints(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9):
     """Asks which checkpoints of ``node_id``'s audit log the receiver has signed. See ``CheckpointReport``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     node_id: WireNodeName
     # This optional field holds an administrator's signed order to reset a damaged audit log. The receiver applies the
     # reset before it answers. Older nodes ignore this field. See ``zmesh/security/auditing/reset.py``.
@@ -191,7 +191,7 @@ class CheckpointReport(msgspec.Struct, array_like=True, frozen=True, gc=False, t
     answering node keeps no audit log, or if it is asked to sign too often.
     """
 
-    ticket: WireNumber
+    request_id: WireNumber
     proofs: Annotated[list[Annotated[bytes, Meta(max_length=4096)]], Meta(max_length=MAX_CHECKPOINTS)]
     # ``AskCheckpoints`` can ask to reset a damaged audit log. This is the result: "" for success, or an error message.
     # It is None if no reset was requested.
@@ -207,7 +207,7 @@ MAX_REPORTED: Final = 100
 class AskActivity(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
     """Asks a node for its statistics and problems. It is sent only to nodes that announce ``supports_activity``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
 
 
 class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
@@ -216,7 +216,7 @@ class ActivityReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
     ``numbers`` and ``durations`` are keyed by field names of ``Statistics``. The receiver ignores unknown keys.
     """
 
-    ticket: WireNumber
+    request_id: WireNumber
     numbers: Annotated[dict[_ShortText, WireNumber], Meta(max_length=256)]
     # Each value is a histogram: (sum of all durations in microseconds, bucket counts).
     durations: Annotated[dict[_ShortText, tuple[WireNumber, list[WireNumber]]], Meta(max_length=16)]
@@ -270,7 +270,7 @@ class AskDrain(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
     It is sent only to nodes that announce ``supports_activity``.
     """
 
-    ticket: WireNumber
+    request_id: WireNumber
     is_on: bool
     timeout_ms: WireNumber
 
@@ -281,7 +281,7 @@ class DrainReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=16
     ``left`` counts the remaining work. Its keys are the field names of ``Unfinished``.
     """
 
-    ticket: WireNumber
+    request_id: WireNumber
     left: Annotated[dict[_ShortText, WireNumber], Meta(max_length=16)]
     # If the node has refused the request, this is the reason.
     refusal: Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)] = ""
@@ -304,20 +304,20 @@ class ReportedLoss(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class AskLosses(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=17):
     """Asks a node for its recent message losses. It is sent only to nodes that announce ``supports_activity``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
 
 
 class LossReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=18):
     """Answers ``AskLosses`` with the newest losses that fit in one record. Non-administrators get an empty list."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     losses: Annotated[list[ReportedLoss], Meta(max_length=MAX_REPORTED)]
 
 
 class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
     """Asks a node to search its audit log. It is sent only to nodes that announce ``supports_audit``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     # An entry matches if it contains all these words.
     words: Annotated[tuple[Annotated[str, Meta(max_length=MAX_DETAIL_CHARS)], ...], Meta(max_length=16)]
     since_ms: WireTimestamp
@@ -328,7 +328,7 @@ class AskAudit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=19):
 class AuditReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=20):
     """One part of the answer to ``AskAudit``. Entries are JSON, newest first, and are sent only to administrators."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     entries: Annotated[list[bytes], Meta(max_length=1000)]
     is_last: bool = True
     # If entries are missing, the report with ``is_last`` gives the reason here.
@@ -345,13 +345,13 @@ _Digest = Annotated[int, Meta(ge=0)]
 class AskRulings(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=22):
     """Asks which rulings a node has. Rulings are the authority's signed decisions, such as revocations and policies."""
 
-    ticket: WireNumber
+    request_id: WireNumber
 
 
 class RulingsReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=23):
     """Answers ``AskRulings`` with two digests: of the rulings in force, and of the rulings on disk."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     digest: _Digest
     # This digest is 0 if the node cannot read its file of rulings.
     stored: _Digest
@@ -361,14 +361,14 @@ class RulingsReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 class AskInventory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=24):
     """Asks a certificate issuer for the list of what it has issued, starting at the index ``first``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     first: WireNumber
 
 
 class InventoryPage(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=25):
     """Answers ``AskInventory`` with signed entries (``security/ca/inventory.py``). ``next`` is 0 on the last page."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     entries: bytes = b""
     next: WireNumber = 0
     refusal: _Detail = ""
@@ -427,14 +427,14 @@ class AskReplicas(msgspec.Struct, array_like=True, frozen=True, tag=29):
     If ``recover`` is set, the node first recovers the Raft store from the replica that ``recover`` describes.
     """
 
-    ticket: WireNumber
+    request_id: WireNumber
     recover: ReplicaState | None = None
 
 
 class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, tag=30):
     """The answer to ``AskReplicas``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     replicas: list[ReplicaState] = []
     refusal: _Detail = ""
 
@@ -448,7 +448,7 @@ SUPPORTS_HISTORY: Final = "supports_history"
 class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
     """A long poll for the statistics of a node's functions. Only for nodes that report ``SUPPORTS_HISTORY``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     # These fields say where to resume. ``epoch`` is copied from the previous ``HistoryReport``, or is 0 at first.
     # ``after`` is the highest revision of the statistics received so far.
     epoch: WireNumber
@@ -459,7 +459,7 @@ class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31)
 class HistoryReport(msgspec.Struct, array_like=True, frozen=True, tag=32):
     """The answer to ``AskHistory``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     # The epoch changes when the node restarts. The revision numbers of the node's statistics then start over.
     epoch: WireNumber
     now_ms: WireTimestamp
@@ -474,7 +474,7 @@ _Measurement = Annotated[float, Meta(ge=0, le=1e18)]
 class AskTopics(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=33):
     """Asks for a node's publishers and subscribers. It is sent only to nodes that announce ``supports_observers``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     pattern: _TopicName
 
 
@@ -506,7 +506,7 @@ class ReportedSubscriber(msgspec.Struct, array_like=True, frozen=True, tag=1):
 class TopicsReport(msgspec.Struct, array_like=True, frozen=True, tag=34):
     """One part of the answer to ``AskTopics``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     entries: list[ReportedPublisher | ReportedSubscriber]
     is_last: bool
 
@@ -574,14 +574,14 @@ class ShareGroups(msgspec.Struct, array_like=True, frozen=True, tag=36):
 class AskGroups(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=37):
     """Asks for a ``GroupsReport`` once the receiver has stored and passed on the records that were shared before."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     follows: bool  # The receiver first shares its whole directory, and from then on each change.
 
 
 class AskBacklogs(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=38):
     """Asks how many events in the receiver's journal wait for each durable group."""
 
-    ticket: WireNumber
+    request_id: WireNumber
 
 
 class GroupBacklog(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -596,7 +596,7 @@ class GroupBacklog(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class GroupsReport(msgspec.Struct, array_like=True, frozen=True, tag=39):
     """Answers ``AskGroups``, without backlogs, or is one part of the answer to ``AskBacklogs``."""
 
-    ticket: WireNumber
+    request_id: WireNumber
     backlogs: Annotated[list[GroupBacklog], Meta(max_length=GROUPS_PER_PART)] = []
     is_last: bool = True
     has_quorum: bool | None = None  # It is None if the sender is new in the mesh, and cannot tell yet.
@@ -612,7 +612,7 @@ class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):
     The encoded answer is split into parts, which borrow the wire format of ``AuditReport``, with one entry each.
     """
 
-    ticket: WireNumber
+    request_id: WireNumber
     action: Literal["list", "replay", "purge"]
     node_id: WireNodeName = ""  # An empty name means all nodes, and an empty list all their dead letters.
     letters: Annotated[list[WireNumber], Meta(max_length=MAX_LETTERS)] = []

@@ -147,10 +147,10 @@ class CatchUpRequest(Struct, array_like=True, frozen=True, tag=7):
     """Subscribes to topics retroactively. Each entry is (topic, start time in microseconds on the publisher's clock).
 
     ``is_last`` says that the sender has now listed all such subscriptions. It also serves as the answer to an
-    invitation. ``ticket`` is a request id, which the reply repeats.
+    invitation.
     """
 
-    ticket: _Number
+    request_id: _Number
     subscriptions: Annotated[list[tuple[_Topic, _Timestamp]], Meta(max_length=MAX_CATCH_UP_ENTRIES)]
     is_last: bool = False
 
@@ -165,9 +165,9 @@ class TopicStart(Struct, array_like=True, frozen=True, gc=False):
 
 
 class CatchUpReply(Struct, array_like=True, frozen=True, tag=8):
-    """Answers a ``CatchUpRequest``. If the starts need several replies, all but the last have the ticket 0."""
+    """Answers a ``CatchUpRequest``. If the starts need several replies, all but the last have the request id 0."""
 
-    ticket: _Number
+    request_id: _Number
     incarnation: _Number
     clock_us: _Timestamp
     starts: Annotated[list[TopicStart], Meta(max_length=MAX_CATCH_UP_ENTRIES)]

@@ -125,7 +125,7 @@ class MeshActivity:
             else:
                 numbers[name] = int(value)
         report = ActivityReport(
-            request.ticket,
+            request.request_id,
             numbers,
             durations,
             self._sent_to(),
@@ -207,7 +207,7 @@ class MeshActivity:
             losses = reversed(self._runtime.losses.log.losses()[-MAX_REPORTED:])
             reported = _fitting((ReportedLoss(*astuple(loss)) for loss in losses), REPORT_BYTES)
         if reply_to.closed is None:
-            reply_to.append_control(LossReport(request.ticket, reported))
+            reply_to.append_control(LossReport(request.request_id, reported))
 
     def _sent_to(self) -> dict[str, int]:
         """Return how many records this node has sent to each of its busiest peers."""

@@ -127,8 +127,8 @@ class AuditSearch:
         # The entries arrive newest first.
         entries: list[bytes] = []
 
-        def make_request(ticket: int) -> AskAudit:
-            return AskAudit(ticket, query.words, query.since_ms, query.until_ms, query.refused)
+        def make_request(request_id: int) -> AskAudit:
+            return AskAudit(request_id, query.words, query.since_ms, query.until_ms, query.refused)
 
         def collect(report: AuditReport) -> bool:
             if len(entries) < MAX_FOUND:
@@ -158,8 +158,8 @@ class AuditSearch:
             error_text = explain_refusal(reply_to.origin.node_id, Act.ADMINISTER, "")
         if reply_to.closed is None:
             for part in _parts(entries):
-                reply_to.append_control(AuditReport(request.ticket, part, is_last=False))
-            reply_to.append_control(AuditReport(request.ticket, [], error=error_text[:MAX_DETAIL_CHARS]))
+                reply_to.append_control(AuditReport(request.request_id, part, is_last=False))
+            reply_to.append_control(AuditReport(request.request_id, [], error=error_text[:MAX_DETAIL_CHARS]))
 
     async def _search(self, query: AuditQuery) -> tuple[list[bytes], str]:
         """The matching entries of this machine, the newest first, and the reason if some are missing, or ""."""

@@ -97,7 +97,7 @@ class HistoryReporter:
         if not has_more:
             # Record how many calls are waiting, so that reports continue even while no call finishes.
             self._recorder.sample_queues()
-        return HistoryReport(request.ticket, self._epoch, self._runtime.wall_ms(), records, has_more=has_more)
+        return HistoryReport(request.request_id, self._epoch, self._runtime.wall_ms(), records, has_more=has_more)
 
 
 def _copy_what_fits(records: list[MinuteRecord]) -> list[MinuteRecord]:
@@ -298,7 +298,7 @@ class HistoryCollector:
             is_long_poll = not self._is_visited(node_id)
             request = partial(AskHistory, epoch=cursor.epoch, after=cursor.revision, waits=is_long_poll)
             if node_id == self._runtime.node_id:
-                # The missing argument is the *ticket*, by which ``rpc.call`` matches a reply. A local call needs none.
+                # The missing argument is the request id. A local call needs none.
                 report = await self._reporter.local_report(request(0))
             else:
                 report = await self._rpc.call(node_id, request, HistoryReport)

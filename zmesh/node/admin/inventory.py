@@ -374,7 +374,7 @@ class _InventoryServer:
     def handle_request(self, reply_to: Outbox, request: AskInventory) -> None:
         if self._answering >= MAX_ANSWERING:
             reply_to.append_control(
-                InventoryPage(request.ticket, refusal="it is busy with too many queries: try again")
+                InventoryPage(request.request_id, refusal="it is busy with too many queries: try again")
             )
             return
         self._answering += 1
@@ -388,14 +388,14 @@ class _InventoryServer:
             if is_issuer or self._runtime.access.may(asker, Act.ADMINISTER):
                 now_ms = self._runtime.wall_ms()
                 page = await in_thread(lambda: inventory.page(self._home.authority(), request.first, now_ms))
-                answer = InventoryPage(request.ticket, *page)
+                answer = InventoryPage(request.request_id, *page)
             else:
                 answer = InventoryPage(
-                    request.ticket, refusal=explain_refusal(asker, Act.ADMINISTER, "")[:MAX_DETAIL_CHARS]
+                    request.request_id, refusal=explain_refusal(asker, Act.ADMINISTER, "")[:MAX_DETAIL_CHARS]
                 )
         except NetworkError:
             answer = InventoryPage(
-                request.ticket, refusal="it cannot read its inventory: run 'zmesh machines' on that machine"
+                request.request_id, refusal="it cannot read its inventory: run 'zmesh machines' on that machine"
             )
         finally:
             self._answering -= 1

@@ -321,7 +321,7 @@ class MeshPolicy:
         refused, would_refuse, would_allow = map(_as_reported, _by_kind(refusals))
         if reply_to.closed is None:
             reply_to.append_control(
-                PolicyReport(request.ticket, self.number, refused, would_refuse, would_allow, digest=self._digest)
+                PolicyReport(request.request_id, self.number, refused, would_refuse, would_allow, digest=self._digest)
             )
 
     async def _send_history(self, reply_to: Outbox, request: AskPolicy) -> None:
@@ -334,7 +334,7 @@ class MeshPolicy:
         with suppress(NetworkError):
             numbers, wanted = await in_thread(read)
             if reply_to.closed is None:
-                reply_to.append_control(PolicyReport(request.ticket, self.number, history=numbers, wanted=wanted))
+                reply_to.append_control(PolicyReport(request.request_id, self.number, history=numbers, wanted=wanted))
 
     def _may_see_refusals(self, node_id: str, order: PolicyOrder) -> bool:
         """Whether a node may see the refusals: it is an administrator, or on the machine that signed the policy."""

@@ -76,7 +76,7 @@ class PropagationCheck:
         self._revocation_of = revocation_of
         # This copy of the rulings is updated only from the disk, and so shows what would survive a restart.
         self._stored: Rulings | None = None
-        # Each asking node's outbox maps to the tickets of its unanswered requests.
+        # Each asking node's outbox maps to the ids of its unanswered requests.
         self._answering: dict[Outbox, list[int]] = {}
         plane.dispatcher.register_control(AskRulings, self._handle_request)
 
@@ -199,7 +199,7 @@ class PropagationCheck:
         if not record.supports_rulings:
             # An earlier version has the digest in its heartbeats, and says nothing about its disk.
             digest = self._control.rulings_digest(record.node_id)
-            return RulingsReport(ticket=0, digest=digest, stored=digest)
+            return RulingsReport(request_id=0, digest=digest, stored=digest)
         try:
             return await self._rpc.call(record.node_id, AskRulings, RulingsReport)
         except NetworkError:  # The node has restarted, or is gone.
@@ -289,7 +289,7 @@ class PropagationCheck:
         digest = self._control.rulings_digest(self._runtime.node_id)
         stored = await in_thread(self._stored_digest)
         cannot_store = any(problem.kind == IncidentKind.RULINGS_NOT_STORED for problem in self._problems())
-        return RulingsReport(ticket=0, digest=digest, stored=stored, cannot_store=cannot_store or not stored)
+        return RulingsReport(request_id=0, digest=digest, stored=stored, cannot_store=cannot_store or not stored)
 
     def _stored_digest(self) -> int:
         """Return the digest of the rulings on the disk, or 0 if they cannot be read."""
@@ -303,14 +303,14 @@ class PropagationCheck:
     def _handle_request(self, reply_to: Outbox, request: AskRulings) -> None:
         if reply_to not in self._answering:
             self._runtime.tasks.spawn(self._answer(reply_to))
-        self._answering.setdefault(reply_to, []).append(request.ticket)
+        self._answering.setdefault(reply_to, []).append(request.request_id)
 
     async def _answer(self, reply_to: Outbox) -> None:
         """Answer all open requests of one node together, so that repeated requests need no further threads."""
         try:
             own = await self._own_report()
         finally:
-            tickets = self._answering.pop(reply_to)
+            request_ids = self._answering.pop(reply_to)
         if reply_to.closed is None:
-            for ticket in tickets:
-                reply_to.append_control(RulingsReport(ticket, own.digest, own.stored, own.cannot_store))
+            for request_id in request_ids:
+                reply_to.append_control(RulingsReport(request_id, own.digest, own.stored, own.cannot_store))

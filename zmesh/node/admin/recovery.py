@@ -210,12 +210,12 @@ class RecoveryService:
         caller = reply_to.origin.node_id
         if self._runtime.access.may(caller, Act.ADMINISTER):
             try:
-                report = ReplicaReport(request.ticket, await self._serve(caller, request.recover))
+                report = ReplicaReport(request.request_id, await self._serve(caller, request.recover))
             except NetworkError as error:
-                report = ReplicaReport(request.ticket, refusal=str(error)[:MAX_DETAIL_CHARS])
+                report = ReplicaReport(request.request_id, refusal=str(error)[:MAX_DETAIL_CHARS])
         else:
             refusal = self._runtime.access.explain(caller, Act.ADMINISTER, ANYTHING)
-            report = ReplicaReport(request.ticket, refusal=refusal[:MAX_DETAIL_CHARS])
+            report = ReplicaReport(request.request_id, refusal=refusal[:MAX_DETAIL_CHARS])
         if reply_to.closed is None:
             reply_to.append_control(report)
 

@@ -102,7 +102,9 @@ class TopicList:
         for start in range(0, max(1, len(entries)), ENTRIES_PER_PART):
             end = start + ENTRIES_PER_PART
             if reply_to.closed is None:
-                reply_to.append_control(TopicsReport(request.ticket, entries[start:end], is_last=end >= len(entries)))
+                reply_to.append_control(
+                    TopicsReport(request.request_id, entries[start:end], is_last=end >= len(entries))
+                )
 
     def _entries_for(self, asker: str, pattern: str) -> list[Entry]:
         """Return the entries that ``asker`` may see. One entry beyond the limit shows that the list is incomplete."""

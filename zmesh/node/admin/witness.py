@@ -109,7 +109,9 @@ class WitnessClient:
         # The witness may have been offline when the log was reset.
         if signed_reset is not None:
             await self.send_reset(node_id, signed_reset)
-        report = await self._ask(node_id, lambda ticket: AskCountersignature(ticket, end.log, end.number, end.hash))
+        report = await self._ask(
+            node_id, lambda request_id: AskCountersignature(request_id, end.log, end.number, end.hash)
+        )
         if report is None:
             return False
         # The witness answers with the new checkpoint, or else with an earlier one that contradicts this log.
@@ -146,7 +148,7 @@ class WitnessClient:
         proof = b"" if own_reset is None else own_reset.proof
         ended = () if own_reset is None else own_reset.reset.ended
         reports = await query_each(
-            lambda name: self._ask(name, lambda ticket: AskCheckpoints(ticket, node_id, proof)),
+            lambda name: self._ask(name, lambda request_id: AskCheckpoints(request_id, node_id, proof)),
             names,
             self._runtime.with_min_wait(ANSWER_S),
             lambda _name: None,
@@ -168,7 +170,9 @@ class WitnessClient:
         ``refusal`` is "" for success, the reason for a refusal, or None from a version that ignores that field.
         """
         machine = signed.reset.machine
-        report = await self._ask(node_id, lambda ticket: AskCheckpoints(ticket, machine, signed.proof), timeout_s)
+        report = await self._ask(
+            node_id, lambda request_id: AskCheckpoints(request_id, machine, signed.proof), timeout_s
+        )
         if report is None:
             return Unreached(node_id, "silent", "it did not answer")
         if report.refusal is None:
@@ -213,7 +217,7 @@ class WitnessClient:
     ) -> CheckpointReport | None:
         """Send a request to a witness. Return None if it does not answer.
 
-        ``question`` builds the request from a *ticket*, the number that matches the answer to it.
+        ``question`` builds the request from its id.
         """
         try:
             async with asyncio.timeout(self._runtime.with_min_wait(timeout_s)):
@@ -274,7 +278,7 @@ class Witness:
                 logs = await self._load_signed_logs(self._files)
                 proofs = self._countersign(logs, node_id, self._registry.table.fingerprint_of(node_id), end)
         if reply_to.closed is None:
-            reply_to.append_control(CheckpointReport(request.ticket, proofs, refusal=None))
+            reply_to.append_control(CheckpointReport(request.request_id, proofs, refusal=None))
 
     def _countersign(self, logs: SignedLogs, node_id: str, fingerprint: str, end: LogEnd) -> list[bytes]:
         """Sign the end of another node's log, and return the proofs with which to answer.
@@ -338,7 +342,7 @@ class Witness:
                 logs = await self._load_signed_logs(self._files)
                 proofs = logs.proofs(request.node_id, self._registry.table.fingerprint_of(request.node_id))
         if reply_to.closed is None:
-            reply_to.append_control(CheckpointReport(request.ticket, proofs, refusal))
+            reply_to.append_control(CheckpointReport(request.request_id, proofs, refusal))
 
     async def _receive_reset(self, proof: bytes, sender: str) -> str:
         """Apply the reset of a log, if an administrator has signed it. Returns the reason for a refusal, or ""."""

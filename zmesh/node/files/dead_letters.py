@@ -143,8 +143,8 @@ class MeshDeadLetters:
             return [JournalResult(name, cause="earlier_version", detail=EARLIER_VERSION_DETAIL)]
         parts: list[bytes] = []
 
-        def make_request(ticket: int) -> AskDeadLetters:
-            return replace(request, ticket=ticket)
+        def make_request(request_id: int) -> AskDeadLetters:
+            return replace(request, request_id=request_id)
 
         def add_part(part: DeadLettersPart) -> bool:
             parts.extend(part.entries)
@@ -166,7 +166,9 @@ class MeshDeadLetters:
         for start in range(0, len(data), PART_BYTES):
             end = start + PART_BYTES
             if reply_to.closed is None:
-                reply_to.append_control(DeadLettersPart(request.ticket, [data[start:end]], is_last=end >= len(data)))
+                reply_to.append_control(
+                    DeadLettersPart(request.request_id, [data[start:end]], is_last=end >= len(data))
+                )
 
     async def _act_on_journals(self, asker: str, request: AskDeadLetters) -> list[JournalResult]:
         """Carry out a request on each journal for which this node answers."""
@@ -231,9 +233,9 @@ def _checked_request(action: str, node_id: str, letters: list[int], limit: int) 
     of the tag and the fields.
     """
     tag = AskDeadLetters.__struct_config__.tag
-    ticket = 0  # The ticket matches an answer to its request, and is set when the request is sent.
+    request_id = 0  # The id is set when the request is sent.
     try:
-        return convert([tag, ticket, action, node_id, letters, limit], AskDeadLetters)
+        return convert([tag, request_id, action, node_id, letters, limit], AskDeadLetters)
     except MsgspecError as error:
         raise UsageError(f"give one node's name, and up to {MAX_LETTERS:,} of its dead letters ({error})") from None
 

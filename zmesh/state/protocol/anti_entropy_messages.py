@@ -8,8 +8,7 @@ An *observer* is another node that keeps a copy because it uses the shard. A key
 one write.
 
 A *dot* identifies one write, and a *context* is the set of dots that a copy has seen. A *bucket* is a group of a
-shard's keys with one hash. An *epoch* numbers the placement of shards on nodes. A *ticket* is a request's number, which
-its answers repeat.
+shard's keys with one hash. An *epoch* numbers the placement of shards on nodes.
 """
 
 from __future__ import annotations
@@ -104,26 +103,26 @@ class ShardPage(Struct, array_like=True, frozen=True, gc=False, tag=2):
 
 
 class Push(Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """Carries changes. A replica answers each ticket with an ``Ack`` after its commit, or with a ``QuorumRefusal``."""
+    """Carries changes. A replica answers each request with an ``Ack`` after its commit, or with a ``QuorumRefusal``."""
 
     shard: ShardNumber
     delta: Delta
     epoch: Count
-    tickets: tuple[Count, ...]
+    request_ids: tuple[Count, ...]
     ttls_ms: Ttls = ()
 
 
 class Ack(Struct, array_like=True, frozen=True, gc=False, tag=4):
-    """The changes pushed with these tickets are on the sender's disk."""
+    """The changes pushed with these request ids are on the sender's disk."""
 
-    tickets: tuple[Count, ...]
+    request_ids: tuple[Count, ...]
     epoch: Count
 
 
 class ReadRequest(Struct, array_like=True, frozen=True, gc=False, tag=5):
     """Asks a replica for its items of a key. The answer is a ``ReadAnswer`` or a ``QuorumRefusal``."""
 
-    ticket: Count
+    request_id: Count
     epoch: Count
     shard: ShardNumber
     key: Key
@@ -133,7 +132,7 @@ class ReadRequest(Struct, array_like=True, frozen=True, gc=False, tag=5):
 class ReadAnswer(Struct, array_like=True, frozen=True, gc=False, tag=6):
     """All items of a key. An item that is missing, although the context covers its dot, was removed."""
 
-    ticket: Count
+    request_id: Count
     epoch: Count
     shard: ShardNumber
     key: Key
@@ -154,7 +153,7 @@ class ReadAnswer(Struct, array_like=True, frozen=True, gc=False, tag=6):
 class QuorumRefusal(Struct, array_like=True, frozen=True, gc=False, tag=7):
     """The sender does not hold that shard, or knows a later epoch than the request's."""
 
-    tickets: tuple[Count, ...]
+    request_ids: tuple[Count, ...]
     epoch: Count
 
 
@@ -210,7 +209,7 @@ class ResendRequest(Struct, array_like=True, frozen=True, gc=False, tag=14):
     shard: ShardNumber
     # Each pair has a key, and the dots in its change.
     keys: tuple[tuple[Key, tuple[Dot, ...]], ...]
-    tickets: tuple[Count, ...]
+    request_ids: tuple[Count, ...]
 
 
 ItemMessage = Push | ShardPage | ReadAnswer

@@ -2,8 +2,8 @@
 
 The specifications are docs/spec/09-raft.md, 11-strong-store.md and 12-shared-state.md.
 
-The *group* is the set of Raft members that replicate the store. A *ticket* is a request's number, which its answer
-repeats. A member's *history* says how far its disk has come (``raft/rollback_detection.py``).
+The *group* is the set of Raft members that replicate the store. A member's *history* says how far its disk has come
+(``raft/rollback_detection.py``).
 
 In names, "strong" stands for the Raft store. A ``LateDecoder`` is a MessagePack decoder that is built on first use.
 """
@@ -224,9 +224,9 @@ TRANSFERRING: Final = b""  # This result means that the leader is sending or rec
 
 
 class SubmitCommands(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """Append these commands to the log, in order. The answer is ``CommandResults`` with the same ticket."""
+    """Append these commands to the log, in order. The answer is ``CommandResults`` with the same request id."""
 
-    ticket: Number
+    request_id: Number
     commands: _Parts
     flow: int = 0
 
@@ -234,7 +234,7 @@ class SubmitCommands(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
 class SubmitReads(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
     """Carry out transactions that only read. They see everything that was acknowledged before this request."""
 
-    ticket: Number
+    request_id: Number
     reads: _Parts
     flow: int = 0
 
@@ -242,7 +242,7 @@ class SubmitReads(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1)
 class CommandResults(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
     """The results, one for each command or read transaction."""
 
-    ticket: Number
+    request_id: Number
     results: _Parts
     # The leader reports the store's size and its limit, in bytes. Earlier versions send neither.
     usage: tuple[Number, Number] = (0, 0)
@@ -256,20 +256,20 @@ class NotLeader(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
     should create it, if that node is gone.
     """
 
-    ticket: Number
+    request_id: Number
     leader: str
     voters: list[str]
 
 
 class RenewLeases(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
-    ticket: Number
+    request_id: Number
     leases: _Leases
 
 
 class LeasesRenewed(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
     """These leases were renewed, counted from before the request. The others have ended."""
 
-    ticket: Number
+    request_id: Number
     leases: _Leases
     usage: tuple[Number, Number] = (0, 0)  # See ``CommandResults``.
 
@@ -303,7 +303,7 @@ class WatchBroken(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=9)
 
 
 class DescribeGroup(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=10):
-    ticket: Number
+    request_id: Number
 
 
 class MemberDescription(msgspec.Struct, frozen=True, kw_only=True):
@@ -318,7 +318,7 @@ class MemberDescription(msgspec.Struct, frozen=True, kw_only=True):
 class GroupDescription(msgspec.Struct, array_like=True, frozen=True, tag=11):
     """A member's knowledge of the group and of itself."""
 
-    ticket: Number
+    request_id: Number
     role: str
     term: Number
     leader: str
@@ -342,7 +342,7 @@ class GroupAction(enum.IntEnum):
 class ManageGroup(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
     """Carry out the action. The answer is a ``GroupDescription`` or ``NotLeader``."""
 
-    ticket: Number
+    request_id: Number
     action: GroupAction
     argument: str = ""
 
@@ -364,18 +364,18 @@ class Readmit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
     term: Number
 
 
-# A ``StrongRefused`` with this ticket reports that the member cannot write to its disk. No request that can be refused
-# has this ticket.
+# A ``StrongRefused`` with this request id reports that the member cannot write to its disk. No request that can be
+# refused has this id.
 WRITE_FAILED: Final = 0
 
 
 class StrongRefused(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
     """The mesh's policy forbids a request. Only nodes that support policies get this; others get no answer.
 
-    With the ticket ``WRITE_FAILED`` it refuses nothing, and explains the ``NotLeader`` that follows.
+    With the request id ``WRITE_FAILED`` it refuses nothing, and explains the ``NotLeader`` that follows.
     """
 
-    ticket: Number
+    request_id: Number
     reason: str
 
 

@@ -136,7 +136,7 @@ class StrongAccessCheck:
         """
         if self._access.enforced_or_observed is None:
             return message
-        return RenewLeases(message.ticket, [lease for lease in message.leases if self._may_renew(node_id, lease)])
+        return RenewLeases(message.request_id, [lease for lease in message.leases if self._may_renew(node_id, lease)])
 
     def _may_renew(self, node_id: str, lease: int) -> bool:
         held = dict.fromkeys(

@@ -136,7 +136,7 @@ class EtcdService:
         message = decode_strong(payload)
         if isinstance(message, DescribeGroup):
             # Answer that this node knows no Raft leader and no voters.
-            self._channel.send(node_id, Service.STRONG, encode_strong(NotLeader(message.ticket, "", [])))
+            self._channel.send(node_id, Service.STRONG, encode_strong(NotLeader(message.request_id, "", [])))
         else:
             self._report_other_store(node_id, payload)
 

@@ -67,8 +67,8 @@ logger = logging.getLogger("zmesh.strong")
 # A large mesh changes all the time. So when nodes without a replica change, the list of candidates is recomputed at
 # most once in this time.
 SHORTLIST_REFRESH_S: Final = 2.0
-# Every request to create the store has this ticket.
-BOOTSTRAP_TICKET: Final = 0
+# Every request to create the store has this request id.
+BOOTSTRAP_REQUEST_ID: Final = 0
 # Requests to create the store are sent at this interval.
 BOOTSTRAP_RETRY_S: Final = 0.5
 # If the remaining voters would have no majority, a voter that shuts down tries for ``GIVE_UP_VOTE_S`` to hand its vote
@@ -150,7 +150,7 @@ class GroupFounder:
 
         candidates.sort(key=lambda record: (AvailableNode.of(record).rank, record.incarnation))
         target = candidates[self._requests_sent % len(candidates)]
-        self._send(target.node_id, ManageGroup(BOOTSTRAP_TICKET, GroupAction.FOUND))
+        self._send(target.node_id, ManageGroup(BOOTSTRAP_REQUEST_ID, GroupAction.FOUND))
         self._requests_sent += 1
 
     def _nodes_to_ask(self) -> list[NodeRecord]:
@@ -203,7 +203,7 @@ class GroupFounder:
 
     def _redirect(self, asked_by: str, members: list[str]) -> None:
         """Tell the asking node to look for the store at ``members``, of which none is known to be the leader."""
-        self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, leader="", voters=members))
+        self._send(asked_by, NotLeader(BOOTSTRAP_REQUEST_ID, leader="", voters=members))
 
     def _report_absent_founder(self, name: str, asked_by: str) -> None:
         # If voters are known, the store's absence is reported with their names instead.

@@ -375,7 +375,7 @@ class RaftReplica:
                 left -= count_entries(effect.batches)
                 self._apply(effect)
             else:
-                self.pending.readable(effect.ticket, True)
+                self.pending.readable(effect.read_id, True)
         if self._backlog and not self._is_closed:
             self._loop.call_soon(self._apply_backlog)
 
@@ -406,10 +406,10 @@ class RaftReplica:
         if self._backlog:
             self._backlog.append(effect)
         else:
-            self.pending.readable(effect.ticket, True)
+            self.pending.readable(effect.read_id, True)
 
     def _reads_lost(self, effect: ReadsLost) -> None:
-        self.pending.readable(effect.ticket, False)
+        self.pending.readable(effect.read_id, False)
 
     # -- shrinking the log ---------------------------------------------------------------------------------------------
 
@@ -620,8 +620,8 @@ class _CompactionSchedule:
 
 # -- running commands and reads ----------------------------------------------------------------------------------------
 
-# This ticket is higher than that of any read.
-MAX_TICKET: Final = 1 << 62
+# This id is higher than that of any read.
+MAX_READ_ID: Final = 1 << 62
 
 # This callback gets the results of commands, or None if this node is not the leader.
 Settled = Callable[[list[Result] | None], None]
@@ -660,7 +660,7 @@ class PendingRequests:
         self._admitted_bytes = 0
         # These commands are in the log, and wait to be applied.
         self._batches: deque[_Batch] = deque()
-        # These reads wait for the voters' confirmation, under the ticket that Raft has given them.
+        # These reads wait for the voters' confirmation, under the id that Raft has given them.
         self._reads: deque[tuple[int, list[Readable]]] = deque()
         self._is_closed = False
 
@@ -706,10 +706,10 @@ class PendingRequests:
         if readers and self._is_closed:
             _answer(readers, False)
         elif readers:
-            ticket, effects = self._machine.read(self._clock(), is_urgent=is_urgent)
-            # The ticket is 0 if this node is not the leader.
-            if ticket:
-                self._reads.append((ticket, readers))
+            read_id, effects = self._machine.read(self._clock(), is_urgent=is_urgent)
+            # The id is 0 if this node is not the leader.
+            if read_id:
+                self._reads.append((read_id, readers))
                 self._perform(effects)
             else:
                 _answer(readers, False)
@@ -751,11 +751,11 @@ class PendingRequests:
             batches.popleft()
             batch.settle()
 
-    def readable(self, ticket: int, is_readable: bool) -> None:
-        """Resolve all reads up to this ticket: they may be answered now, or never."""
+    def readable(self, read_id: int, is_readable: bool) -> None:
+        """Resolve all reads up to this id: they may be answered now, or never."""
         while self._reads:
-            read_ticket, readers = self._reads[0]
-            if read_ticket > ticket:
+            oldest_id, readers = self._reads[0]
+            if oldest_id > read_id:
                 break
             self._reads.popleft()
             _answer(readers, is_readable)
@@ -771,7 +771,7 @@ class PendingRequests:
         """Stop answering."""
         self._is_closed = True
         self.stop_leading()
-        self.readable(MAX_TICKET, False)
+        self.readable(MAX_READ_ID, False)
 
 
 class _Proposal(Struct):

@@ -1,7 +1,7 @@
 """Answers the requests of clients on behalf of a Raft replica, and sends changes to their watches.
 
 In this module, the *group* is the Raft group, and a *member* is one of its replicas. A *client* is any node that uses
-the store. Each request has a number, its *ticket*, which the reply repeats.
+the store.
 
 A *watch* subscribes to the changes of a key or prefix. ``WatchBroken`` tells the client that its watch has ended. If
 the wanted changes are no longer stored, its ``oldest`` is the first available revision, and otherwise 0.
@@ -131,7 +131,7 @@ class StrongServer:
 
         def on_results(results: list[Result] | None) -> None:
             if results is None:
-                reply(self._not_leader(message.ticket))
+                reply(self._not_leader(message.request_id))
             else:
                 self._reply_with(message, results, reply)
 
@@ -146,12 +146,12 @@ class StrongServer:
                 store = self._open_replica.store
                 self._reply_with(message, [store.read(read) for read in reads], reply)
             else:
-                reply(self._not_leader(message.ticket))
+                reply(self._not_leader(message.request_id))
 
         self._open_replica.pending.read(on_leadership_checked)
 
     def _reply_with(self, request: SubmitCommands | SubmitReads, results: Sequence[Result], reply: Reply) -> None:
-        ticket = request.ticket
+        request_id = request.request_id
         try:
             encoded = list(map(encode_result, results))
         except TypeError:
@@ -160,10 +160,10 @@ class StrongServer:
             # some large results to be left out.
             self._open_replica.encode_later(
                 _defer_excess_results(results) if request.flow == MAY_DEFER else results,
-                lambda loaded: reply(CommandResults(ticket, loaded) if loaded else self._not_leader(ticket)),
+                lambda loaded: reply(CommandResults(request_id, loaded) if loaded else self._not_leader(request_id)),
             )
         else:
-            reply(CommandResults(ticket, encoded))
+            reply(CommandResults(request_id, encoded))
 
     def _renew(self, _node_id: str, message: RenewLeases, reply: Reply) -> None:
         """Renew leases, but reply only after a majority has confirmed that this node still leads."""
@@ -174,7 +174,9 @@ class StrongServer:
         def on_leadership_checked(is_confirmed: bool) -> None:
             # If the node was deposed and elected again meanwhile, its new timers have not seen these renewals.
             is_still_leader = is_confirmed and leases is not None and self._leases is leases
-            reply(LeasesRenewed(message.ticket, renewed) if is_still_leader else self._not_leader(message.ticket))
+            reply(
+                LeasesRenewed(message.request_id, renewed) if is_still_leader else self._not_leader(message.request_id)
+            )
 
         self._open_replica.pending.read(on_leadership_checked, is_urgent=False)
 
@@ -184,9 +186,9 @@ class StrongServer:
             raise ProtocolViolation("no_strong_store", "this node is not a member of the Raft group")
         return self._replica
 
-    def _not_leader(self, ticket: int) -> NotLeader:
+    def _not_leader(self, request_id: int) -> NotLeader:
         status = self._open_replica.status()
-        return NotLeader(ticket, status.leader, list(status.configuration.electorate))
+        return NotLeader(request_id, status.leader, list(status.configuration.electorate))
 
     # -- watches -------------------------------------------------------------------------------------------------------
 
@@ -238,13 +240,13 @@ class StrongServer:
             replica.store_snapshot()
         elif message.action is GroupAction.TRANSFER:
             if not replica.is_leader:
-                reply(self._not_leader(message.ticket))
+                reply(self._not_leader(message.request_id))
                 return
             status = replica.status()
             if message.argument in status.configuration.voters and message.argument != status.leader:
                 # Only a voter can take over, and the leader accepts no commands while it waits for that.
                 replica.perform(replica.machine.transfer(self._clock(), message.argument))
-        self._describe(node_id, DescribeGroup(message.ticket), reply)
+        self._describe(node_id, DescribeGroup(message.request_id), reply)
 
     def _describe(self, _node_id: str, message: DescribeGroup, reply: Reply) -> None:
         replica = self._open_replica
@@ -270,7 +272,7 @@ class StrongServer:
         leader = status.leader
 
         def answer(revision: int, keys: int) -> None:
-            reply(GroupDescription(message.ticket, role, status.term, leader, *log, revision, keys, members))
+            reply(GroupDescription(message.request_id, role, status.term, leader, *log, revision, keys, members))
 
         if leader:
             answer(replica.store.revision, len(replica.store))

@@ -190,8 +190,8 @@ class WeakAccessCheck:
         if isinstance(message, Push):
             delta = self._admit_delta(node_id, message.shard, message.delta)
             # A push that was accepted only in part must not be acknowledged.
-            tickets = message.tickets if delta == message.delta else ()
-            return replace(message, delta=delta, tickets=tickets)
+            request_ids = message.request_ids if delta == message.delta else ()
+            return replace(message, delta=delta, request_ids=request_ids)
         if isinstance(message, Digest):
             shards = (replace(reported, context=_own_context(machine, reported.context)) for reported in message.shards)
             return replace(message, shards=tuple(shards))

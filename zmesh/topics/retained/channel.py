@@ -182,4 +182,4 @@ class RetainedChannel:
         self.receivers[type(message)](node_id, message)
 
     def _receive_reply(self, server: str, reply: ServerReply) -> None:
-        self._replies.resolve(server, reply.ticket, reply)
+        self._replies.resolve(server, reply.request_id, reply)

@@ -2,7 +2,7 @@
 
 A *register* holds the last retained value of one topic and key. Registers are kept in the weak store, which a few
 nodes, the *servers*, access for all others. A publisher sends ``WriteValues`` to a server, and a subscriber sends
-``ReadValues``. The ``ServerReply`` repeats the request's number, its *ticket*. A *cursor* marks how far a subscriber
+``ReadValues``. The ``ServerReply`` repeats the request's id. A *cursor* marks how far a subscriber
 has read a server's changes of one shard.
 """
 
@@ -96,7 +96,7 @@ class RetainedValue(Struct, array_like=True, frozen=True, gc=False):
 class WriteValues(Struct, array_like=True, frozen=True, tag=0):
     """Asks a server to store values. Without values, it only asks for the server's time."""
 
-    ticket: Count
+    request_id: Count
     values: list[RetainedValue]
 
 
@@ -106,7 +106,7 @@ class ReadValues(Struct, array_like=True, frozen=True, tag=1):
     A request without cursors is a ``clock_request``.
     """
 
-    ticket: Count
+    request_id: Count
     pattern: _Topic
     cursors: dict[_Shard, Count]
 
@@ -115,15 +115,15 @@ class ReadValues(Struct, array_like=True, frozen=True, tag=1):
         return not self.cursors
 
 
-def clock_request(ticket: int) -> ReadValues:
+def clock_request(request_id: int) -> ReadValues:
     """Return a request for the time by a server's own clock. On the wire, that is a read of no shards."""
-    return ReadValues(ticket, pattern=">", cursors={})
+    return ReadValues(request_id, pattern=">", cursors={})
 
 
 class ServerReply(Struct, array_like=True, frozen=True, tag=2):
     """Confirms that a write is on the server's disk, or has one page of a read."""
 
-    ticket: Count
+    request_id: Count
     now_ms: _Milliseconds
     is_refused: bool = False
     # After a read, these are the changed values. After a write, they are the written values for which the store has no

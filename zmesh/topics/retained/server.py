@@ -182,7 +182,7 @@ class RetainedServer:
         may_serve = self._runtime.access.may_replicate_state(self._runtime.node_id)
         is_available = not self.is_leaving and self._open_requests < MAX_OPEN_REQUESTS
         if isinstance(request, ReadValues) and request.is_clock_request:
-            self._channel.send(node_id, ServerReply(request.ticket, self._runtime.wall_ms()))
+            self._channel.send(node_id, ServerReply(request.request_id, self._runtime.wall_ms()))
         elif may_serve and is_available:
             self._open_requests += 1
             self._runtime.tasks.spawn(self._answer(node_id, request), "request for retained values")
@@ -190,7 +190,7 @@ class RetainedServer:
             self._channel.send(node_id, self._refusal(request))
 
     def _refusal(self, request: WriteValues | ReadValues) -> ServerReply:
-        return ServerReply(request.ticket, self._runtime.wall_ms(), is_refused=True)
+        return ServerReply(request.request_id, self._runtime.wall_ms(), is_refused=True)
 
     async def _answer(self, node_id: str, request: WriteValues | ReadValues) -> None:
         try:
@@ -253,7 +253,7 @@ class RetainedServer:
         for shard_number, cursor in request.cursors.items():
             for position, stored in self._indexes[shard_number].since(cursor):
                 if size >= PAGE_BYTES:
-                    return ServerReply(request.ticket, now_ms, values=values, cursors=cursors, has_more=True)
+                    return ServerReply(request.request_id, now_ms, values=values, cursors=cursors, has_more=True)
                 cursors[shard_number] = position
                 if matches(request.pattern, stored.topic):
                     value = self._with_corrected_ttl(shard_number, stored, now_ms)
@@ -264,7 +264,7 @@ class RetainedServer:
                         value = replace(value, payload=b"")
                     values.append(value)
                     size += value.size
-        return ServerReply(request.ticket, now_ms, values=values, cursors=cursors)
+        return ServerReply(request.request_id, now_ms, values=values, cursors=cursors)
 
     def _with_corrected_ttl(self, shard_number: int, value: RetainedValue, now_ms: int) -> RetainedValue:
         """Return ``value`` with a longer ttl if the shared clock has jumped forward since the value was written.
@@ -303,7 +303,7 @@ class RetainedServer:
             return self._refusal(request)
         shards = {topic: shard_of_topic(topic) for topic in topics if verdicts[topic]}
         if not shards:
-            return ServerReply(request.ticket, self._clock.now_us() // 1000, values=[])
+            return ServerReply(request.request_id, self._clock.now_us() // 1000, values=[])
 
         shard_numbers = dict.fromkeys(shards.values())
         await self._update_indexes(shard_numbers)
@@ -324,7 +324,7 @@ class RetainedServer:
             self._report_size(shard_number)
         await self._store.flushed()
         self._notify_publishers(superseded)
-        return ServerReply(request.ticket, self._clock.now_us() // 1000, values=unstored)
+        return ServerReply(request.request_id, self._clock.now_us() // 1000, values=unstored)
 
     def _store_if_newest(self, shard_number: int, value: RetainedValue) -> RetainedValue | None:
         """Store a value unless its register has a newer one.

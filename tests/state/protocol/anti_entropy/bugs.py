@@ -114,10 +114,10 @@ def says_that_it_has_what_it_has_not_committed(patch: Patch) -> None:
     original = AntiEntropy.receive
 
     def receive(machine: AntiEntropy, now: float, sender: str, message: Message) -> list[Effect]:
-        if not isinstance(message, Push) or not message.tickets:
+        if not isinstance(message, Push) or not message.request_ids:
             return original(machine, now, sender, message)
-        effects = original(machine, now, sender, replace(message, tickets=()))
-        return [*effects, SendShardMessage(sender, Ack(message.tickets, message.epoch))]
+        effects = original(machine, now, sender, replace(message, request_ids=()))
+        return [*effects, SendShardMessage(sender, Ack(message.request_ids, message.epoch))]
 
     patch.setattr(AntiEntropy, "receive", receive)
 

@@ -336,7 +336,7 @@ def test_a_read_returns_what_is_committed_and_the_reader_joins_it() -> None:
     mesh.do("b", [SendShardMessage("a", ReadRequest(3, 1, NUMBER, KEY))])
     mesh.settle()
     (answered,) = [effect for effect in mesh.effects["b"] if isinstance(effect, ReadAnswered)]
-    assert (answered.node, answered.ticket) == ("a", 3)
+    assert (answered.node, answered.request_id) == ("a", 3)
     assert read(mesh, "b") == b"1"
 
 
@@ -373,7 +373,7 @@ def test_what_is_committed_after_the_next_epoch_has_begun_is_refused() -> None:
     mesh.is_committing = True
     mesh.settle()
     answers = [effect for effect in mesh.effects["a"] if isinstance(effect, Acked | QuorumRefused)]
-    assert [(type(answer), answer.ticket) for answer in answers] == [(Acked, 3), (QuorumRefused, 4)]
+    assert [(type(answer), answer.request_id) for answer in answers] == [(Acked, 3), (QuorumRefused, 4)]
 
 
 def test_a_node_that_became_a_replica_between_two_pieces_of_a_write_does_not_count() -> None:
@@ -396,7 +396,7 @@ def test_a_node_that_became_a_replica_between_two_pieces_of_a_write_does_not_cou
     assert not [effect for effect in mesh.effects["a"] if isinstance(effect, Acked)]
     mesh.do("a", mesh.machines["a"].quorums.request_acks(4, NUMBER, KEY))
     mesh.settle()
-    assert [effect.ticket for effect in mesh.effects["a"] if isinstance(effect, Acked)] == [4]
+    assert [effect.request_id for effect in mesh.effects["a"] if isinstance(effect, Acked)] == [4]
 
 
 def test_what_a_quorum_asks_before_a_replica_knows_the_epoch_is_answered_then() -> None:
@@ -414,7 +414,7 @@ def test_what_a_quorum_asks_before_a_replica_knows_the_epoch_is_answered_then() 
     mesh.do("b", b.place(mesh.now, 1, mesh.replicas))
     mesh.settle()
     answers = [effect for effect in mesh.effects["a"] if isinstance(effect, Acked | ReadAnswered)]
-    assert sorted(answer.ticket for answer in answers) == [3, 4]
+    assert sorted(answer.request_id for answer in answers) == [3, 4]
 
 
 # -- figures -----------------------------------------------------------------------------------------------------------

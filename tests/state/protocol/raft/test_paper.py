@@ -304,10 +304,10 @@ def test_a_read_that_brings_a_new_commit_index_is_answered() -> None:
     leader = group.elect("a")
     group.write("a", "x")
     group.run()
-    ticket, effects = leader.read(group.now)
+    read_id, effects = leader.read(group.now)
     group.do("a", effects)
     group.run()
-    assert group.members["a"].seen[-1] == ReadsReady(ticket)
+    assert group.members["a"].seen[-1] == ReadsReady(read_id)
 
 
 def test_a_follower_with_a_slow_disk_answers_every_second_new_commit_index() -> None:

@@ -57,7 +57,7 @@ class Bug(NamedTuple):
     is_patient: bool = False  # leaders hold on for a second
 
 
-TICKETS = itertools.count(1)  # of reads that ask nobody
+READ_IDS = itertools.count(1)  # of reads that ask nobody
 
 # The right ones, which the wrong ones make use of.
 persist = RaftFile.persist
@@ -173,8 +173,8 @@ def read_at_once(self: Raft, now: float) -> tuple[int, list[RaftEffect]]:
     status = self.status(now)
     if status.role is not Role.LEADER or self.state.log.term_at(status.commit) != status.term:
         return 0, []
-    ticket = next(TICKETS)
-    return ticket, [ReadsReady(ticket)]
+    read_id = next(READ_IDS)
+    return read_id, [ReadsReady(read_id)]
 
 
 def read_within_a_lease(self: Raft, now: float) -> tuple[int, list[RaftEffect]]:

@@ -52,13 +52,13 @@ def members(raft: Raft) -> tuple[str, str, str]:
 
 
 def read(group: Group, name: str, *, is_urgent: bool = True) -> int:
-    ticket, effects = group.rafts[name].read(group.now, is_urgent=is_urgent)
+    read_id, effects = group.rafts[name].read(group.now, is_urgent=is_urgent)
     group.do(name, effects)
-    return ticket
+    return read_id
 
 
 def ready(group: Group, name: str) -> list[int]:
-    return [effect.ticket for effect in group.members[name].seen if isinstance(effect, ReadsReady)]
+    return [effect.read_id for effect in group.members[name].seen if isinstance(effect, ReadsReady)]
 
 
 def of_kind(group: Group, kind: type) -> list[Any]:
@@ -258,20 +258,20 @@ def test_members_that_can_never_be_are_refused() -> None:
 def test_a_read_waits_until_a_majority_says_that_nobody_else_leads() -> None:
     group = Group("abcde")
     group.elect("a")
-    ticket = read(group, "a")
+    read_id = read(group, "a")
     group.run(lambda to, sender, _: "b" in (to, sender))
     assert ready(group, "a") == []
     group.run()
-    assert ready(group, "a") == [ticket]
+    assert ready(group, "a") == [read_id]
 
 
 def test_reads_that_come_while_a_question_is_out_wait_for_one_more_together() -> None:
     group = Group("abc")
     group.elect("a")
-    tickets = [read(group, "a") for _ in range(10)]
+    read_ids = [read(group, "a") for _ in range(10)]
     assert len(of_kind(group, Append)) == 2
     group.run()
-    assert ready(group, "a") == [tickets[0], tickets[-1]]
+    assert ready(group, "a") == [read_ids[0], read_ids[-1]]
 
 
 def test_answers_to_earlier_questions_say_nothing() -> None:
@@ -293,22 +293,22 @@ def test_a_new_leader_answers_no_read_before_it_has_committed_something() -> Non
     group = Group("abc")
     group.time_out("a")
     group.run(lambda _, __, what: not (isinstance(what, Append) and what.batches))
-    ticket = read(group, "a")
+    read_id = read(group, "a")
     group.run(lambda _, __, what: not (isinstance(what, Append) and what.batches))
     assert (group.leaders, ready(group, "a")) == (["a"], [])
     group.run()
-    assert ready(group, "a") == [ticket]
+    assert ready(group, "a") == [read_id]
 
 
 def test_a_deposed_leader_reports_its_reads_as_lost() -> None:
     group = Group("abc")
     raft = group.elect("a")
     group.cut = {"a": None}
-    ticket = read(group, "a")
+    read_id = read(group, "a")
     group.elect("b")
     group.cut = {}
     group.do("a", raft.receive(group.now, "b", Append(GROUP_ID, 2, 1, 0, 0, 0, ())))
-    assert ReadsLost(ticket) in group.members["a"].seen
+    assert ReadsLost(read_id) in group.members["a"].seen
     assert ready(group, "a") == []
     assert raft.read(group.now) == (0, [])
 
@@ -328,14 +328,14 @@ def asked(group: Group) -> str:
 def test_reads_that_are_not_urgent_ask_voters_in_turn_and_replace_heartbeats(names: str, turns: list[str]) -> None:
     group = idle_group(names)
     for turn in 10 * turns:
-        ticket = read(group, "a", is_urgent=False)
+        read_id = read(group, "a", is_urgent=False)
         assert asked(group) == turn
-        assert ticket not in ready(group, "a")
+        assert read_id not in ready(group, "a")
         group.run()
-        assert ticket in ready(group, "a")
+        assert read_id in ready(group, "a")
         group.now += 0.07
         group.do("a", group.rafts["a"].handle_timeout(group.now))
-        assert not group.waiting or ticket < 3
+        assert not group.waiting or read_id < 3
         group.run()
     assert group.rafts["a"].next_deadline() < group.now + 0.07
 
@@ -345,24 +345,24 @@ def test_a_silent_voter_delays_one_read_by_20_ms(idle_s: float) -> None:
     group = idle_group("abc")
     group.pass_time(idle_s)
     group.cut["b"] = None
-    ticket = read(group, "a", is_urgent=False)
+    read_id = read(group, "a", is_urgent=False)
     group.run()
-    assert ticket not in ready(group, "a")
+    assert read_id not in ready(group, "a")
     group.pass_time(0.021)
-    assert ticket in ready(group, "a")
+    assert read_id in ready(group, "a")
     for _ in range(2):
-        ticket = read(group, "a", is_urgent=False)
+        read_id = read(group, "a", is_urgent=False)
         group.run()
-        assert ticket in ready(group, "a")
+        assert read_id in ready(group, "a")
 
 
 def test_an_urgent_read_does_not_wait_for_a_silent_voter() -> None:
     group = idle_group("abc")
     group.cut["b"] = None
     read(group, "a", is_urgent=False)
-    ticket = read(group, "a")
+    read_id = read(group, "a")
     group.run()
-    assert ticket in ready(group, "a")
+    assert read_id in ready(group, "a")
 
 
 def test_a_learner_gets_heartbeats_while_reads_replace_those_of_the_voters() -> None:

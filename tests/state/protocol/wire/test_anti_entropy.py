@@ -77,7 +77,7 @@ HASH = st.integers(0, (1 << 64) - 1)
 CURSORS = st.none() | st.builds(Cursor, SHARDS, KEYS, DOTS)
 DOT_LISTS = st.lists(DOTS, max_size=4).map(tuple)
 DELTAS = st.lists(st.builds(KeyDelta, KEYS, ITEM_LISTS, DOT_LISTS), max_size=4).map(tuple)
-TICKETS = st.lists(NUMBERS, max_size=3).map(tuple)
+REQUEST_IDS = st.lists(NUMBERS, max_size=3).map(tuple)
 MESSAGES = st.one_of(
     st.builds(Digest, NUMBERS, st.lists(st.builds(ShardDigest, SHARDS, CONTEXTS, HASH)).map(tuple), st.booleans()),
     st.builds(PageRequest, SHARDS, CONTEXTS, st.lists(HASH, min_size=64, max_size=64).map(tuple), CURSORS),
@@ -91,11 +91,11 @@ MESSAGES = st.one_of(
         CURSORS,
         CURSORS,
     ),
-    st.builds(Push, SHARDS, DELTAS, NUMBERS, TICKETS),
-    st.builds(Ack, TICKETS, NUMBERS),
+    st.builds(Push, SHARDS, DELTAS, NUMBERS, REQUEST_IDS),
+    st.builds(Ack, REQUEST_IDS, NUMBERS),
     st.builds(ReadRequest, NUMBERS, NUMBERS, SHARDS, KEYS),
     st.builds(ReadAnswer, NUMBERS, NUMBERS, SHARDS, KEYS, ITEM_LISTS, CONTEXTS),
-    st.builds(QuorumRefusal, TICKETS, NUMBERS),
+    st.builds(QuorumRefusal, REQUEST_IDS, NUMBERS),
     st.builds(Observe, SHARDS, st.booleans()),
     st.builds(ObserveSome, SHARDS, st.booleans(), st.lists(HASH, max_size=3).map(tuple)),
     st.builds(Unobserve, SHARDS),

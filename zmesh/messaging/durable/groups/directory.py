@@ -292,7 +292,7 @@ class GroupDirectory:
         self.keepers.refresh()
         has_quorum = self.keepers.quorum_to_report()
         if outbox.closed is None:
-            outbox.append_control(GroupsReport(question.ticket, has_quorum=has_quorum))
+            outbox.append_control(GroupsReport(question.request_id, has_quorum=has_quorum))
 
     # -- background checks ---------------------------------------------------------------------------------------------
 

@@ -103,7 +103,7 @@ class GroupListing:
         for start in range(0, max(1, len(found)), GROUPS_PER_PART):
             end = start + GROUPS_PER_PART
             if reply_to.closed is None:
-                reply_to.append_control(GroupsReport(request.ticket, found[start:end], is_last=end >= len(found)))
+                reply_to.append_control(GroupsReport(request.request_id, found[start:end], is_last=end >= len(found)))
 
     def _backlogs(self) -> list[GroupBacklog]:
         """The events in this node's outbox. Those of a group that was replaced count for its successor."""

@@ -152,4 +152,4 @@ class CatchUp:
         for start in reply.starts:
             is_resumed = any(matches(pattern, start.group) for pattern in interrupted)
             self._subscriptions.start_at(peer, start, is_resumed=is_resumed)
-        self._replies.resolve(node_id, reply.ticket, reply)
+        self._replies.resolve(node_id, reply.request_id, reply)

@@ -200,18 +200,18 @@ class Invitations:
         if request.is_last:
             self._connected[node_id] = None
             self._end_invitation(node_id)
-        self._reply(node_id, request.ticket, starts)
+        self._reply(node_id, request.request_id, starts)
 
-    def _reply(self, node_id: str, ticket: int, starts: list[TopicStart]) -> None:
+    def _reply(self, node_id: str, request_id: int, starts: list[TopicStart]) -> None:
         """Tell a node where its groups start, in as many messages as that takes."""
         incarnation = self._runtime.incarnation
         send = self._parts.unicast.send_control
         unsent = starts
         while len(unsent) > MAX_CATCH_UP_ENTRIES:
-            # Only the last message has the request's ticket and a clock reading.
+            # Only the last message has the request's id and a clock reading.
             send(node_id, CatchUpReply(0, incarnation, clock_us=0, starts=unsent[:MAX_CATCH_UP_ENTRIES]))
             unsent = unsent[MAX_CATCH_UP_ENTRIES:]
-        send(node_id, CatchUpReply(ticket, incarnation, int(self._runtime.clock() * 1e6), unsent))
+        send(node_id, CatchUpReply(request_id, incarnation, int(self._runtime.clock() * 1e6), unsent))
 
     def _catch_up(self, node_id: str, name: bytes, since: float) -> list[TopicStart]:
         """Move the start of a node's subscription back to ``since``. Returns the groups that have messages for it."""

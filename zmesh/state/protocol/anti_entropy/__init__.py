@@ -15,8 +15,8 @@ it is an **observer** at one of the replicas, its home.
    if the context does not cover them, else only their dots. A local item that the other copy has seen and does not list
    was removed there. The next page is requested when this one is on the disk. An interrupted transfer starts again: the
    context then covers the items that have arrived, so they are not sent twice.
-4. **Quorums ask.** A ``Push`` with tickets is answered by an ``Ack`` when it is on the disk, a ``ReadRequest`` by the
-   replica's items of a key.
+4. **Quorums ask.** A ``Push`` with request ids is answered by an ``Ack`` when it is on the disk, a ``ReadRequest`` by
+   the replica's items of a key.
 
 Links report every loss, so a digest or a page request is not repeated while its answer is outstanding: a slow peer gets
 less work, not more.

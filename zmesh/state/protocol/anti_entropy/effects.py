@@ -5,7 +5,7 @@ changes as a *delta*, which the receiver *joins* (merges) into its copy. To find
 *digests*. A digest has a copy's hash and its *context*: the ids (dots) of all writes that the copy has seen.
 
 The state machine does no I/O. It returns *effects*, such as "send this message", which its caller, the *driver*,
-carries out. A *ticket* is the number that matches answers to a quorum request. An *epoch* numbers the placement of
+carries out. An *epoch* numbers the placement of
 shards on nodes. A *patch* sends a value as edits of an earlier value (``deltas.py``).
 """
 
@@ -76,9 +76,9 @@ class Dropped(NamedTuple):
 
 
 class Acked(NamedTuple):
-    """A replica has stored the write of this ticket on its disk."""
+    """A replica has stored the write of this request on its disk."""
 
-    ticket: int
+    request_id: int
     node: str
     epoch: int
 
@@ -86,15 +86,15 @@ class Acked(NamedTuple):
 class ReadAnswered(NamedTuple):
     """A node has answered a read; its items have been joined with the local ones."""
 
-    ticket: int
+    request_id: int
     node: str
     answer: ReadAnswer
 
 
 class QuorumRefused(NamedTuple):
-    """The node's answer does not count for this ticket."""
+    """The node's answer does not count for this request."""
 
-    ticket: int
+    request_id: int
     node: str
     epoch: int
 
@@ -151,26 +151,26 @@ class EffectQueue:
         copy: ShardCopy,
         delta: Delta,
         nodes: Iterable[str],
-        tickets: Sequence[int] = (),
+        request_ids: Sequence[int] = (),
         *,
         may_patch: bool = True,
     ) -> None:
         """Send changes to these nodes, split into pieces that each fit into a message.
 
-        The tickets go with the last piece, so that an acknowledgement covers all pieces. That requires the earlier
+        The request ids go with the last piece, so that an acknowledgement covers all pieces. That requires the earlier
         pieces to have been applied first. So if there are several pieces, none is urgent, because a small last piece
         could overtake the others.
         """
         remaining = list(nodes)
         if may_patch and copy.shard.patch_bases:
-            patched_nodes = self._send_patches(copy, delta, remaining, tickets)
+            patched_nodes = self._send_patches(copy, delta, remaining, request_ids)
             remaining = [node for node in remaining if node not in patched_nodes]
         if remaining:
-            # An empty delta still needs one message, to carry the tickets.
+            # An empty delta still needs one message, to carry the request ids.
             pieces = list(cut(delta, self._settings.piece_bytes)) or [()]
-            self._send_pieces(Push, copy, pieces, remaining, tickets)
+            self._send_pieces(Push, copy, pieces, remaining, request_ids)
 
-    def _send_patches(self, copy: ShardCopy, delta: Delta, nodes: list[str], tickets: Sequence[int]) -> list[str]:
+    def _send_patches(self, copy: ShardCopy, delta: Delta, nodes: list[str], request_ids: Sequence[int]) -> list[str]:
         """Send the changes as patches where that is possible. Returns the nodes that were sent them."""
         recipients = [node for node in nodes if node in self.histories and self.histories[node].supports_bases]
         if not recipients:
@@ -179,22 +179,27 @@ class EffectQueue:
         if patched == delta:
             return []
         pieces = list(cut(patched, self._settings.piece_bytes))
-        if tickets and len(pieces) > 1:
+        if request_ids and len(pieces) > 1:
             # The receiver might reject the patches of an earlier piece, and still acknowledge the last piece.
             return []
-        self._send_pieces(PatchedPush, copy, pieces, recipients, tickets)
+        self._send_pieces(PatchedPush, copy, pieces, recipients, request_ids)
         return recipients
 
     def _send_pieces(
-        self, kind: type[Push], copy: ShardCopy, pieces: Sequence[Delta], nodes: Iterable[str], tickets: Sequence[int]
+        self,
+        kind: type[Push],
+        copy: ShardCopy,
+        pieces: Sequence[Delta],
+        nodes: Iterable[str],
+        request_ids: Sequence[int],
     ) -> None:
         *earlier_pieces, last_piece = pieces
-        is_urgent = bool(tickets) and not earlier_pieces
+        is_urgent = bool(request_ids) and not earlier_pieces
         epoch = self._placement.epoch
         for node in nodes:
             for piece in earlier_pieces:
                 self.send(node, kind(copy.number, piece, epoch, ()))
-            self.send(node, kind(copy.number, last_piece, epoch, tuple(tickets)), is_urgent=is_urgent)
+            self.send(node, kind(copy.number, last_piece, epoch, tuple(request_ids)), is_urgent=is_urgent)
 
     def report_joined(self, copy: ShardCopy, source: str, changes: Delta) -> None:
         """Process newly joined changes: users see them at once, other nodes after the commit."""

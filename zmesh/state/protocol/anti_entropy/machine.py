@@ -533,21 +533,21 @@ class AntiEntropy:
         delta, follow_ups = copy.shard.committed()
         changes = {change.key: change for change in delta}
 
-        # First serve the quorum requests. If the delta has all that a request needs, the request's number, its
-        # *ticket*, goes with the delta, and the replicas acknowledge that ticket.
-        tickets_for_push = []
+        # First serve the quorum requests. If the delta has all that a request needs, the request's id goes with the
+        # delta, and the replicas acknowledge that id.
+        request_ids_for_push = []
         for follow_up in follow_ups:
             if isinstance(follow_up, AckDue):
                 self.quorums.acknowledge(number, follow_up)
             elif isinstance(follow_up, AckRequest):
-                tickets_for_push += self.quorums.request_committed(copy, follow_up, changes.get(follow_up.key))
+                request_ids_for_push += self.quorums.request_committed(copy, follow_up, changes.get(follow_up.key))
 
         # Then send this node's own writes.
         is_filtered = copy.home_filter is not None
         if delta and is_filtered and copy.home:
             # The interests depend on the replica id, which may have changed.
             self._homes.send_interests(copy)
-        self._pushes.send(copy, THIS_NODE, delta, tickets_for_push)
+        self._pushes.send(copy, THIS_NODE, delta, request_ids_for_push)
 
         # Finally, forward the writes of other nodes, and continue a download.
         for follow_up in follow_ups:
@@ -686,15 +686,15 @@ class _Pushes:
         self._quorums = quorums
         self._settings = settings
 
-    def send(self, copy: ShardCopy, source: str, delta: Delta, tickets: Sequence[int] = ()) -> None:
+    def send(self, copy: ShardCopy, source: str, delta: Delta, request_ids: Sequence[int] = ()) -> None:
         """Send committed changes from ``source`` to other replicas, and queue them for the observers."""
-        recipients = copy.recipients(source, needs_acks=bool(tickets))
+        recipients = copy.recipients(source, needs_acks=bool(request_ids))
         if not delta or not (recipients or copy.observers):
             return
         # A versioned value is sent together with its *siblings*, the concurrent values of the same key.
         delta = with_siblings(copy.shard, delta)
         if recipients:
-            self._effects.send_delta(copy, delta, recipients, tickets)
+            self._effects.send_delta(copy, delta, recipients, request_ids)
         if copy.observers:
             for change in delta:
                 copy.observers.queue(source, change)
@@ -723,8 +723,8 @@ class _Pushes:
             # A large delta comes in several pushes. The sender must learn that this one was dropped before it gets an
             # acknowledgement for a later one.
             self._effects.reply(sender, Unobserve(push.shard), is_urgent=True)
-        if push.tickets:
-            self._quorums.receive_tickets(sender, push)
+        if push.request_ids:
+            self._quorums.receive_request_ids(sender, push)
 
     def receive_patches(self, now: float, sender: str, push: PatchedPush) -> None:
         """Handle a push whose values may be *patches*: edits of the values that they replace.
@@ -733,9 +733,9 @@ class _Pushes:
         here, the sender is asked for the whole value.
         """
         copy = self._copies.get(push.shard)
-        only_tickets = Push(push.shard, (), push.epoch, push.tickets)
+        only_request_ids = Push(push.shard, (), push.epoch, push.request_ids)
         if copy is None:
-            self.receive_push(now, sender, only_tickets)
+            self.receive_push(now, sender, only_request_ids)
             return
         rejected = []
         for change in push.delta:
@@ -746,9 +746,9 @@ class _Pushes:
             else:
                 self._effects.report_joined(copy, sender, copy.shard.join((whole,)))
         if rejected:
-            self._effects.reply(sender, ResendRequest(push.shard, tuple(rejected), push.tickets), is_urgent=True)
+            self._effects.reply(sender, ResendRequest(push.shard, tuple(rejected), push.request_ids), is_urgent=True)
         else:
-            self.receive_push(now, sender, only_tickets)
+            self.receive_push(now, sender, only_request_ids)
 
     def receive_resend(self, _now: float, sender: str, resend: ResendRequest) -> None:
         """Send the keys of rejected patches in full, and the removal of those of their dots that have no item now."""
@@ -760,7 +760,7 @@ class _Pushes:
             committed_dots.setdefault(key, []).extend(filter(copy.shard.committed_context.covers, dots))
         delta = tuple([state_of_key(copy.shard, key, dots) for key, dots in committed_dots.items()])
         self._effects.send_delta(copy, delta, (sender,), may_patch=False)
-        self._quorums.resend_without_patches(copy, sender, resend.tickets)
+        self._quorums.resend_without_patches(copy, sender, resend.request_ids)
 
 
 class DigestSender:

@@ -47,17 +47,17 @@ MAX_EARLY: Final = 1000
 
 
 class AckDue(NamedTuple):
-    """A follow-up for ``Shard.after_commit``: acknowledge the tickets that ``node`` has sent under ``epoch``."""
+    """A follow-up for ``Shard.after_commit``: acknowledge the request ids that ``node`` has sent under ``epoch``."""
 
     node: str
-    tickets: tuple[int, ...]
+    request_ids: tuple[int, ...]
     epoch: int
 
 
 class AckRequest(NamedTuple):
     """A request that all replicas acknowledge the local items of a key. ``removed`` has the dots of removed items."""
 
-    ticket: int
+    request_id: int
     shard: int
     key: str
     removed: tuple[Dot, ...]
@@ -66,7 +66,7 @@ class AckRequest(NamedTuple):
 class QuorumExchange:
     """Asks replicas to acknowledge writes, and answers the quorum requests of other nodes.
 
-    Each request has a *ticket*: a number that its answers repeat. This class turns each answer into an effect, and
+    This class turns each answer into an effect, and
     ``state/consistency.py`` counts those until it has a quorum. A replica refuses requests of an earlier epoch, because
     the shard may have moved since.
     """
@@ -82,24 +82,24 @@ class QuorumExchange:
         self.placement = placement
         self._effects = effects
         self._settings = settings
-        # These are the open requests of this node, by ticket.
+        # These are the open requests of this node, by request id.
         self.ack_requests: dict[int, AckRequest] = {}
-        # The keys are the tickets that have been sent. Each value is the set of nodes whose acks must be ignored,
+        # The keys are the request ids that have been sent. Each value is the set of nodes whose acks must be ignored,
         # because they have since reported that they had no copy (see ``receive_ack``).
-        self._sent_tickets: dict[int, dict[str, None]] = {}
+        self._sent_request_ids: dict[int, dict[str, None]] = {}
         # These requests arrived before this node knew the epoch. Each is paired with its sender.
         self._early: list[tuple[str, Push | ReadRequest]] = []
 
     # -- requests of this node -----------------------------------------------------------------------------------------
 
-    def request_acks(self, ticket: int, number: int, key: str, removed: tuple[Dot, ...] = ()) -> list[Effect]:
+    def request_acks(self, request_id: int, number: int, key: str, removed: tuple[Dot, ...] = ()) -> list[Effect]:
         """Ask each replica to acknowledge the local items of a key: there is an ``Acked`` for each, until ``forget``.
 
-        Call it right after the write. ``removed`` has the dots of overwritten or deleted items. Never use a ticket
+        Call it right after the write. ``removed`` has the dots of overwritten or deleted items. Never use a request id
         twice, not even after a restart: a late answer to the last process would count for the new request.
         """
-        request = AckRequest(ticket, number, key, removed)
-        self.ack_requests[ticket] = request
+        request = AckRequest(request_id, number, key, removed)
+        self.ack_requests[request_id] = request
         copy = self.copies[number]
         # ``after_commit`` returns True if the write is on the disk already. Otherwise, it keeps the request, which
         # comes back through ``request_committed``.
@@ -108,81 +108,85 @@ class QuorumExchange:
             self._send_request(copy, request, copy.replicas)
         return self._effects.take()
 
-    def forget(self, ticket: int) -> None:
+    def forget(self, request_id: int) -> None:
         """End a request for acknowledgements."""
-        self.ack_requests.pop(ticket, None)
-        self._sent_tickets.pop(ticket, None)
+        self.ack_requests.pop(request_id, None)
+        self._sent_request_ids.pop(request_id, None)
 
     def request_committed(self, copy: ShardCopy, request: AckRequest, change: KeyDelta | None) -> list[int]:
         """Continue a request whose write is now on the disk. ``change`` is what the commit has changed in its key.
 
-        If that change has everything to be acknowledged, this returns the ticket, which the caller must push with the
-        change. Otherwise the whole key is sent from here, and the result is empty.
+        If that change has everything to be acknowledged, this returns the request id, which the caller must push with
+        the change. Otherwise the whole key is sent from here, and the result is empty.
         """
-        if request.ticket not in self.ack_requests:
+        if request.request_id not in self.ack_requests:
             return []
         if change is not None and set(change.removed).issuperset(request.removed):
             added_dots = {item.dot for item in change.added}
             # The key may also have items of other writers, which must be acknowledged too.
             if added_dots.issuperset(copy.shard.committed_items(request.key)):
-                self._sent_tickets.setdefault(request.ticket, {})
-                return [request.ticket]
+                self._sent_request_ids.setdefault(request.request_id, {})
+                return [request.request_id]
         self._send_request(copy, request, copy.replicas)
         return []
 
     def repeat_requests(self, node: str) -> None:
         """Send the open requests again to a replica that has a new connection."""
-        for ticket in self._sent_tickets:
-            request = self.ack_requests[ticket]
+        for request_id in self._sent_request_ids:
+            request = self.ack_requests[request_id]
             copy = self.copies.get(request.shard)
             if copy is not None and node in copy.replicas:
                 self._send_request(copy, request, (node,))
 
-    def resend_without_patches(self, copy: ShardCopy, node: str, tickets: Iterable[int]) -> None:
+    def resend_without_patches(self, copy: ShardCopy, node: str, request_ids: Iterable[int]) -> None:
         """Send these requests in full to a node that could not apply their *patches*: edits of an earlier value."""
-        for ticket in tickets:
-            if ticket in self._sent_tickets and self.ack_requests[ticket].shard == copy.number:
-                self._send_request(copy, self.ack_requests[ticket], (node,), may_patch=False)
+        for request_id in request_ids:
+            if request_id in self._sent_request_ids and self.ack_requests[request_id].shard == copy.number:
+                self._send_request(copy, self.ack_requests[request_id], (node,), may_patch=False)
 
     def note_missing_copy(self, node: str, number: int) -> None:
         """Record that a node has no copy of a shard, so that its acks of the requests sent so far do not count."""
-        for ticket, nodes_without_copy in self._sent_tickets.items():
-            if self.ack_requests[ticket].shard == number:
+        for request_id, nodes_without_copy in self._sent_request_ids.items():
+            if self.ack_requests[request_id].shard == number:
                 nodes_without_copy[node] = None
 
     def _send_request(
         self, copy: ShardCopy, request: AckRequest, nodes: Iterable[str], *, may_patch: bool = True
     ) -> None:
-        """Send all committed items of a key, with the ticket."""
-        self._sent_tickets.setdefault(request.ticket, {})
+        """Send all committed items of a key, with the request id."""
+        self._sent_request_ids.setdefault(request.request_id, {})
         change = state_of_key(copy.shard, request.key, request.removed)
-        self._effects.send_delta(copy, (change,), nodes, (request.ticket,), may_patch=may_patch)
+        self._effects.send_delta(copy, (change,), nodes, (request.request_id,), may_patch=may_patch)
 
     def receive_ack(self, _now: float, sender: str, ack: Ack) -> None:
         """Report an ack, unless its sender has reported a missing copy since the request was sent.
 
-        A large push is split into pieces, and only the last has the ticket. A node that got its copy midway would
-        acknowledge that ticket without having the earlier pieces.
+        A large push is split into pieces, and only the last has the request id. A node that got its copy midway would
+        acknowledge that request id without having the earlier pieces.
         """
-        tickets = [ticket for ticket in ack.tickets if sender not in self._sent_tickets.get(ticket, ())]
-        self._effects.pending += [Acked(ticket, sender, ack.epoch) for ticket in tickets]
+        request_ids = [
+            request_id for request_id in ack.request_ids if sender not in self._sent_request_ids.get(request_id, ())
+        ]
+        self._effects.pending += [Acked(request_id, sender, ack.epoch) for request_id in request_ids]
 
     def receive_answer(self, _now: float, sender: str, answer: ReadAnswer) -> None:
         copy = self.copies.get(answer.shard)
         if copy is not None:
             self._effects.report_joined(copy, sender, copy.shard.join_key(answer.key, answer.items, answer.context))
-        self._effects.pending.append(ReadAnswered(answer.ticket, sender, answer))
+        self._effects.pending.append(ReadAnswered(answer.request_id, sender, answer))
 
     def receive_refusal(self, _now: float, sender: str, refusal: QuorumRefusal) -> None:
-        self._effects.pending += [QuorumRefused(ticket, sender, refusal.epoch) for ticket in refusal.tickets]
+        self._effects.pending += [
+            QuorumRefused(request_id, sender, refusal.epoch) for request_id in refusal.request_ids
+        ]
 
     # -- requests of other nodes ---------------------------------------------------------------------------------------
 
-    def receive_tickets(self, sender: str, push: Push) -> None:
-        """Answer the tickets of a push once its changes, which the caller has joined, are on the disk."""
+    def receive_request_ids(self, sender: str, push: Push) -> None:
+        """Answer the request ids of a push once its changes, which the caller has joined, are on the disk."""
         if self.defer_if_early(sender, replace(push, delta=())):
             return
-        due = AckDue(sender, push.tickets, push.epoch)
+        due = AckDue(sender, push.request_ids, push.epoch)
         copy = self.quorum_copy(push.shard, push.epoch)
         # A refusal need not wait. An ack is deferred until the commit, unless everything is on the disk already.
         may_answer_now = copy is None or copy.shard.after_commit(due)
@@ -192,16 +196,16 @@ class QuorumExchange:
     def acknowledge(self, number: int, due: AckDue) -> None:
         """Confirm that data is on this disk. Refuse if a newer epoch has begun: the shard may have moved without it."""
         if self.quorum_copy(number, due.epoch) is None:
-            self._effects.reply(due.node, QuorumRefusal(due.tickets, self.placement.epoch), is_urgent=True)
+            self._effects.reply(due.node, QuorumRefusal(due.request_ids, self.placement.epoch), is_urgent=True)
         else:
-            self._effects.reply(due.node, Ack(due.tickets, self.placement.epoch), is_urgent=True)
+            self._effects.reply(due.node, Ack(due.request_ids, self.placement.epoch), is_urgent=True)
 
     def receive_read(self, _now: float, sender: str, read: ReadRequest) -> None:
         if self.defer_if_early(sender, read):
             return
         copy = self.quorum_copy(read.shard, read.epoch)
         if copy is None:
-            self._effects.reply(sender, QuorumRefusal((read.ticket,), self.placement.epoch), is_urgent=True)
+            self._effects.reply(sender, QuorumRefusal((read.request_id,), self.placement.epoch), is_urgent=True)
             return
         items = dict(copy.shard.committed_items(read.key))
         context = copy.shard.committed_context
@@ -219,7 +223,7 @@ class QuorumExchange:
             context = context.of_writers([dot.replica_id for dot in read.known]).without(shared)
         context = context.shortened(MAX_SPANS)
         answer = ReadAnswer(
-            read.ticket, self.placement.epoch, read.shard, read.key, tuple(items.values()), context, shared
+            read.request_id, self.placement.epoch, read.shard, read.key, tuple(items.values()), context, shared
         )
         self._effects.reply(sender, answer, is_urgent=True)
 

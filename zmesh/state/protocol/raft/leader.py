@@ -192,41 +192,41 @@ class PendingReads:
     at once, before its lease would expire, and it may in fact still be running.
     """
 
-    def __init__(self, ticket: int) -> None:
-        # Reads get consecutive tickets, of which this is the latest.
-        self.ticket = ticket
-        # With 5 confirmed, 7 asked and ``ticket`` at 9, the reads 6 and 7 wait for the answers of ``_question_round``,
+    def __init__(self, last_read_id: int) -> None:
+        # Reads get consecutive ids, of which this is the latest.
+        self.last_id = last_read_id
+        # With 5 confirmed, 7 asked and ``last_id`` at 9, the reads 6 and 7 wait for the answers of ``_question_round``,
         # and 8 and 9 wait for the next question.
-        self._last_confirmed_ticket = ticket
-        self._last_asked_ticket = ticket
+        self._last_confirmed_id = last_read_id
+        self._last_asked_id = last_read_id
         self._question_round = 0
 
     @property
     def are_open(self) -> bool:
         """Whether any read is unanswered."""
-        return self.ticket > self._last_confirmed_ticket
+        return self.last_id > self._last_confirmed_id
 
     @property
     def are_awaiting_confirmation(self) -> bool:
         """Whether a question is unanswered."""
-        return self._last_asked_ticket != self._last_confirmed_ticket
+        return self._last_asked_id != self._last_confirmed_id
 
     @property
     def need_new_round(self) -> bool:
         """Whether reads wait for the next question, and it can be sent."""
-        return self.ticket > self._last_asked_ticket and self._last_asked_ticket == self._last_confirmed_ticket
+        return self.last_id > self._last_asked_id and self._last_asked_id == self._last_confirmed_id
 
     def asked(self, round_number: int) -> None:
         """Record a question that was sent after all present reads began."""
         self._question_round = round_number
-        self._last_asked_ticket = self.ticket
+        self._last_asked_id = self.last_id
 
     def confirmed(self, round_number: int) -> ReadsReady | None:
         """Process a majority's answers to the questions up to this one."""
         if not self.are_awaiting_confirmation or round_number < self._question_round:
             return None
-        self._last_confirmed_ticket = self._last_asked_ticket
-        return ReadsReady(self._last_confirmed_ticket)
+        self._last_confirmed_id = self._last_asked_id
+        return ReadsReady(self._last_confirmed_id)
 
 
 class Leader:
@@ -249,11 +249,11 @@ class Leader:
     began, so only answers with round 8 or later confirm the read.
     """
 
-    def __init__(self, state: RaftState, now: float, ticket: int) -> None:
-        """Begin to lead. ``ticket`` is the last ticket that this node has given to a read, in any term."""
+    def __init__(self, state: RaftState, now: float, last_read_id: int) -> None:
+        """Begin to lead. ``last_read_id`` is the last id that this node has given to a read, in any term."""
         self.leader = state.name
         self.is_over = False
-        self.reads = PendingReads(ticket)
+        self.reads = PendingReads(last_read_id)
         self.peers: dict[str, Peer] = {}
         self.round = 1
         self.state = state
@@ -689,14 +689,14 @@ class Leader:
     # -- reads ---------------------------------------------------------------------------------------------------------
 
     def read(self, now: float, *, is_urgent: bool) -> int:
-        """Begin a read. Returns its ticket."""
-        self.reads.ticket += 1
+        """Begin a read. Returns its id."""
+        self.reads.last_id += 1
         # An urgent read must not wait behind a question that only some voters were asked.
         were_only_some_asked = self._ask_all_at < inf
         if is_urgent and were_only_some_asked:
             self._ask_all(now)
         self._confirm_leadership(now, is_urgent=is_urgent)
-        return self.reads.ticket
+        return self.reads.last_id
 
     def _confirm_leadership(self, now: float, *, is_urgent: bool = True) -> None:
         """Ask the voters whether they still follow, if reads wait for that.

@@ -292,7 +292,7 @@ class StoredState(NamedTuple):
 # them, and reports each result with ``Raft.persisted`` or ``Raft.persist_failed``. Some messages, such as a vote,
 # promise that a write is on the disk. Raft holds those back until it is, so every ``Send`` may be sent at once.
 #
-# ``Raft.read`` gives each read an increasing number, its *ticket*, to which ``ReadsReady`` and ``ReadsLost`` refer.
+# ``Raft.read`` gives each read an increasing id, to which ``ReadsReady`` and ``ReadsLost`` refer.
 
 
 class Send(Struct, frozen=True):
@@ -363,15 +363,15 @@ class Compact(Struct, frozen=True):
 
 
 class ReadsReady(NamedTuple):
-    """After all effects before this one, the state machine may answer reads with tickets up to this one."""
+    """After all effects before this one, the state machine may answer reads with ids up to this one."""
 
-    ticket: int
+    read_id: int
 
 
 class ReadsLost(NamedTuple):
-    """Unanswered reads with tickets up to this one have failed: ask the next leader."""
+    """Unanswered reads with ids up to this one have failed: ask the next leader."""
 
-    ticket: int
+    read_id: int
 
 
 class Role(enum.Enum):

@@ -78,8 +78,8 @@ class Raft:
         self.state = RaftState(name, group_id, stored, settings, rng)
         self._snapshot_receiver = SnapshotReceiver(self.state)
         self._role: Follower | Candidate | Leader = Follower(self.state, now)
-        # The tickets of reads continue after this one when the node leads again.
-        self._last_ticket = 0
+        # The ids of reads continue after this one when the node leads again.
+        self._last_read_id = 0
         self._campaigned_at = NEVER
         # This node last gave up a pre-vote for a rival in this term.
         self._yielded_term = 0
@@ -104,9 +104,9 @@ class Raft:
         return role.propose(now, list(payloads)), self._finish(now)
 
     def read(self, now: float, *, is_urgent: bool = True) -> tuple[int, list[RaftEffect]]:
-        """Begin a read that sees everything acknowledged before it. Returns its ticket; 0 if this node does not lead.
+        """Begin a read that sees everything acknowledged before it. Returns its id; 0 if this node does not lead.
 
-        Answer it from the state machine after a ``ReadsReady`` with this ticket or a later one, which may be among the
+        Answer it from the state machine after a ``ReadsReady`` with this id or a later one, which may be among the
         returned effects. A read that is not urgent costs fewer messages, but takes a little longer if a voter is slow.
         """
         if not isinstance(self._role, Leader):
@@ -172,9 +172,9 @@ class Raft:
             state.term = term
             state.vote = ""
         if isinstance(role, Leader):
-            self._last_ticket = role.reads.ticket
+            self._last_read_id = role.reads.last_id
             if role.reads.are_open:
-                state.effects.append(ReadsLost(self._last_ticket))
+                state.effects.append(ReadsLost(self._last_read_id))
         follower = Follower(state, now)
         self._role = follower
         return follower
@@ -209,7 +209,7 @@ class Raft:
                 self._become_candidate(now, is_transfer=False)
             else:
                 state.is_failing_over = False
-                self._role = Leader(state, now, self._last_ticket)
+                self._role = Leader(state, now, self._last_read_id)
         role = self._role
         if (isinstance(role, Candidate) and role.is_lost) or (isinstance(role, Leader) and role.is_over):
             role = self.become_follower(now, state.term)

@@ -431,7 +431,7 @@ class StrongClient(StrongStore):
                 self.renew(leases[:MAX_COMMANDS], timeout_s), self.renew(leases[MAX_COMMANDS:], timeout_s)
             )
             return first + rest
-        answer = await self._requests.ask(lambda ticket: RenewLeases(ticket, leases), timeout_s)
+        answer = await self._requests.ask(lambda request_id: RenewLeases(request_id, leases), timeout_s)
         if isinstance(answer, LeasesRenewed):
             return answer.leases
         raise MinorityPartition("the Raft store has no leader")
@@ -604,7 +604,9 @@ class StrongClient(StrongStore):
                 if status is not None and status.snapshot_index >= before.commit_index:
                     del pending[name]
             hosts = map(self._host_of, pending)
-            questions = [self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.SNAPSHOT)) for host in hosts]
+            questions = [
+                self._ask(host, lambda request_id: ManageGroup(request_id, GroupAction.SNAPSHOT)) for host in hosts
+            ]
             # A member that is already writing a snapshot continues it.
             await asyncio.gather(*questions)
             return not pending
@@ -626,7 +628,7 @@ class StrongClient(StrongStore):
             raise MinorityPartition(self._quorum_monitor.explain())
         if successor != before.leader:
             host = self._host_of(before.leader)
-            await self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.TRANSFER, successor))
+            await self._ask(host, lambda request_id: ManageGroup(request_id, GroupAction.TRANSFER, successor))
         current = await _poll(
             partial(self.status, timeout_s),
             until=lambda status: status.leader == successor,
@@ -652,7 +654,7 @@ class StrongClient(StrongStore):
         return None if description is None else _status(node_id, description)
 
     async def _ask(self, node_id: str, make: Callable[[int], MemberRequest]) -> GroupDescription | None:
-        """Send a node ``make(ticket)``, where the ticket is a new request id. Returns None without an answer."""
+        """Send a node ``make(request_id)``. Returns None without an answer."""
         try:
             answer = await self._requests.ask(make, max(self._timeouts.attempt_s, self._least_wait_s), node_id)
         except MinorityPartition:
