@@ -3,7 +3,7 @@
 ``PlainSubscriberMachine`` buffers the messages, and does no I/O. A *driver* (``self._driver``, which ``_drive``
 creates) owns the sockets, and feeds the machine. The driver's ``next`` returns only the notification True, hence the
 type argument ``bool`` of the classes here. The subscriber then takes the message from the machine. A blocking driver
-may be shared by threads, and ``turn()`` is its lock.
+may be shared by threads, and ``socket_lock()`` is its lock.
 """
 
 from __future__ import annotations

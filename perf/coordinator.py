@@ -163,10 +163,10 @@ def measure_lookup(job: Job) -> Measured:
     with started(job, SERVERS) as group:
         client = group.start(replace(job, role="look_up", number=SERVERS))
         client.ask(RUN_S)
-        for turn in range(2 * ROUNDS):
+        for round_number in range(2 * ROUNDS):
             before_s = group.cpu_s()
             client.order()
-            used_s[turn % 2] += group.cpu_s() - before_s
+            used_s[round_number % 2] += group.cpu_s() - before_s
     return {"cpu_us_per_request": used_s[1] * 1e6 / ROUNDS / job.count, "times_by_id": used_s[1] / used_s[0]}
 
 

@@ -273,18 +273,18 @@ def slow(trial: Trial, *, is_plain: bool = False, is_frozen: bool = False) -> Me
 
 
 def flap(trial: Trial) -> Measured:
-    """Make ten nodes go offline and online in turns of 20 s, and count the nodes that the mesh removes."""
+    """Make ten nodes go offline and online in periods of 20 s, and count the nodes that the mesh removes."""
     simulation = SimulatedMesh.joined(trial)
     bad = simulation.some(FAULTY_NODES)
 
-    def turn(rules: tuple[Rule, Rule], is_cut: bool) -> None:
+    def switch(rules: tuple[Rule, Rule], is_cut: bool) -> None:
         (simulation.world.network.lift if is_cut else simulation.world.network.apply)(*rules)
-        simulation.world.after(20.0, turn, rules, not is_cut)
+        simulation.world.after(20.0, switch, rules, not is_cut)
 
     since = simulation.world.now
     for name in bad:
         one, other = between((name,), tuple(other for other in simulation.names if other != name))
-        turn((one, other), is_cut=False)
+        switch((one, other), is_cut=False)
     return _judge_removals(simulation, bad, since)
 
 

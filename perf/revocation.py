@@ -74,8 +74,8 @@ async def measure(machines: int, rounds: int, *, by_command: bool) -> list[float
         for number in range(1, machines):
             nodes.append(await start(home, f"m{number}", founder.invite(), founder.info().addresses[0]))
         await asyncio.gather(*(node.registry.wait_for_nodes(machines, TIMEOUT_S) for node in nodes))
-        for turn in range(rounds):
-            name = f"m{1 + turn % (machines - 1)}"
+        for round_number in range(rounds):
+            name = f"m{1 + round_number % (machines - 1)}"
             others = [node for node in nodes if node.node_id != name]
             gone = asyncio.create_task(times_until(others, partial(is_gone, name=name)))
             await asyncio.sleep(0)

@@ -70,7 +70,7 @@ def test_jobs_are_spawned_listed_and_changed_in_bulk(api, node):
 
 
 async def has_schedule(network):
-    await network.remote(leap).spawn()  # creates the store, so that each turn of the loop waits for a read
+    await network.remote(leap).spawn()  # creates the store, so that each iteration of the loop waits for a read
     while not await network.jobs.schedules():
         pass
 

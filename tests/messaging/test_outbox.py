@@ -43,7 +43,7 @@ def room_in_a_mailbox(take_waiting: Any = lambda mailbox, above: []) -> tuple[Wa
     return lambda: mailboxes.enter(link, 9, 1), lambda: mailboxes.receive_control(link, AllowanceUpdate(9, 1, 1))
 
 
-def turn_to_send_chunks() -> tuple[Wait, Callable[[], None]]:
+def lock_for_chunks() -> tuple[Wait, Callable[[], None]]:
     lock = PriorityLock()
     lock.is_taken = True  # by somebody else
     return lambda: lock.enter(1), lock.leave
@@ -61,7 +61,7 @@ def credit_and_then_room_in_a_mailbox() -> tuple[Wait, Callable[[], None]]:
     return lambda: window.wait_for_room(100, 1, 9), grant
 
 
-def turn_to_send_chunks_and_then_room_in_a_mailbox() -> tuple[Wait, Callable[[], None]]:
+def lock_for_chunks_and_then_room_in_a_mailbox() -> tuple[Wait, Callable[[], None]]:
     lock = PriorityLock()
     lock.is_taken = True
 
@@ -105,9 +105,9 @@ def test_a_lock_is_given_by_priority_and_nobody_starves() -> None:
     [
         credit,
         room_in_a_mailbox,
-        turn_to_send_chunks,
+        lock_for_chunks,
         credit_and_then_room_in_a_mailbox,
-        turn_to_send_chunks_and_then_room_in_a_mailbox,
+        lock_for_chunks_and_then_room_in_a_mailbox,
     ],
 )
 def test_the_room_of_a_sender_that_is_cancelled_goes_to_the_next(

@@ -213,7 +213,7 @@ def test_the_asyncio_driver_also_reads_waiting_messages_first() -> None:
         driver = AsyncDriver(machine, {"in": room_for_echoes})
         await driver.open()
         with raw_socket(zmq.DEALER, connect=driver.endpoint("in")) as peer:
-            for number in range(2000):  # more than are read in one turn
+            for number in range(2000):  # more than are read in one iteration
                 peer.send(b"%d" % number)
             for number in range(2000):
                 assert await driver.next() == b"%d" % number

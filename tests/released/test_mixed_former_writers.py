@@ -43,9 +43,9 @@ async def test_released_and_new_nodes_take_turns_at_a_key_with_a_long_history(tm
         arguments = [str(tmp_path / "old"), a.invite(), KEY, COUNTER]
         process = start([sys.executable, "-Pc", PROGRAM, *arguments], source_of(commit, tmp_path))
         try:
-            for turn, node in enumerate((a, b, a, b), start=1):
+            for step, node in enumerate((a, b, a, b), start=1):
                 data = (await node.state.get(KEY, **quorum)).data + b"n"
-                if turn == 3:
+                if step == 3:
                     node_of(a).state_host.past.add({NUMBER + 1: {former_writer(each): 2 for each in range(3000)}})
                     await a.state.put(KEY, data, consistency=zmesh.ConsistencyLevel.CAUSAL)
                     await a.state.get(KEY, **quorum)
@@ -53,7 +53,7 @@ async def test_released_and_new_nodes_take_turns_at_a_key_with_a_long_history(tm
                     await node.state.put(KEY, data, **quorum)
                 process.stdin.write(b"\n")
                 process.stdin.flush()
-                assert (await asyncio.to_thread(process.stdout.readline)).split() == [b"1", b"%d" % (200 + turn)]
+                assert (await asyncio.to_thread(process.stdout.readline)).split() == [b"1", b"%d" % (200 + step)]
             found = await a.state.get(KEY, **quorum)
             assert found.data == b"nononono"
             assert found.vector_clock.keys() >= set(map(former_writer, range(200)))

@@ -119,7 +119,7 @@ async def test_a_task_yields_only_between_its_updates(mesh, script):
 
 
 @directed
-async def test_a_task_that_has_suspended_starts_a_new_turn(mesh):
+async def test_a_task_that_has_suspended_starts_a_new_time_slice(mesh):
     node, state, clock = await started(mesh)
 
     async def run():

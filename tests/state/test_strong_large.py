@@ -23,12 +23,12 @@ async def test_a_long_log_is_applied_in_parts_and_reads_wait_for_all_of_it(mesh,
     await node.call(write)
     await node.leave()
     apply = KeyValueStore.apply
-    turns = [0]
+    iterations = [0]
 
     def counted(store, index, command):
-        if not turns[-1]:
-            asyncio.get_running_loop().call_soon(turns.append, 0)
-        turns[-1] += 1
+        if not iterations[-1]:
+            asyncio.get_running_loop().call_soon(iterations.append, 0)
+        iterations[-1] += 1
         if index == APPLIED_AT_ONCE:
             reads.append(asyncio.ensure_future(node.network.state.strong("key").get()))
         return apply(store, index, command)
@@ -38,7 +38,7 @@ async def test_a_long_log_is_applied_in_parts_and_reads_wait_for_all_of_it(mesh,
     await node.start(voter=True)
     assert await node.call(lambda: node.network.state.strong("key").get()) == b"last"
     assert [read.result() for read in reads] == [b"last"]
-    assert max(turns) <= 2 * APPLIED_AT_ONCE
+    assert max(iterations) <= 2 * APPLIED_AT_ONCE
 
 
 async def snapshot_after_light_load(mesh, *, writes, stored_bytes=0):

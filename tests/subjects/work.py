@@ -180,12 +180,12 @@ def _leave(world: World, fault: Fault) -> Callable[[], None]:
 def _maintain(world: World, fault: Fault) -> Callable[[], None]:
     """A node is taken out of service, and back."""
 
-    def turn(is_on: bool) -> None:
+    def switch(is_on: bool) -> None:
         if (process := _process(world, fault)) is not None:
             process.host.call(lambda _now: process.loop.call_soon(_set_maintenance, process, is_on))
 
-    turn(True)
-    return partial(turn, False)
+    switch(True)
+    return partial(switch, False)
 
 
 class WorkSubject(Subject):

@@ -42,27 +42,27 @@ from zmesh.transport.zeromq import BLOCK_STEP, DealerTransport
 
 MIB = 1024 * 1024
 PATIENCE_S = 30.0  # only a test that has failed waits this long
-TURNS = 40  # of the event loop; a handshake over a Unix socket takes about ten
+ITERATIONS = 40  # of the event loop; a handshake over a Unix socket takes about ten
 MOMENT_S = 0.001
 Frame = tuple[str, bytes, bytes | None]
 # Only asyncio's own loop says whether it has watched a descriptor. ``ends`` checks that there.
 on_asyncio = pytest.mark.parametrize("loop", ["asyncio"])
 
 
-async def turns() -> None:
+async def spin_loop() -> None:
     """Let the event loop finish all that needs no other thread. That includes Unix sockets and the ZAP handler."""
-    for _ in range(TURNS):
+    for _ in range(ITERATIONS):
         await asyncio.sleep(0)
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
     """Wait for the kernel and for other threads, while the event loop's clock is stopped."""
     deadline = time.monotonic() + PATIENCE_S
-    for turn in itertools.count(1):
+    for iteration in itertools.count(1):
         if condition():
             return
         assert time.monotonic() < deadline, f"waited {PATIENCE_S:g} s in vain until {what}"
-        if turn % TURNS == 0:
+        if iteration % ITERATIONS == 0:
             time.sleep(2 * MOMENT_S)  # noqa: ASYNC251  # the loop's timers are stopped
         await asyncio.sleep(0)
 
@@ -100,11 +100,11 @@ class StoppedClock:
     async def advance(self, seconds: float) -> None:
         """Run the timers of that time in their order, and after each what follows from it in the event loop."""
         end = self.now + seconds
-        await turns()
+        await spin_loop()
         while self._timers and self._timers[0][0] <= end:
             self.now, _, timer = heapq.heappop(self._timers)
             timer.call()
-            await turns()
+            await spin_loop()
         self.now = end
 
     def close(self) -> None:
@@ -244,7 +244,7 @@ class End:
         dealer, _ = await self.dealer_to(other)
         dealer.send((b"first",))  # after this, the descriptor has nothing else to report
         await until(lambda: other.received.frames, "the first has come")
-        await turns()
+        await spin_loop()
         other.received.frames.clear()
         dealer.send((data,))
         assert select.select([other.bound.data.getsockopt(zmq.FD)], [], [], PATIENCE_S)[0]
@@ -293,7 +293,7 @@ async def ends(home: Path, *names: str, way: str = "unix", listening: bool = Tru
                     end.inbound.start()
             yield made
             descriptors = _open_descriptors()
-        await turns()  # for the tasks that were cancelled
+        await spin_loop()  # for the tasks that were cancelled
         loop, closed = asyncio.get_running_loop(), descriptors - _open_descriptors()
         assert not [each for each in closed if loop.remove_reader(each) or loop.remove_writer(each)], "still watched"
         await clock.advance(RETRY.longest_s)

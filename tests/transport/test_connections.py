@@ -13,7 +13,7 @@ import pytest
 
 from tests.node.control.mesh import deaf_port
 from tests.support.real_meshes import in_loop
-from tests.transport.ends import MOMENT_S, End, cut_all, ends, turns, until
+from tests.transport.ends import MOMENT_S, End, cut_all, ends, spin_loop, until
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.node.control.admission import HOLD_S
@@ -148,7 +148,7 @@ async def test_zeromq_is_opened_for_a_slow_peer_and_closed_if_its_answer_still_c
         await a.clock.advance(2 * MOMENT_S)
         assert way.state == ("", True)
         b.admit(a)
-        await turns()
+        await spin_loop()
         assert (way.state, way.told, way.dealer.markers) == (("unix", False), ["connected"], [])
 
 
@@ -216,7 +216,7 @@ async def test_zeromq_is_opened_at_once_while_the_last_direct_attempt_has_failed
             way.transport.close()
             way.transport.open(b.address)
             assert way.state == ("", is_opened_at_once)
-            await turns()
+            await spin_loop()
             assert way.state == ("unix", False)
 
 
@@ -225,14 +225,14 @@ async def test_zeromq_stays_open_until_the_peer_has_its_marker(tmp_path):
     async with ends(tmp_path, "a", "b") as (a, b):
         way = await waiting_for_admission(a, b)
         b.admit(a)
-        await turns()
+        await spin_loop()
         assert way.transport.send((b"\x91",))
-        await turns()
+        await spin_loop()
         assert (way.state, way.dealer.sent, b.received.frames) == (("unix", True), [], [])
         real, _ = await a.dealer_to(b)
         real.send_marker(*way.dealer.markers)
         await until(lambda: b.received.frames, "the frame is read")
-        await turns()
+        await spin_loop()
         assert (way.state, way.told) == (("unix", False), ["connected"])
 
 
@@ -243,9 +243,9 @@ async def test_both_connections_end_if_one_breaks_before_the_peer_has_the_marker
     async with ends(tmp_path, "a", "b") as (a, b):
         way = await waiting_for_admission(a, b)
         b.admit(a)
-        await turns()
+        await spin_loop()
         way.dealer.pull_out() if broken == "zeromq" else cut_all()
-        await turns()
+        await spin_loop()
         assert way.state == ("", False)
         await a.clock.advance(RECONNECT_DELAY_S)
         assert (way.state, way.told) == (("", True), ["connected", "disconnected"])
@@ -257,7 +257,7 @@ async def test_frames_stay_with_zeromq_if_the_marker_cannot_be_sent(tmp_path):
         way = await waiting_for_admission(a, b)
         way.dealer.takes_markers = False
         b.admit(a)
-        await turns()
+        await spin_loop()
         assert (way.state, way.told, len(way.dealer.markers)) == (("tcp", True), ["connected"], 1)
         way.dealer.takes_markers = True
         await a.clock.advance(RETRY.first_s)
@@ -326,7 +326,7 @@ async def test_a_transport_may_be_closed_when_it_reports_that_it_is_disconnected
     async with ends(tmp_path, "a", "b", listening=was_connected) as (a, b):
         way = Dialling(a, b)
         way.on_disconnected = way.transport.close
-        await turns()
+        await spin_loop()
         cut_all() if was_connected else b.inbound.start()
         await a.clock.advance(STEADY_S)
         assert (way.state, way.told) == (("", False), ["connected"] * was_connected + ["disconnected"])
@@ -336,7 +336,7 @@ async def test_a_transport_may_be_closed_when_it_reports_that_it_is_disconnected
 async def test_a_transport_without_a_descriptor_for_zeromq_closes_so_that_its_link_reopens_it(tmp_path):
     async with ends(tmp_path, "a", "b") as (a, b):
         way = Dialling(a, b)
-        await turns()
+        await spin_loop()
         way.dealer.has_files = False
         cut_all()
         await a.clock.advance(STEADY_S)

@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 from tests.support.real_meshes import in_loop
-from tests.transport.ends import MIB, PATIENCE_S, ends, time_reading, turns, until
+from tests.transport.ends import MIB, PATIENCE_S, ends, spin_loop, time_reading, until
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.base.model import now_ms
 from zmesh.base.process.forks import direct_descriptors
@@ -29,7 +29,7 @@ both_loops = pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 async def soon(way, condition, what):
     """Over a Unix socket nothing depends on other threads, so there is nothing to wait for."""
     if way == "unix":
-        await turns()
+        await spin_loop()
         assert condition(), what
     await until(condition, what)
 
@@ -113,8 +113,8 @@ async def test_connections_share_the_time_for_reading(tmp_path, monkeypatch, way
 def test_the_control_thread_reads_for_a_limited_time(monkeypatch, message_s, count):
     messages = []
     time_reading(monkeypatch, messages, message_s)
-    for turn in read_budget():
-        messages += [turn]
+    for index in read_budget():
+        messages += [index]
     assert len(messages) == count
 
 
@@ -179,7 +179,7 @@ async def test_frames_that_came_over_zeromq_before_the_start_are_read(tmp_path):
         dealer.send((b"early",))
         await until(lambda: has_input(b.bound.data), "it has come, and the descriptor will not say so again")
         b.inbound.start()
-        await turns()
+        await spin_loop()
         assert b.received.data == [b"early"]
 
 
@@ -340,7 +340,7 @@ async def test_frames_after_a_marker_wait_for_the_same_marker_over_zeromq(tmp_pa
         (direct, told), (dealer, _), (other, _) = await a.direct_to(b), await a.dealer_to(b), await c.dealer_to(b)
         assert direct.wait_for(5)
         direct.send((b"third",))
-        await turns()
+        await spin_loop()
         for sender, marker, data in ((other, 5, b"first"), (dealer, 7, b"second")):
             assert sender.send_marker(marker)
             sender.send((data,))
@@ -379,7 +379,7 @@ async def test_a_connection_that_waits_for_a_marker_ends_with_its_peer(tmp_path,
         hung_up = select.poll()
         hung_up.register(incoming, select.POLLRDHUP)
         assert hung_up.poll(PATIENCE_S * 1000)
-        await turns()
+        await spin_loop()
         assert incoming in direct_descriptors, "it has read on, and would keep any amount of data"
         await a.clock.advance(RECHECK_S)
         assert (direct_descriptors, b.received.frames) == (before, [])

@@ -12,7 +12,7 @@ import pytest
 
 from tests.node.control.mesh import no_more_files
 from tests.support.real_meshes import in_loop
-from tests.transport.ends import MIB, on_asyncio, time_reading, turns
+from tests.transport.ends import MIB, on_asyncio, spin_loop, time_reading
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.transport.shared_memory import SLOTS, SharedMemoryReader
 from zmesh.transport.unix_sockets import (
@@ -63,7 +63,7 @@ class Pipe:
         return "alone" if first else {IN_MEMORY: "in memory", IN_CHUNKS: "in chunks"}[kind]
 
     async def drain(self):
-        for _ in range(1000):  # turns of the event loop, of which a few are needed
+        for _ in range(1000):  # iterations of the event loop, of which a few are needed
             self.reader.read_all()
             if not self.writer.waiting:
                 return
@@ -220,11 +220,11 @@ async def test_a_writer_reports_once_and_later_that_its_connection_has_ended(is_
         pipe.far.close()
         assert pipe.writer.send((b"\x91",)) is is_full
         assert pipe.told == [], "its owner may be sending now"
-        await turns()
+        await spin_loop()
         assert pipe.told == ["broken"]
         pipe.writer.give_up()
         assert not pipe.writer.send((b"\x91",))
-        await turns()
+        await spin_loop()
         assert pipe.told == ["broken"]
 
 

@@ -11,7 +11,7 @@ import zmq
 
 from tests.node.control.mesh import no_more_files
 from tests.support.real_meshes import in_loop
-from tests.transport.ends import MIB, cut_all, ends, on_asyncio, time_reading, turns, until
+from tests.transport.ends import MIB, cut_all, ends, on_asyncio, spin_loop, time_reading, until
 from zmesh.transport.connections import RETRY, UNIX_FALLBACK_S
 from zmesh.transport.unix_sockets import MAX_WAITING
 from zmesh.transport.zeromq import FRAMES_PER_TICK, READ_S
@@ -120,7 +120,7 @@ async def test_a_revoked_subscriber_hears_no_more(tmp_path):
         _, heard = await publisher.subscriber(a, b"news\0")
         b.plane_state.expelled["a"] = None
         publisher.publish(b"news\0secret")
-        await turns()
+        await spin_loop()
         assert (heard, cut_all()) == ([], 0)
 
 
@@ -139,7 +139,7 @@ async def test_a_subscription_moves_to_zeromq_and_back_with_its_topics(tmp_path)
         await a.clock.advance(RETRY.first_s)
         assert publisher.asked[2:] == [("a", b"news\0")] * 2
         publisher.publish(b"news\0over the Unix socket")
-        await turns()
+        await spin_loop()
         assert heard == [b"news\0over ZeroMQ", b"news\0over the Unix socket"]
         monitor, events = b.bound.monitors[3], []
         await until(
@@ -174,7 +174,7 @@ async def test_a_subscriber_asks_again_if_the_node_did_not_publish_yet(tmp_path)
         publisher = Publisher(b, starts=False)
         subscription, _ = await publisher.subscriber(a)
         subscription.subscribe(b"news\0")
-        await turns()
+        await spin_loop()
         assert cut_all() == 0
         publisher.publish_socket.start()
         await publisher.until_asked(1)
@@ -218,7 +218,7 @@ async def test_a_subscriber_that_has_gone_is_forgotten(tmp_path):
         publisher = Publisher(b)
         subscription, _ = await publisher.subscriber(a, b"news\0")
         subscription.close()
-        await turns()
+        await spin_loop()
         before = mappings()
         publisher.publish(b"news\0")
         assert mappings() <= before, "it has made shared memory for the subscriber"
@@ -236,11 +236,11 @@ async def test_shared_memory_goes_with_its_connection_and_waits_for_no_garbage_c
             publisher.publish(b"news\0")
             b.received.keeps_views = True
             transport.send((b"\x91", bytes(MIB)))
-            await turns()
+            await spin_loop()
             assert mappings() == before + 4, "one at each end of both connections"
             transport.close()
             subscription.close()
-            await turns()
+            await spin_loop()
             assert mappings() == before + 1, "only the view holds its memory"
             assert bytes(b.received.kept.pop()) == bytes(MIB)
             assert mappings() == before

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from perf.harness.servers import node_port
 from tests.security.crypto.diallers import CarelessDialler
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
-from tests.transport.ends import turns
+from tests.transport.ends import spin_loop
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.forks import close_direct, direct_descriptors
 from zmesh.base.process.tasks import Tasks
@@ -374,12 +374,12 @@ async def test_a_port_forward_that_nobody_uses_is_closed():
     made.port_for("unused", 0)
     (unused,) = direct_descriptors - before
     used = made.port_for("used", 0)
-    await turns()
+    await spin_loop()
     for _ in range(2):
         assert unused in direct_descriptors
         made.sweep()
         assert made.port_for("used", 0) == used
-        await turns()
+        await spin_loop()
     assert unused not in direct_descriptors
     assert len(direct_descriptors - before) == 1
     await tasks.close()

@@ -22,7 +22,7 @@ from perf.harness.servers import free_port
 from tests.node.control.mesh import deaf_port, no_more_files, wait_for
 from tests.security.crypto.diallers import CarelessDialler
 from tests.support.real_meshes import in_loop
-from tests.transport.ends import MOMENT_S, PATIENCE_S, End, turns, until
+from tests.transport.ends import MOMENT_S, PATIENCE_S, End, spin_loop, until
 from tests.transport.ends import ends as all_ends
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.limits import MAX_PART_BYTES
@@ -269,8 +269,8 @@ async def test_who_connects_while_there_are_no_descriptors_is_answered_a_second_
         _connect(b)
         assert _has_news(b.tls_socket, PATIENCE_S)
         with no_more_files():
-            await turns()
-        await turns()
+            await spin_loop()
+        await spin_loop()
         assert len(direct_descriptors) == before, "it pauses, or the event loop would have done nothing else"
         await b.clock.advance(1)
         assert len(direct_descriptors) == before + 1
@@ -351,7 +351,7 @@ async def test_a_closed_node_ends_the_running_handshakes(tmp_path: Path) -> None
         before = set(direct_descriptors) - {b.tls_socket.fileno()}
         with (await _held(b)).dup():  # the client stays
             b.close()
-            await turns()
+            await spin_loop()
             assert direct_descriptors == before
 
 
@@ -364,7 +364,7 @@ async def test_a_handshake_that_is_ended_before_it_began_closes_its_socket() -> 
     with accepted, other:
         listener.adopt(accepted, "127.0.0.1")
         loop.call_soon(listener.close)
-        await turns()
+        await spin_loop()
         assert accepted.fileno() == -1
 
 

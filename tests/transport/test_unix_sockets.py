@@ -20,7 +20,7 @@ import pytest
 from tests.node.control.mesh import no_more_files
 from tests.security.crypto.diallers import CarelessDialler
 from tests.support.real_meshes import in_loop
-from tests.transport.ends import MIB, MOMENT_S, PATIENCE_S, End, ends, turns, until
+from tests.transport.ends import MIB, MOMENT_S, PATIENCE_S, End, ends, spin_loop, until
 from zmesh.base.system import open_memory_file, raise_file_limit
 from zmesh.security import Identity
 from zmesh.security.crypto.handshake import PROOF_BYTES
@@ -52,7 +52,7 @@ async def test_views_that_are_kept_stay_as_they_are_and_stop_nothing(tmp_path: P
         payloads = [bytes([number]) * MIB for number in range(20)]
         for payload in payloads:
             assert transport.send((b"\x91", payload))
-            await turns()
+            await spin_loop()
         await until(lambda: len(b.received.frames) == len(payloads), "all have come")
         assert 0 < len(b.received.kept) < len(payloads), "some came in shared memory, until that was full"
         assert [bytes(view) for view in b.received.kept] == payloads[: len(b.received.kept)]
@@ -76,7 +76,7 @@ async def test_a_packet_of_an_unknown_kind_ends_its_connection(tmp_path: Path) -
     async with ends(tmp_path, "a", "b") as (a, b):
         connection, told = await a.direct_to(b)
         connection.send((struct.pack("<BBIIQ", 0, 99, 0, 0, 0),))
-        await turns()
+        await spin_loop()
         assert (told, b.received.violations) == (
             ["ended"],
             ["a: malformed_frame: received a packet of the unknown kind 99 on a Unix socket"],
@@ -138,10 +138,10 @@ async def test_a_node_that_shares_memory_which_could_shrink_is_refused(tmp_path:
         with dialling(b) as client, open(open_memory_file(), "wb") as unsealed:  # noqa: ASYNC230  # in memory
             dialler = CarelessDialler(MAGIC, *a.keys, b.identity.curve_public)
             client.send(dialler.hello)
-            await turns()
+            await spin_loop()
             proof = dialler.answer(client.recv(100), struct.pack("<QQ", os.getpid(), os.getpid()))
             socket.send_fds(client, [proof], [unsealed.fileno()])
-            await turns()
+            await spin_loop()
             assert client.recv(100) == b""
         assert "not sealed" in b.incidents_of("refused_unix_connection")[0]
 
@@ -154,7 +154,7 @@ async def test_a_descriptor_that_comes_with_a_false_proof_is_closed(tmp_path: Pa
             with sent:
                 client.send(MAGIC + z85_decode(a.identity.curve_public))
                 socket.send_fds(client, [bytes(PROOF_BYTES)], [sent.fileno()])
-            await turns()
+            await spin_loop()
             assert kept.recv(1) == b""
 
 
@@ -180,7 +180,7 @@ async def test_both_sides_compare_the_user(tmp_path: Path, monkeypatch: pytest.M
         with pytest.raises(PermissionError, match="another user"):
             a.dial(b)
         with dialling(b) as client:
-            await turns()
+            await spin_loop()
             assert b.incidents_of("refused_unix_connection") == [REFUSED + "a process of another user has connected"]
             assert client.recv(100) == b""
 
@@ -337,8 +337,8 @@ async def test_who_connects_while_there_are_no_descriptors_is_answered_later(tmp
             client.setblocking(False)
             client.send(MAGIC + z85_decode(a.identity.curve_public))
             with no_more_files():
-                await turns()
-            await turns()
+                await spin_loop()
+            await spin_loop()
             with pytest.raises(BlockingIOError):  # it pauses, or the event loop would have done nothing else
                 client.recv(100)
             await a.clock.advance(ACCEPT_AGAIN_S)

@@ -1,6 +1,6 @@
 """The outbox: where everything that is sent to a peer, or within this node, is appended and numbered.
 
-``Agent.send`` appends a payload to an ``Outbox``, and ``next_record`` is its number. One flush in each turn of the
+``Agent.send`` appends a payload to an ``Outbox``, and ``next_record`` is its number. One flush in each iteration of the
 event loop sends all that was appended: a ``Link`` sends it as one frame, ``LocalOutbox`` to the mailboxes of this node.
 
 This is the hot path. ``Agent.send`` touches the attributes of an outbox directly, because a method call would cost as

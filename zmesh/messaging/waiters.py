@@ -140,9 +140,9 @@ class SendQueue(ABC):
         becomes full meanwhile, the caller waits for the mailbox instead, and leaves the credit to other senders.
         """
         if self.budget <= 0:
-            await self.wait_in_turn(size, priority, mailbox, ticket=0)
+            await self.wait_with_ticket(size, priority, mailbox, ticket=0)
 
-    async def wait_in_turn(self, size: int, priority: int, mailbox: int | None, ticket: int) -> None:
+    async def wait_with_ticket(self, size: int, priority: int, mailbox: int | None, ticket: int) -> None:
         """``wait_for_room``, at the position in the queue that ``ticket`` gives, or at its end if that is 0."""
         while self.budget <= 0:
             self.check_open()

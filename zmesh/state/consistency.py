@@ -499,7 +499,7 @@ class Quorum(Eventual):
         use.watchers += 1  # This keeps the copy, however long the wait is.
         try:
             if isinstance(timeout_s, DefaultTimeout):
-                async with self._queue.turn(size):
+                async with self._queue.reserve(size):
                     self._outages.raise_if_replicas_down(use.number, queued_at)
                     self._outages.raise_if_shard_failed(use.number, queued_at)
                     try:
@@ -508,7 +508,7 @@ class Quorum(Eventual):
                         self._outages.record_failure(use.number, str(error))
                         raise
             else:
-                async with self._time_limit(use, timeout_s), self._user_timeout_queue.turn(size):
+                async with self._time_limit(use, timeout_s), self._user_timeout_queue.reserve(size):
                     self._outages.raise_if_replicas_down(use.number, queued_at)
                     yield
             self._outages.record_success(use.number)

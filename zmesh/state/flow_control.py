@@ -46,14 +46,14 @@ class ByteWindow:
 
     def __init__(self) -> None:
         self._used_bytes = 0
-        self._turn = asyncio.Lock()
+        self._admission_lock = asyncio.Lock()
         self._released = asyncio.Event()
 
     @asynccontextmanager
     async def reserve(self, size: int, remaining_s: Callable[[], float] | None = None) -> AsyncIterator[None]:
         """Wait for room, and occupy it during the block. Raises ``TimeoutError`` once ``remaining_s()`` runs out."""
         time_limit = sliding_timeout(remaining_s) if remaining_s else nullcontext()
-        async with time_limit, self._turn:
+        async with time_limit, self._admission_lock:
             while self._used_bytes >= WINDOW_BYTES:
                 self._released.clear()
                 await self._released.wait()

@@ -1,7 +1,7 @@
 """``StatePacer`` lets the event loop run during a loop of reads and writes that never have to wait.
 
-Without it, ``while True: await counter.add()`` would block the event loop forever. A *turn* is the time for which one
-task holds the event loop, and a *run* is a series of only reads or only writes within a turn. An *update* lasts
+Without it, ``while True: await counter.add()`` would block the event loop forever. A task's time slice lasts until it
+suspends. A *run* is a series of only reads or only writes within a time slice. An *update* lasts
 from the read of a value to the same task's next write of it.
 """
 
@@ -40,7 +40,7 @@ class _OpenUpdates:
 
     1. The updates that were open when the yield became due, such as the read of a setting before the loop.
     2. Updates of values that the task has not written, because it *scans*: it keeps reading new values. This lasts
-       for the rest of the turn.
+       for the rest of the time slice.
     3. All updates.
     """
 
@@ -130,7 +130,7 @@ class _OpenUpdates:
         return read == self._first_reread
 
 
-class _Turn:
+class _TimeSlice:
     """The operations of one task since it last suspended for any other reason than the pacer."""
 
     __slots__ = ("began_at", "is_writing", "loop_start", "run_began_at", "run_length", "targets", "task_id", "updates")
@@ -151,8 +151,8 @@ class _Turn:
         self.loop_start: Target | None = None
 
 
-# Once the current message handler has been spared a yield, this holds (the turn, the time of that first postponement).
-_FIRST_POSTPONEMENT: Final[ContextVar[tuple[_Turn, float] | None]] = ContextVar("zmesh_state_due", default=None)
+# Once the current message handler has been spared a yield, this holds (its time slice, when that first happened).
+_FIRST_POSTPONEMENT: Final[ContextVar[tuple[_TimeSlice, float] | None]] = ContextVar("zmesh_state_due", default=None)
 
 
 class StatePacer:
@@ -188,7 +188,7 @@ class StatePacer:
         # The committer writes the weak store's changes to the disk.
         self._committer = committer
         self._thread = thread
-        self._turn: _Turn | None = None
+        self._time_slice: _TimeSlice | None = None
         # Until ``_repeat_until``, further writes to this target skip all bookkeeping. Without that shortcut, a loop
         # that adds to a counter would be half as fast.
         self._repeated_write: Target | None = None
@@ -207,69 +207,70 @@ class StatePacer:
             return False
         self._repeated_write = None
 
-        # Continue this task's turn, or begin a new one.
+        # Continue this task's time slice, or begin a new one.
         task_id = id(asyncio.current_task(self._loop))
-        turn = self._turn
-        if turn is None or turn.task_id != task_id:
+        time_slice = self._time_slice
+        if time_slice is None or time_slice.task_id != task_id:
             self._thread.check()
-            turn = _Turn(task_id, now, is_write)
-            self._begin_turn(turn)
+            time_slice = _TimeSlice(task_id, now, is_write)
+            self._begin_time_slice(time_slice)
 
-        yields_first = self._is_yield_due(turn, target, now, is_write) and self._schedule_yield(turn, target, now)
+        is_due = self._is_yield_due(time_slice, target, now, is_write)
+        yields_first = is_due and self._schedule_yield(time_slice, target, now)
         if is_write:
-            turn.updates.record_write(target)
+            time_slice.updates.record_write(target)
         else:
-            turn.updates.record_read(target)
+            time_slice.updates.record_read(target)
         return yields_first
 
-    def _is_yield_due(self, turn: _Turn, target: Target, now: float, is_write: bool) -> bool:
+    def _is_yield_due(self, time_slice: _TimeSlice, target: Target, now: float, is_write: bool) -> bool:
         """Add an operation to the current run, and return whether the task should yield at it."""
         # A loop that both reads and writes (the table's first row) yields when it returns to reading. Yielding before
         # its write would let another task change the value that it has just read.
-        if is_write != turn.is_writing:
-            turn.begin_run(now, is_write)
-            turn.run_length = 1
-            turn.targets.add(target)
-            return not is_write and now - turn.began_at >= YIELD_AFTER_S
+        if is_write != time_slice.is_writing:
+            time_slice.begin_run(now, is_write)
+            time_slice.run_length = 1
+            time_slice.targets.add(target)
+            return not is_write and now - time_slice.began_at >= YIELD_AFTER_S
 
         # A loop of only reads or only writes (the other rows) is one long run. The first target that occurs twice
         # probably marks the start of its body.
-        turn.run_length += 1
-        if target not in turn.targets:
-            turn.targets.add(target)
-        elif turn.loop_start is None:
-            turn.loop_start = target
+        time_slice.run_length += 1
+        if target not in time_slice.targets:
+            time_slice.targets.add(target)
+        elif time_slice.loop_start is None:
+            time_slice.loop_start = target
 
-        if not is_write and turn.updates.retries_before(target):
+        if not is_write and time_slice.updates.retries_before(target):
             return True
 
-        run_s = now - turn.run_began_at
+        run_s = now - time_slice.run_began_at
         if run_s < YIELD_AFTER_S:
-            if is_write and turn.loop_start is not None:
+            if is_write and time_slice.loop_start is not None:
                 # A loop of writes may take the shortcut above until its time is up.
                 self._repeated_write = target
-                self._repeat_until = turn.run_began_at + YIELD_AFTER_S
+                self._repeat_until = time_slice.run_began_at + YIELD_AFTER_S
             return False
 
-        may_yield_anywhere = run_s >= LONG_RUN_S and turn.run_length > SHORT_RUN
-        return target == turn.loop_start or may_yield_anywhere
+        may_yield_anywhere = run_s >= LONG_RUN_S and time_slice.run_length > SHORT_RUN
+        return target == time_slice.loop_start or may_yield_anywhere
 
-    def _schedule_yield(self, turn: _Turn, target: Target, now: float) -> bool:
+    def _schedule_yield(self, time_slice: _TimeSlice, target: Target, now: float) -> bool:
         """Place a yield that is due before this operation, after it, or later. Returns True for "before"."""
-        is_postponed = _postpone_for_handler(turn, now)
-        next_read = None if turn.is_writing else target
-        if is_postponed or not turn.updates.take_yield(next_read, now):
+        is_postponed = _postpone_for_handler(time_slice, now)
+        next_read = None if time_slice.is_writing else target
+        if is_postponed or not time_slice.updates.take_yield(next_read, now):
             return False
-        writes_one_target = turn.is_writing and len(turn.targets) == 1
+        writes_one_target = time_slice.is_writing and len(time_slice.targets) == 1
         self.must_yield_after_write = writes_one_target
         # The search for the start of the loop begins again.
-        turn.targets = {target}
-        turn.loop_start = None
+        time_slice.targets = {target}
+        time_slice.loop_start = None
         return not writes_one_target
 
     async def pause(self) -> None:
         """Let this node store and send its writes, and receive those of other nodes."""
-        turn = self._turn
+        time_slice = self._time_slice
         self.must_yield_after_write = False
         if self._committer.disk_error is None:
             with suppress(TimeoutError):
@@ -278,29 +279,29 @@ class StatePacer:
         for _ in range(PAUSE_TICKS):
             await asyncio.sleep(0)
 
-        # The pause has ended the turn. Resume it with new times, so that the pacer remembers the current run.
-        if turn is not None:
-            turn.began_at = self._clock()
-            turn.run_began_at = turn.began_at
-            self._begin_turn(turn)
+        # The pause has ended the time slice. Resume it with new times, so that the pacer remembers the run.
+        if time_slice is not None:
+            time_slice.began_at = self._clock()
+            time_slice.run_began_at = time_slice.began_at
+            self._begin_time_slice(time_slice)
 
-    def _begin_turn(self, turn: _Turn) -> None:
-        if self._turn is None:
-            # The event loop can run this callback only after the task has suspended, which is what ends a turn.
-            asyncio.get_running_loop().call_soon(self._end_turn)
-        self._turn = turn
+    def _begin_time_slice(self, time_slice: _TimeSlice) -> None:
+        if self._time_slice is None:
+            # The event loop can run this callback only after the task has suspended, which ends a time slice.
+            asyncio.get_running_loop().call_soon(self._end_time_slice)
+        self._time_slice = time_slice
         self.must_yield_after_write = False
 
-    def _end_turn(self) -> None:
-        self._turn = None
+    def _end_time_slice(self) -> None:
+        self._time_slice = None
         self._repeated_write = None
 
 
-def _postpone_for_handler(turn: _Turn, now: float) -> bool:
+def _postpone_for_handler(time_slice: _TimeSlice, now: float) -> bool:
     """Postpone a yield if the caller is a message handler. Returns whether the yield is postponed.
 
     If a handler yields, the next message can overtake it. So a handler gets another ``LATE_YIELD_AFTER_S`` to finish.
-    That time is kept in a context variable, and not in the turn, because many short handlers may share one task.
+    That time is kept in a context variable, and not in the time slice, because short handlers may share one task.
     """
     # Only whether ``OVERDRAWN`` is set matters here: it has a value in message handlers, and is None elsewhere.
     is_in_handler = OVERDRAWN.get() is not None
@@ -308,8 +309,8 @@ def _postpone_for_handler(turn: _Turn, now: float) -> bool:
         return False
     first = _FIRST_POSTPONEMENT.get()
     if first is not None:
-        postponed_turn, postponed_at = first
-        if postponed_turn is turn:
+        postponed_slice, postponed_at = first
+        if postponed_slice is time_slice:
             return now - postponed_at < LATE_YIELD_AFTER_S
-    _FIRST_POSTPONEMENT.set((turn, now))
+    _FIRST_POSTPONEMENT.set((time_slice, now))
     return True

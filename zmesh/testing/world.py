@@ -1225,7 +1225,7 @@ UNACKED_S: Final = 5.0
 # ZeroMQ reconnects at this interval by default.
 RECONNECT_S: Final = 0.1
 # One stream has a throttled link to itself for this long, while the others wait.
-TURN_S: Final = 0.01
+TIME_SLICE_S: Final = 0.01
 # Packet loss on a stream is capped at this fraction, so that its retransmissions always end.
 MAX_STREAM_LOSS: Final = 0.9
 
@@ -1390,11 +1390,11 @@ class Stream:
         if self not in link.sending_streams:
             link.sending_streams.append(self)
         if not link.is_stream_sending:
-            Stream._begin_turn(self.source.world, link)
+            Stream._begin_time_slice(self.source.world, link)
 
     @staticmethod
-    def _begin_turn(world: World, link: SimulatedLink) -> None:
-        """Let the first stream of a link send for ``TURN_S``, or until its first message has left."""
+    def _begin_time_slice(world: World, link: SimulatedLink) -> None:
+        """Let the first stream of a link send for ``TIME_SLICE_S``, or until its first message has left."""
         streams = link.sending_streams
         while streams and not streams[0]._awaiting_bandwidth:
             streams.popleft()
@@ -1403,13 +1403,13 @@ class Stream:
             stream = streams[0]
             rate = link.conditions.bytes_per_s or INFINITY
             _, size = stream._awaiting_bandwidth[0]
-            turn_bytes = min(size - stream._partly_sent_bytes, rate * TURN_S)
-            world.after(turn_bytes / rate, stream._end_turn, link, stream._epoch, turn_bytes)
+            slice_bytes = min(size - stream._partly_sent_bytes, rate * TIME_SLICE_S)
+            world.after(slice_bytes / rate, stream._end_time_slice, link, stream._epoch, slice_bytes)
 
-    def _end_turn(self, link: SimulatedLink, epoch: int, turn_bytes: float) -> None:
-        """Count the bytes that have left during this stream's turn, and pass the link to the next stream."""
+    def _end_time_slice(self, link: SimulatedLink, epoch: int, slice_bytes: float) -> None:
+        """Count the bytes that have left during this time slice, and pass the link to the next stream."""
         if epoch == self._epoch:
-            self._partly_sent_bytes += turn_bytes
+            self._partly_sent_bytes += slice_bytes
             message, size = self._awaiting_bandwidth[0]
             # A remainder below half a byte is a rounding error.
             if self._partly_sent_bytes >= size - 0.5:
@@ -1417,7 +1417,7 @@ class Stream:
                 self._partly_sent_bytes = 0.0
                 self._schedule_arrival(link, message)
         link.sending_streams.rotate(-1)
-        Stream._begin_turn(self.source.world, link)
+        Stream._begin_time_slice(self.source.world, link)
 
     def _schedule_arrival(self, link: SimulatedLink, message: Any) -> None:
         """Schedule a message's arrival. Each lost packet delays it by one retransmission timeout."""

@@ -195,20 +195,21 @@ async def test_nothing_that_was_given_to_a_node_is_lost_when_it_drains_and_leave
         await asyncio.gather(a.registry.wait_for_agent(2, PATIENCE_S), a.registry.wait_for_agent(3, PATIENCE_S))
         stop = asyncio.Event()
         workers: list[int] = []
-        turns = [0] * 10  # of each asker
+        request_counts = [0] * 10  # of each asker
 
         async def ask(number: int) -> None:
             while not stop.is_set():
                 workers.append((await seven.request(WORK, b"x", timeout_s=PATIENCE_S)).from_agent)
-                turns[number] += 1
+                request_counts[number] += 1
 
         asking = [asyncio.create_task(ask(number)) for number in range(10)]
         await until(lambda: {2, 3} <= set(workers), "both work")
         b.set_maintenance(True)
         await everywhere(NodeStatus.MAINTENANCE, "b", a)
-        before = list(turns)
+        before = list(request_counts)
         await until(
-            lambda: all(now > then for now, then in zip(turns, before, strict=True)), "b has its last work done"
+            lambda: all(now > then for now, then in zip(request_counts, before, strict=True)),
+            "b has its last work done",
         )
         assert not await b.drain(timeout_s=PATIENCE_S)
         await b.leave_network()

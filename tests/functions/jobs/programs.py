@@ -356,8 +356,8 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
                 await self.node(part, f"{label}/")
 
         async def loop(self, node, label):
-            for turn in range(2):
-                await self.node(node.parts[0], f"{label}.{turn}/")
+            for round_number in range(2):
+                await self.node(node.parts[0], f"{label}.{round_number}/")
 
         async def gather(self, node, label):
             await asyncio.gather(*self.branches(node, label))

@@ -132,11 +132,11 @@ class QueueModel:
         if len(self.in_state("running")) == WORKERS:
             self.last_busy = now
         # The sustained rate is a few percent below the limit.
-        next_turn = max(self.last_start, self.recovered_by) + 1.1 * self.interval_s
+        next_start = max(self.last_start, self.recovered_by) + 1.1 * self.interval_s
         for number, job in enumerate(self.jobs):
             is_ready = job.state == "queued" and job.due_by <= now and self.key_has_room(job)
             job.ready_since = min(job.ready_since, now) if is_ready else inf
-            assert now < max(job.ready_since, self.last_busy, next_turn) + REACTION_S, f"job {number} does not start"
+            assert now < max(job.ready_since, self.last_busy, next_start) + REACTION_S, f"job {number} does not start"
             # Jobs that are offered to several workers at once can start in any order.
             assert now < job.overtaken_at + TICK_S, f"job {number} was overtaken"
 

@@ -181,11 +181,11 @@ async def test_each_handled_message_counts_as_progress():
 
 @on_both_loops
 async def test_each_handled_message_gives_durable_messages_a_turn():
-    turns = []
+    handled_counts = []
     async with Gated() as bench:
-        bench.mailbox.backlog.call_when_ready(lambda: turns.append(bench.handled))
+        bench.mailbox.backlog.call_when_ready(lambda: handled_counts.append(bench.handled))
         await bench.finish(0)
-        assert turns == [11]
+        assert handled_counts == [11]
 
 
 @on_both_loops

@@ -234,12 +234,12 @@ async def test_a_mailbox_that_fills_while_a_message_is_in_flight_continues(home:
             got += 1
 
         _, seven, _ = await pair_with(mesh, is_local, ONE, handler=handle, mailbox_limit=4)
-        for turn in range(1, 21):
+        for round_number in range(1, 21):
             async with asyncio.timeout(PATIENCE_S):
                 await (await seven.send(10, bytes(20_000))).delivered()
                 receipts = [await seven.send(10, bytes(20_000)) for _ in range(9)]
                 await receipts[-1].handled()
-            assert got == 10 * turn
+            assert got == 10 * round_number
         assert await seven.request(10, b"", timeout_s=PATIENCE_S)
 
 

@@ -376,7 +376,7 @@ async def test_a_handler_may_send_to_its_own_agent_without_end(home: Path) -> No
 
         one = await a.register_agent(1, handler=again)
         await one.send(1, b"start")
-        await until(lambda: counted == 5000, "5,000 turns are done")
+        await until(lambda: counted == 5000, "5,000 iterations are done")
 
 
 # -- senders wait for credit, and for nothing else -------------------------------------------------------------------
@@ -409,7 +409,7 @@ async def test_a_sender_waits_for_a_receiver_that_does_not_read(home: Path, is_l
 
 
 async def _stable(value: object) -> int:
-    """A counter's value once it has not changed for 200 turns and a probe's wait."""
+    """A counter's value once it has not changed for 200 iterations and a probe's wait."""
     assert callable(value)
     last, since = value(), time.monotonic()
     while time.monotonic() - since < 0.3:

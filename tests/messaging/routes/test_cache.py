@@ -243,10 +243,10 @@ async def test_ready_made_messages_wait_for_a_full_mailbox(mesh: SimulatedMesh) 
 async def test_a_burst_stays_within_the_room_of_a_full_mailbox(
     mesh: SimulatedMesh, is_ready_made: bool, size: int
 ) -> None:
-    turns = asyncio.Semaphore(0)
+    permits = asyncio.Semaphore(0)
 
     async def handle(_: AgentMessage) -> None:
-        await turns.acquire()
+        await permits.acquire()
 
     a, _, seven = await seven_and_nine(mesh, handle, mailbox_limit=10, concurrency=1)
     sent = 0
@@ -260,7 +260,7 @@ async def test_a_burst_stays_within_the_room_of_a_full_mailbox(
     await send(12)
     await asyncio.sleep(1)  # until the sender knows that the mailbox is full
     for _ in range(8):
-        turns.release()
+        permits.release()
     await asyncio.sleep(1)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(send(100), 5)

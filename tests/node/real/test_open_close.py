@@ -130,10 +130,10 @@ async def test_joins_and_leaves_at_the_same_time_do_no_harm(home: Path, loop: st
 async def test_joining_that_is_cancelled_leaves_nothing_open(home: Path) -> None:
     """Cancelled at every moment that tells one step of joining from the next, and while it waits for an answer."""
     unanswered = config(home, "a", bootstrap=(f"tcp://127.0.0.1:{free_port()}",))
-    for turns in range(0, 120, 3):
+    for iterations in range(0, 120, 3):
         network = zmesh.AgentNetwork(unanswered)
         task = asyncio.create_task(network.join_network())
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         task.cancel()
         assert isinstance((await asyncio.gather(task, return_exceptions=True))[0], asyncio.CancelledError)
@@ -147,9 +147,13 @@ async def test_joining_that_is_cancelled_leaves_nothing_open(home: Path) -> None
         pass
 
 
-@pytest.mark.parametrize("turns", [pytest.param(1, marks=pytest.mark.slow), 2, pytest.param(5, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "iterations", [pytest.param(1, marks=pytest.mark.slow), 2, pytest.param(5, marks=pytest.mark.slow)]
+)
 @in_loop
-async def test_leaving_that_is_cancelled_closes_everything_all_the_same(home: Path, tmp_path: Path, turns: int) -> None:
+async def test_leaving_that_is_cancelled_closes_everything_all_the_same(
+    home: Path, tmp_path: Path, iterations: int
+) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         seven = await a.register_agent(7)
@@ -158,7 +162,7 @@ async def test_leaving_that_is_cancelled_closes_everything_all_the_same(home: Pa
             stopped.signal(signal.SIGSTOP)
             receipt = await seven.send(9, number_payload(2))
             leaving = asyncio.create_task(a.leave_network())
-            for _ in range(turns):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
             leaving.cancel()
             await asyncio.wait((leaving,))

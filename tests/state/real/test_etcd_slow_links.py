@@ -25,12 +25,12 @@ class SlowDirection:
 
     def __init__(self):
         self.carried_bytes = 0
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def carry(self, reader, writer):
         with closing(writer), suppress(OSError):
             while data := await reader.read(16384):
-                async with self._turn:
+                async with self._lock:
                     await asyncio.sleep(len(data) / BYTES_PER_S)
                 self.carried_bytes += len(data)
                 if not writer.is_closing():

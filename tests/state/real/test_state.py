@@ -239,7 +239,7 @@ async def again_until(operation: Callable[[], Awaitable[object]]) -> None:
             await operation()
             return
         except zmesh.MinorityPartition:
-            await asyncio.sleep(POLL_S)  # it may be raised without a turn of the loop, which the nodes need
+            await asyncio.sleep(POLL_S)  # it may be raised without an iteration of the loop, which the nodes need
 
 
 async def until_three_vote(node: zmesh.AgentNetwork) -> None:

@@ -34,7 +34,7 @@ async def test_a_turn_costs_the_same_in_a_long_queue_also_if_waiters_give_up(mes
     _, robot = await settled_pair(mesh)
     holders = []
 
-    async def take_turn(timeout_s):
+    async def hold_once(timeout_s):
         coordinator = robot.coordinator
         take = coordinator.leader("door").lead if kind == "election" else lambda **how: coordinator.lock("door", **how)
         try:
@@ -45,13 +45,13 @@ async def test_a_turn_costs_the_same_in_a_long_queue_also_if_waiters_give_up(mes
         except zmesh.RequestTimeout:
             assert timeout_s is not None
 
-    async def bytes_per_turn(waiters):
+    async def bytes_per_holder(waiters):
         before = bytes_sent(mesh)
-        await asyncio.gather(*(robot.call(take_turn, 0.1 if at % 4 == 3 else None) for at in range(waiters)))
+        await asyncio.gather(*(robot.call(hold_once, 0.1 if at % 4 == 3 else None) for at in range(waiters)))
         return (bytes_sent(mesh) - before) / waiters
 
-    few = await bytes_per_turn(20)
-    many = await bytes_per_turn(400 if kind == "lock" else 100)
+    few = await bytes_per_holder(20)
+    many = await bytes_per_holder(400 if kind == "lock" else 100)
     assert many < min(1.5 * few, 3000)
     assert holders == sorted(holders)
 

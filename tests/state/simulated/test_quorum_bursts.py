@@ -105,7 +105,7 @@ async def test_cancelled_operations_free_their_room(mesh: DirectedMesh) -> None:
     started = []
 
     async def run(number: int) -> None:
-        async with queue.turn(6 * len(PAGE)):
+        async with queue.reserve(6 * len(PAGE)):
             started.append(number)
             await asyncio.Event().wait()
 

@@ -422,18 +422,18 @@ def test_a_node_without_a_vote_learns_that_nobody_leads_and_when_somebody_does()
 
 
 def test_a_program_that_tries_again_without_a_pause_lets_its_node_run() -> None:
-    turns: list[bool] = []
+    has_yielded: list[bool] = []
     written: list[int] = []
 
     async def insist(place: Place) -> None:
         async with place.network as network:
-            while len(turns) < 3:
+            while len(has_yielded) < 3:
                 later = asyncio.get_running_loop().create_future()
                 asyncio.get_running_loop().call_soon(later.set_result, None)
                 try:
                     written.append(await network.state.strong("colour").put(b"blue"))
                 except zmesh.MinorityPartition:
-                    turns.append(later.done())
+                    has_yielded.append(later.done())
                 await asyncio.sleep(0.5)
 
     async def scenario(simulation: Simulation) -> None:
@@ -441,10 +441,10 @@ def test_a_program_that_tries_again_without_a_pause_lets_its_node_run() -> None:
         simulation.start("n3", insist)
         await simulation.until(lambda: len(written) > 20, 20.0, "a value, and three votes")
         with simulation.rules(*between(("n0",), ("n1", "n2")), *between(("n1",), ("n2",))):
-            await simulation.until(lambda: len(turns) == 3, 20.0, "refusals")
+            await simulation.until(lambda: len(has_yielded) == 3, 20.0, "refusals")
 
     run(scenario, stay, stay, stay)
-    assert all(turns)
+    assert all(has_yielded)
 
 
 def test_a_key_whose_time_is_over_before_it_is_written_gets_its_time_again(monkeypatch: pytest.MonkeyPatch) -> None:

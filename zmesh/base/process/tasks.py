@@ -20,9 +20,9 @@ TIMER_RESOLUTION_S: Final = 0.001
 HEALTHY_S: Final = 60.0
 # Up to this many nodes are queried at once, and the connections to them stay open.
 MAX_QUERIED: Final = 32
-# If there are more nodes, ``QueryTurns`` lets only this many queries run at a time.
+# If there are more nodes, ``QueryLimiter`` lets only this many queries run at a time.
 QUERY_SLOTS: Final = 16
-# A slot stays taken for this long after its query, so that an old connection has time to close (see ``QueryTurns``).
+# A slot stays taken for this long after its query, so that an old connection has time to close (see ``QueryLimiter``).
 QUERY_COOLDOWN_S: Final = 0.1
 # After ``MAX_SILENT`` timeouts in a row, ``query_each`` queries only one in ``SAMPLED_WHILE_SILENT`` nodes.
 MAX_SILENT: Final = MAX_QUERIED
@@ -61,7 +61,7 @@ async def race(*works: Awaitable[object]) -> None:
         await cancel_and_wait(tasks)
 
 
-class QueryTurns:
+class QueryLimiter:
     """Limits how many nodes are queried at a time.
 
     Each query needs a connection. ``NodeRpc`` keeps only a limited number of them, and closes an old one to make room
@@ -72,7 +72,7 @@ class QueryTurns:
         self._slots = asyncio.Semaphore(QUERY_SLOTS)
 
     @asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
+    async def slot(self) -> AsyncIterator[None]:
         """Wait for a free slot. Start the query's timeout inside, so that it does not include this wait."""
         await self._slots.acquire()
         try:
@@ -92,12 +92,12 @@ async def query_each(
     if len(nodes) <= MAX_QUERIED:
         return await asyncio.gather(*map(query, nodes))
     clock = asyncio.get_running_loop().time
-    turns = QueryTurns()
+    limiter = QueryLimiter()
     silent_in_a_row = 0
 
-    async def in_turn(number: int, node: T) -> R:
+    async def query_in_slot(number: int, node: T) -> R:
         nonlocal silent_in_a_row
-        async with turns.turn():
+        async with limiter.slot():
             is_in_sample = number % SAMPLED_WHILE_SILENT == 0
             if silent_in_a_row >= MAX_SILENT and not is_in_sample:
                 return skip(node)
@@ -107,7 +107,7 @@ async def query_each(
             silent_in_a_row = silent_in_a_row + 1 if has_timed_out else 0
             return result
 
-    return await asyncio.gather(*starmap(in_turn, enumerate(nodes)))
+    return await asyncio.gather(*starmap(query_in_slot, enumerate(nodes)))
 
 
 class Tasks:

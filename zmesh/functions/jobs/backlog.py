@@ -42,8 +42,8 @@ class LargeSpawns:
         self._failure: MinorityPartition | None = None
 
     @asynccontextmanager
-    async def turn(self, size: int) -> AsyncIterator[None]:
-        """Wait for a turn. If the store is unavailable, all waiting spawns fail together, after a single timeout."""
+    async def reserve(self, size: int) -> AsyncIterator[None]:
+        """Wait for room. If the store is unavailable, all waiting spawns fail together, after a single timeout."""
         failure_before_wait = self._failure
         async with self._window.reserve(size):
             # A new failure means that another spawn has found the store unavailable while this one was waiting.

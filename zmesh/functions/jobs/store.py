@@ -337,8 +337,8 @@ class JobStore(ABC):
 
         # A large job always gets a new grant first, so that its arguments are not uploaded only to be refused.
         needs_new_grant = size > LARGE_JOB_BYTES
-        large_spawn_turn = self._large_spawns.turn(size) if needs_new_grant else nullcontext()
-        async with large_spawn_turn, aclosing(writer):
+        large_spawn_room = self._large_spawns.reserve(size) if needs_new_grant else nullcontext()
+        async with large_spawn_room, aclosing(writer):
             while True:
                 # The condition ``has_room`` tests the grant. Build it before awaiting the quota check, so that both
                 # rely on the same queue size. A later grant could admit a job whose quota check is out of date.

@@ -156,7 +156,7 @@ class MeshSampler:
     nothing runs while no page is open.
 
     Each second, at most ``MAX_QUERIED`` other nodes are asked, which bounds the connections. The nodes of a larger mesh
-    take turns, and their rates are averages since their previous turn.
+    take turns, and their rates are averages since their previous poll.
     """
 
     def __init__(self, network: AgentNetwork) -> None:
@@ -221,10 +221,10 @@ class MeshSampler:
         nodes = [node for node in network.registry.nodes() if not node.is_client]
         present = [node.node_id for node in nodes if node.status is not NodeStatus.DISCONNECTED]
         # Asking all other nodes once takes this many samples.
-        turns_per_round = max(1, ceil((len(present) - 1) / MAX_QUERIED))
-        asked = self._next_turn(present)
+        polls_per_round = max(1, ceil((len(present) - 1) / MAX_QUERIED))
+        asked = self._next_to_poll(present)
         jobs, answers = await asyncio.gather(self._jobs_without_worker(), asyncio.gather(*map(self._ask, asked)))
-        self._add_samples(present, dict(zip(asked, answers, strict=True)), RECENT_S * turns_per_round)
+        self._add_samples(present, dict(zip(asked, answers, strict=True)), RECENT_S * polls_per_round)
 
         # Each node's rates come from its (previous, latest) samples.
         sample_pairs = {name: (earlier, self._samples[name]) for name, earlier in self._earlier.items()}
@@ -242,10 +242,10 @@ class MeshSampler:
             traffic=[flow for pair in sample_pairs.values() for flow in _traffic(*pair)],
             jobs_without_worker=jobs,
             functions=_nodes_by_function(agents),
-            round_s=turns_per_round * INTERVAL_S,
+            round_s=polls_per_round * INTERVAL_S,
         )
 
-    def _next_turn(self, present: list[str]) -> list[str]:
+    def _next_to_poll(self, present: list[str]) -> list[str]:
         """Choose the nodes to ask now: this node, and those that were asked longest ago.
 
         A node that has only just failed to answer is asked again first.
@@ -263,7 +263,7 @@ class MeshSampler:
         return [own, *others]
 
     def _add_samples(self, present: list[str], answers: Mapping[str, _Sample | None], max_age_s: float) -> None:
-        """Store the answers of this turn, in which None stands for no answer. Forget the nodes that are gone."""
+        """Store the answers of this poll, in which None stands for no answer. Forget the nodes that are gone."""
         oldest = monotonic() - max_age_s
         # Keep the recent samples, so that one late answer does not make the problems of a node vanish from the page.
         samples: dict[str, _Sample] = {}

@@ -117,8 +117,8 @@ function updateView() {
   const builtin = mesh.agents.length < mesh.agent_count ? 0 : mesh.agents.filter((agent) => agent.is_builtin).length;
   const agents = plural(mesh.agent_count - builtin, "agent") + (builtin ? ` and ${builtin} built-in` : "");
   write($("summary"), `${plural(mesh.nodes.length, "node")}, ${agents}: ${concerns || "all healthy"}`);
-  const turns = mesh.round_s > 1 ? `, which asks each node every ${mesh.round_s} s` : "";
-  write($("observer"), `As seen by ${mesh.node_id}${turns}`);
+  const polling = mesh.round_s > 1 ? `, which asks each node every ${mesh.round_s} s` : "";
+  write($("observer"), `As seen by ${mesh.node_id}${polling}`);
   set($("summary"), { "data-healthy": !concerns });
   document.title = [route.parts.slice(1).join("/") || currentMenuEntry().textContent, "zmesh", concerns]
     .filter(Boolean)

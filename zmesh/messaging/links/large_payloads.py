@@ -168,13 +168,13 @@ class LargePayloadSender:
             return
         # The ticket is this sender's position in the queue for room.
         ticket = self._outbox.new_ticket()
-        await self._outbox.wait_in_turn(size, priority, mailbox, ticket)
+        await self._outbox.wait_with_ticket(size, priority, mailbox, ticket)
         if (priority, mailbox) in self.chunk_lock.waiting:
             # An earlier message to this mailbox still waits for the chunk lock, so queue up behind it. Its chunks may
             # use up the room, which makes a second wait necessary.
             await self.chunk_lock.enter_in_order(priority, mailbox)
             try:
-                await self._outbox.wait_in_turn(size, priority, ORDERED_BY_LOCK, ticket)
+                await self._outbox.wait_with_ticket(size, priority, ORDERED_BY_LOCK, ticket)
             finally:
                 self.chunk_lock.leave()
 
@@ -189,7 +189,7 @@ class LargePayloadSender:
         expires_at = self._expiry_of(route)
         # Reusing the ticket keeps this sender's position in the queue for each chunk.
         ticket = self._outbox.new_ticket()
-        await self._outbox.wait_in_turn(total, priority, route.mailbox, ticket)
+        await self._outbox.wait_with_ticket(total, priority, route.mailbox, ticket)
         # Chunks may be unnecessary after all, for example because the congestion window has grown during the wait.
         if self.fits_one_piece(total, priority) and (priority, route.mailbox) not in self.chunk_lock.waiting:
             self._update_remaining_ttl(route, expires_at)
@@ -202,7 +202,7 @@ class LargePayloadSender:
             offset = 0
             while True:
                 if not has_room:
-                    await self._outbox.wait_in_turn(total - offset, priority, ORDERED_BY_LOCK, ticket)
+                    await self._outbox.wait_with_ticket(total - offset, priority, ORDERED_BY_LOCK, ticket)
                 self._update_remaining_ttl(route, expires_at)
                 end = self.end_of_chunk(total, offset)
                 number = self.send_chunk(route, view, offset, end, correlation, label)

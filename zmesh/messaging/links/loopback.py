@@ -245,7 +245,7 @@ class LocalOutbox(Outbox):
     def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
         """Whether a message to a lightly loaded agent may be sent although other agents have filled the window.
 
-        ``wait_in_turn`` asks this when there is no budget. If the window is not full, the answer is no, because the
+        ``wait_with_ticket`` asks this when there is no budget. If the window is not full, the answer is no, because the
         next delivery renews the budget anyway. ``is_woken`` says that the caller has already waited for its turn.
         """
         # A new sender must not overtake others that wait for the same agent. The count includes the caller itself.

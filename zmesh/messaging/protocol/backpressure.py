@@ -167,10 +167,10 @@ class TicketQueue(PriorityQueue[W]):
             self._sole_priority = highest
             return highest
         self._contested_rounds += 1
-        turn, remainder = divmod(self._contested_rounds, FAIRNESS_INTERVAL)
+        promotions, remainder = divmod(self._contested_rounds, FAIRNESS_INTERVAL)
         if remainder:
             return highest
-        return lower[turn % len(lower)]
+        return lower[promotions % len(lower)]
 
     def put(self, priority: int, item: W) -> None:
         """Insert an item before all of its priority that have later tickets."""

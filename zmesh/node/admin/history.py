@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from zmesh.base.function_history import MAX_SERIES, MINUTE_MS, FunctionHistory, HistoryTotals, MinuteRecord, SeriesKey
 from zmesh.base.model import DESCRIPTION_HASH_KEY, UNRESPONSIVE, NodeInfo, NodeStatus
-from zmesh.base.process.tasks import MAX_QUERIED, QueryTurns
+from zmesh.base.process.tasks import MAX_QUERIED, QueryLimiter
 from zmesh.errors import NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
@@ -135,7 +135,7 @@ class HistoryCollector:
     """Polls all nodes for their function statistics, from the first ``read`` until this node leaves.
 
     In a small mesh, each node holds a long poll until its statistics change. That needs a connection to every node, so
-    in a large mesh the collector *visits* the nodes in turns, and asks for an immediate answer.
+    in a large mesh the collector *visits* the nodes in rotation, and asks for an immediate answer.
     """
 
     def __init__(self, plane: DataPlane, registry: Registry, rpc: NodeRpc) -> None:
@@ -149,7 +149,7 @@ class HistoryCollector:
         self._pollers: dict[str, _NodePoller] = {}
         # The next call to ``read`` waits for these nodes to send their first statistics.
         self._first_reports: dict[str, asyncio.Future[None]] = {}
-        self._turns = QueryTurns()
+        self._query_limiter = QueryLimiter()
         # These polled nodes serve functions, or have reported statistics.
         self._with_statistics: set[str] = set()
         self._is_watching = False
@@ -261,12 +261,12 @@ class HistoryCollector:
         self._end_first_report(node_id)
 
     def _is_visited(self, node_id: str) -> bool:
-        """Whether the node is polled in turns, as in a large mesh, instead of with a long poll."""
+        """Whether the node is polled in rotation, as in a large mesh, instead of with a long poll."""
         return len(self._pollers) > MAX_QUERIED and node_id != self._runtime.node_id
 
     @asynccontextmanager
     async def _visit(self) -> AsyncIterator[None]:
-        async with self._turns.turn(), asyncio.timeout(self._runtime.with_min_wait(VISIT_TIMEOUT_S)):
+        async with self._query_limiter.slot(), asyncio.timeout(self._runtime.with_min_wait(VISIT_TIMEOUT_S)):
             yield
 
     def _interval_s(self, node_id: str, cursor: _HistoryCursor) -> float:

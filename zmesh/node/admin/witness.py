@@ -294,7 +294,7 @@ class Witness:
             if checkpoint.log == end.log:
                 return [proof]
 
-        if not self._claim_signing_turn(node_id):
+        if not self._count_signature(node_id):
             return []
 
         identity = self._home.identity
@@ -308,7 +308,7 @@ class Witness:
         )
         return [proof]
 
-    def _claim_signing_turn(self, node_id: str) -> bool:
+    def _count_signature(self, node_id: str) -> bool:
         """Count a signature against the node's rate limit. Returns False if the last one is too recent."""
         now = self._runtime.clock()
         if now < self._signed_at.get(node_id, -MIN_INTERVAL_S) + MIN_INTERVAL_S:

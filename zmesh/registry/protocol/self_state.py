@@ -500,8 +500,8 @@ class _HeartbeatAudience:
     how many beats it will skip. The node then sends only a quarter as many heartbeats, and yet some neighbour expects
     each beat, and notices a failure at once. Neighbours outside the rotations get every beat of their rate.
 
-    Rates and turns are suspended while the node is accused, or reports the loads of its agents, which senders need in
-    order to choose an agent.
+    Rates and rotations are suspended while the node is accused, or reports the loads of its agents, which senders need
+    in order to choose an agent.
     """
 
     def __init__(self, detector: FailureDetector) -> None:
@@ -519,10 +519,10 @@ class _HeartbeatAudience:
             return {NO_PAUSE: self._advance_without_pauses(has_loads=has_loads)}
 
         audience = {NO_PAUSE: detector.fast_and_slow_contacts if includes_slow else detector.fast_contacts}
-        _add_turn(audience, detector.fast_rotation, beat)
+        _add_due_neighbours(audience, detector.fast_rotation, beat)
         if includes_slow:
             self._slow_beats += 1
-            _add_turn(audience, detector.slow_rotation, self._slow_beats)
+            _add_due_neighbours(audience, detector.slow_rotation, self._slow_beats)
         return audience
 
     def _advance_without_pauses(self, *, has_loads: bool) -> tuple[Contact, ...]:
@@ -541,16 +541,16 @@ class _HeartbeatAudience:
         return tuple(alive.contact for alive in receivers)
 
 
-def _add_turn(audience: dict[int, tuple[Contact, ...]], rotation: list[Neighbour], beat: int) -> None:
+def _add_due_neighbours(audience: dict[int, tuple[Contact, ...]], rotation: list[Neighbour], beat: int) -> None:
     """Add the neighbours whose pause is over to ``audience``, under the length of their next pause.
 
-    The neighbour at index ``place`` has its turn whenever ``beat % turns == place % turns``. With eight neighbours
-    there are four turns, so each neighbour gets one heartbeat and then skips three.
+    The neighbour at index ``place`` has its turn whenever ``beat % period == place % period``. With eight neighbours
+    the period is four, so each neighbour gets one heartbeat and then skips three.
 
     A neighbour that is served out of turn gets a shorter pause, which brings it back in step. If the one at place 1 is
     served at beat 6, it skips (1 - 6 - 1) % 4 = 2 beats, and has its regular turn at beat 9.
     """
-    turns = min((len(rotation) + 1) // 2, MAX_PAUSE + 1)
+    period = min((len(rotation) + 1) // 2, MAX_PAUSE + 1)
     for place, neighbour in enumerate(rotation):
         if neighbour.beats_to_skip:
             neighbour.beats_to_skip -= 1
@@ -559,6 +559,6 @@ def _add_turn(audience: dict[int, tuple[Contact, ...]], rotation: list[Neighbour
             # The neighbour is new or has polled recently, so it gets no pause yet.
             neighbour.unpaused_beats -= 1
         else:
-            neighbour.beats_to_skip = (place - beat - 1) % turns
+            neighbour.beats_to_skip = (place - beat - 1) % period
         pause = neighbour.beats_to_skip
         audience[pause] = (*audience.get(pause, ()), neighbour.alive.contact)

@@ -105,9 +105,9 @@ class RetryQueue:
             with self._mutex:
                 earlier = [self._last_writers[key] for key in conflict.reads if key in self._last_writers]
                 self._last_writers.update(dict.fromkeys(conflict.writes, retry))
-            has_turn = await _wait_for_all(earlier, MIN_WAIT_S + WAIT_FACTOR * conflict.duration_s)
+            have_earlier_ended = await _wait_for_all(earlier, MIN_WAIT_S + WAIT_FACTOR * conflict.duration_s)
             # If the order is abandoned, wake the retries behind this one now, instead of after its attempt.
-            if not has_turn:
+            if not have_earlier_ended:
                 retry.releases_all = True
                 retry.finished.set()
             retry.started.set()

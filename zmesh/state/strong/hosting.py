@@ -372,7 +372,7 @@ class ReplicaHost:
         self._reopen(now)
 
         unhosted = [name for name in self._home.replicas if self._is_unhosted(name) and self.rules.may_host(own, name)]
-        self._resume_in_turn(now, own, self._replicas_to_start(now, unhosted))
+        self._resume_by_precedence(now, own, self._replicas_to_start(now, unhosted))
         self._awaited.report_locks(now)
 
         may_need_more_replicas = bool(unhosted) and not has_leader
@@ -410,7 +410,7 @@ class ReplicaHost:
             return []
         return [name for name in unhosted if machine_of(name) == machine][:1]
 
-    def _resume_in_turn(self, now: float, own: NodeRecord, needed: list[str]) -> None:
+    def _resume_by_precedence(self, now: float, own: NodeRecord, needed: list[str]) -> None:
         """Start the replicas that are needed, but give better hosts ``PRECEDENCE_S`` to take each of them first."""
         self._awaited.since = {name: self._awaited.since.get(name, now) for name in needed}
         for name, since in self._awaited.since.items():

@@ -49,7 +49,7 @@ class QuorumQueue:
         self._running_bytes = 0
 
     @asynccontextmanager
-    async def turn(self, size: int) -> AsyncIterator[None]:
+    async def reserve(self, size: int) -> AsyncIterator[None]:
         """Wait until an operation that transfers ``size`` bytes may run, and count it as running during the block."""
         operation = _QueuedOperation(size, self._loop.create_future())
         self._waiting.append(operation)

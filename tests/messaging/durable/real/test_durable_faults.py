@@ -220,12 +220,12 @@ async def test_a_partition_until_it_is_noticed(home: Path, ways: str) -> None:
 @in_loop
 async def test_a_line_that_flaps(home: Path) -> None:
     async with line(home) as (found, seven):
-        for turn in range(8):
+        for round_number in range(8):
             for proxy in (found.to_receiver, found.to_sender):
                 proxy.hold(DATA)
             await found.send(seven, 20)
             for proxy in (found.to_receiver, found.to_sender):
-                if turn % 2:
+                if round_number % 2:
                     proxy.reset(DATA)
                 proxy.release(DATA)
             before = len(found.handler.done)

@@ -133,11 +133,11 @@ async def test_former_node_does_not_report_moved_work_as_done(mesh):
 async def test_order_holds_when_sender_and_receiver_swap_names_twice(mesh):
     desk = machine(mesh, "desk")
     packer = Packer()
-    for turn, limit in enumerate([3, 6, None]):
+    for round_number, limit in enumerate([3, 6, None]):
         programs = [await desk(), await desk()]
-        shop, receiver = reversed(programs) if turn % 2 else programs
+        shop, receiver = reversed(programs) if round_number % 2 else programs
         await packer.register(receiver, limit, work_s=0.05)
-        await shop.send(range(10 * turn, 10 * turn + 10))
+        await shop.send(range(10 * round_number, 10 * round_number + 10))
         await asyncio.sleep(4)
         await asyncio.gather(shop.stop(), receiver.stop())
     assert packer.done == list(range(30))

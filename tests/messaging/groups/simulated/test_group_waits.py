@@ -92,7 +92,7 @@ async def test_an_answer_that_comes_with_the_timeout_causes_no_warning(
     await (await b.register_agent(1)).publish("lab", b"")
     await asyncio.sleep(1.0)
     joining = asyncio.create_task(seven.join_group("lab"))
-    for _ in range(2):  # the feed is made in a callback, and the task waits for it a turn later
+    for _ in range(2):  # the feed is made in a callback, and the task waits for it an iteration later
         await asyncio.sleep(0)
     feed = groups_at(a).subscriptions.feed("b", topic_of("lab"))
     answered = feed.answered.wait
@@ -222,9 +222,9 @@ async def test_names_that_are_used_once_are_forgotten(
     ear, by_name = await member(b, 10, "jobs.>"), await member(b, 11, "jobs.7")
     names = [f"jobs.{number}" for number in range(100)]
     receipts = []
-    for turn in range(2):
+    for round_number in range(2):
         for name in names:
-            receipts.append(await agent.publish(name, b"%d" % turn))
+            receipts.append(await agent.publish(name, b"%d" % round_number))
             await asyncio.sleep(0.07)
         for receipt in receipts:
             await receipt.delivered(PATIENCE_S)

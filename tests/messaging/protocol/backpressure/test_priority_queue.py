@@ -22,7 +22,7 @@ def test_higher_priorities_go_first_and_lower_ones_have_every_eighth_choice() ->
     taken = [queue.take() for _ in range(80)]
     assert [priority for priority, _ in taken].count(2) == 70
     assert [item for item in taken if item[0] != 2] == [
-        (lower, turn // 2) for turn in range(10) for lower in (turn % 2,)
+        (lower, round_number // 2) for round_number in range(10) for lower in (round_number % 2,)
     ]
 
 
@@ -72,14 +72,14 @@ def test_within_a_priority_the_order_holds_and_nothing_is_lost(steps: list[int |
 
 
 def choices_until_taken(waiting: int, rivals: list[int]) -> int:
-    """How long one waits behind none of its own, while others of the given priorities come in each turn."""
+    """How long one waits behind none of its own, while others of the given priorities come in each round."""
     queue: PriorityQueue[int] = PriorityQueue()
     queue.put(waiting, -1)
-    for turn in range(10_000):
+    for round_number in range(10_000):
         for rival in rivals:
-            queue.put(rival, turn)
+            queue.put(rival, round_number)
         if queue.take() == -1:
-            return turn
+            return round_number
     return 10_000
 
 

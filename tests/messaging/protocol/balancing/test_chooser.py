@@ -52,9 +52,9 @@ def test_at_random_all_get_about_as_much() -> None:
 
 
 @given(st.lists(st.integers(0, 5), min_size=1, max_size=20), st.integers(0, 40))
-def test_least_outstanding_has_the_least_whatever_was_chosen_before(outstanding: list[int], turns: int) -> None:
+def test_least_outstanding_has_the_least_whatever_was_chosen_before(outstanding: list[int], choice_count: int) -> None:
     some, one = targets(len(outstanding)), chooser()
-    for _ in range(turns):
+    for _ in range(choice_count):
         one.choose(some, Choice.ROUND_ROBIN)
     for target, count in zip(some, outstanding, strict=True):
         target.outstanding = count
@@ -104,12 +104,12 @@ def test_one_candidate_is_the_choice_of_every_strategy() -> None:
 
 
 @given(st.lists(st.integers(1, 100), min_size=1, max_size=12), st.integers(1, 400))
-def test_weights_are_kept_to_at_every_moment(weights: list[int], turns: int) -> None:
+def test_weights_are_kept_to_at_every_moment(weights: list[int], choice_count: int) -> None:
     """Never more than a few away from the share that is due, however long it continues."""
     some, one = targets(len(weights), weights), chooser()
-    counts = Counter(one.choose(some, Choice.WEIGHTED).agent_id for _ in range(turns))
+    counts = Counter(one.choose(some, Choice.WEIGHTED).agent_id for _ in range(choice_count))
     for number, weight in enumerate(weights):
-        assert abs(counts[number] - turns * weight / sum(weights)) < 4
+        assert abs(counts[number] - choice_count * weight / sum(weights)) < 4
 
 
 @given(st.integers(2, 12), st.integers(0, 11))

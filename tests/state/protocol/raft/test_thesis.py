@@ -324,12 +324,12 @@ def asked(group: Group) -> str:
     return "".join(to for to, _, what in group.waiting if isinstance(what, Append))
 
 
-@pytest.mark.parametrize(("names", "turns"), [("abc", ["b", "c"]), ("abcde", ["bc", "de"])])
-def test_reads_that_are_not_urgent_ask_voters_in_turn_and_replace_heartbeats(names: str, turns: list[str]) -> None:
+@pytest.mark.parametrize(("names", "rotation"), [("abc", ["b", "c"]), ("abcde", ["bc", "de"])])
+def test_reads_that_are_not_urgent_ask_voters_in_turn_and_replace_heartbeats(names: str, rotation: list[str]) -> None:
     group = idle_group(names)
-    for turn in 10 * turns:
+    for voters in 10 * rotation:
         read_id = read(group, "a", is_urgent=False)
-        assert asked(group) == turn
+        assert asked(group) == voters
         assert read_id not in ready(group, "a")
         group.run()
         assert read_id in ready(group, "a")

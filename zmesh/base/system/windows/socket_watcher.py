@@ -36,8 +36,8 @@ class SocketWatcher:
         self._readers: _Callbacks = {}
         self._writers: _Callbacks = {}
         # Each item asks the thread to wait for these readers and writers. None ends the thread. Each new thread gets
-        # a new queue, so the argument ``turns`` of a method tells which thread has scheduled the call.
-        self._turns: SimpleQueue[tuple[_Callbacks, _Callbacks] | None] = SimpleQueue()
+        # a new queue, so the argument ``polls`` of a method tells which thread has scheduled the call.
+        self._polls: SimpleQueue[tuple[_Callbacks, _Callbacks] | None] = SimpleQueue()
         # Writing to this socket interrupts the thread's ``select``. It is None while there is no thread.
         self._wakeup: socket.socket | None = None
         self._is_thread_waiting = False
@@ -68,55 +68,55 @@ class SocketWatcher:
             # The first socket was added: start a thread.
             self._wakeup, wakeup_reader = socket.socketpair()
             set_no_delay(self._wakeup)
-            self._turns = SimpleQueue()
+            self._polls = SimpleQueue()
             threading.Thread(
-                target=self._run, args=(wakeup_reader, self._turns), name="zmesh-sockets", daemon=True
+                target=self._run, args=(wakeup_reader, self._polls), name="zmesh-sockets", daemon=True
             ).start()
-            self._begin_turn(self._turns)
+            self._begin_poll(self._polls)
         elif not (self._readers or self._writers):
-            # The last socket was removed: end the thread, whether it waits for its turn or in ``select``.
-            self._turns.put(None)
+            # The last socket was removed: end the thread, whether it waits for the loop or in ``select``.
+            self._polls.put(None)
             self._wakeup.close()
             self._wakeup = None
         elif self._is_thread_waiting:
-            # The thread waits for an outdated set of sockets. Its next turn will have the current one.
+            # The thread waits for an outdated set of sockets. Its next poll will have the current one.
             self._is_thread_waiting = False
             with suppress(OSError):  # The thread has ended with the loop.
                 self._wakeup.send(b"\0")
 
-    def _begin_turn(self, turns: object) -> None:
-        """Let the thread wait again. ``turns`` is the queue of the last turn's thread, and only identifies it."""
-        if turns is self._turns:  # Otherwise, the last turn belonged to a thread that has ended.
+    def _begin_poll(self, polls: object) -> None:
+        """Let the thread wait again. ``polls`` is the queue of the last poll's thread, and only identifies it."""
+        if polls is self._polls:  # Otherwise, the last poll belonged to a thread that has ended.
             self._is_thread_waiting = True
-            self._turns.put((dict(self._readers), dict(self._writers)))
+            self._polls.put((dict(self._readers), dict(self._writers)))
 
-    def _run(self, wakeup_reader: socket.socket, turns: SimpleQueue[tuple[_Callbacks, _Callbacks] | None]) -> None:
-        """The thread's main function: wait for the sockets of each turn, and pass the ready ones to the loop."""
+    def _run(self, wakeup_reader: socket.socket, polls: SimpleQueue[tuple[_Callbacks, _Callbacks] | None]) -> None:
+        """The thread's main function: wait for the sockets of each poll, and pass the ready ones to the loop."""
         with wakeup_reader, suppress(RuntimeError):  # A closed loop raises this error.
-            while turn := turns.get():
-                readers, writers = turn
+            while poll := polls.get():
+                readers, writers = poll
                 try:
                     readable, writable = self._select([wakeup_reader.fileno(), *readers], writers, None)
                     if wakeup_reader.fileno() in readable:
                         readable.remove(wakeup_reader.fileno())
                         wakeup_reader.recv(_WAKEUP_READ_BYTES)
                 except OSError:
-                    self._loop.call_soon_threadsafe(self._forget_closed_sockets, turns)
+                    self._loop.call_soon_threadsafe(self._forget_closed_sockets, polls)
                     continue
                 ready_readers = {descriptor: readers[descriptor] for descriptor in readable}
                 ready_writers = {descriptor: writers[descriptor] for descriptor in writable}
-                self._loop.call_soon_threadsafe(self._run_callbacks, turns, ready_readers, ready_writers)
+                self._loop.call_soon_threadsafe(self._run_callbacks, polls, ready_readers, ready_writers)
 
-    def _run_callbacks(self, turns: object, readers: _Callbacks, writers: _Callbacks) -> None:
-        if turns is not self._turns:
+    def _run_callbacks(self, polls: object, readers: _Callbacks, writers: _Callbacks) -> None:
+        if polls is not self._polls:
             return
         self._is_thread_waiting = False
         for registered, ready in ((self._readers, readers), (self._writers, writers)):
             for descriptor, callback in ready.items():
                 self._loop.call_soon(_run_if_registered, registered, descriptor, callback)
-        self._loop.call_soon(self._begin_turn, turns)
+        self._loop.call_soon(self._begin_poll, polls)
 
-    def _forget_closed_sockets(self, turns: object) -> None:
+    def _forget_closed_sockets(self, polls: object) -> None:
         """Drop closed sockets, as epoll does. A single one would make every further ``select`` fail."""
         for descriptor in {*self._readers, *self._writers}:
             try:
@@ -124,7 +124,7 @@ class SocketWatcher:
             except OSError:
                 self.remove_reader(descriptor)
                 self.remove_writer(descriptor)
-        self._begin_turn(turns)
+        self._begin_poll(polls)
 
 
 def _descriptor_of(watched: int | socket.socket) -> int:

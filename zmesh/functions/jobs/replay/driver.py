@@ -18,7 +18,7 @@ If that does not help, ``_handle_divergence`` *blocks* the job, which then waits
 
 Two more terms are used throughout:
 
-- A *position* in the history is ``(turn, time in microseconds)``. ``Driver`` explains turns.
+- A *position* in the history is ``(round, time in microseconds)``. ``Driver`` explains rounds.
 - A *wakeup* is an expired timer or a finished thread. An *exact* replay fires wakeups in their recorded order, and an
   *approximate* one by their due times (see ``timing/clock.py``).
 
@@ -86,8 +86,8 @@ BRIEF_PAUSE_S: Final = 0.001
 class Driver:
     """Decides when the code of a job or step receives the outcomes of its operations, such as steps and sleeps.
 
-    Outcomes are delivered in batches, called *turns*. Each turn is stored in one transaction, and delivered within one
-    iteration of the event loop. A replay delivers the same turns in the same order, so ``gather``, ``wait`` and
+    Outcomes are delivered in numbered rounds. Each round is stored in one transaction, and delivered within one
+    iteration of the event loop. A replay delivers the same rounds in the same order, so ``gather``, ``wait`` and
     ``as_completed`` behave as they did in the original run.
 
     A waiting operation is in one of three states:
@@ -96,7 +96,7 @@ class Driver:
       the original run *abandoned*, for example after a timeout. It stays matched until the code abandons it again.
     - *postponed*: The history has no outcome for it. It will run after the replay. If it is also *unnamed*, the history
       has calls that it may yet turn out to repeat, such as the same step with other arguments.
-    - *finished*: It has just run. Its outcome will be part of the next turn.
+    - *finished*: It has just run. Its outcome will be part of the next round.
 
     If the code does not start the operations that its history lists, the code has *diverged*.
 
@@ -366,7 +366,7 @@ class Driver:
             return True
 
         if self.finished:
-            await self._record_turn()
+            await self._record_round()
             return True
 
         # Operations may still wait because the code has not asked for a required entry, or has not abandoned them.
@@ -495,9 +495,9 @@ class Driver:
 
     # -- recording -----------------------------------------------------------------------------------------------------
 
-    async def _record_turn(self) -> None:
+    async def _record_round(self) -> None:
         """Store the outcomes of the finished operations, and deliver those outcomes to the job's code."""
-        turn = self._recorder.next_turn()
+        round_number = self._recorder.next_round()
         outcomes: dict[JobOperation, Entry] = {}
         writes: list[Write] = []
         size = 0
@@ -516,7 +516,7 @@ class Driver:
             # A result is worth storing even if the code no longer awaits it, because the step's next try can use it.
             is_reusable = is_result and not self._attempt.claim.is_cancelled
             if is_reusable or not operation.future.cancelled():
-                operation.entry = replace(entry, ended=(turn, self._clock.now()))
+                operation.entry = replace(entry, ended=(round_number, self._clock.now()))
                 outcomes[operation] = operation.entry
                 writes += [self._recorder.prepare_write(operation.entry), *operation.writes]
                 is_safe_to_lose = is_result and operation.kind not in (OperationKind.STEP, OperationKind.INPUT)
@@ -542,11 +542,11 @@ class Driver:
             # belongs to the worker.
             await asyncio.shield(self._attempt.context.tasks.spawn(self._attempt.restart_for_test(), "job restart"))
 
-        # Deliver the turn. The wakeups that the code has seen until now still belong to the previous turn.
+        # Deliver the round. The wakeups that the code has seen until now still belong to the previous round.
         await self._slot.wait_until_held()
-        await self._clock.wait_for_delivery_turn()
+        await self._clock.wait_until_deliverable()
         self._recorder.note_wakeups()
-        self._recorder.turn = turn
+        self._recorder.round_number = round_number
         for operation in outcomes:
             self._deliver(operation)
         await self._let_code_react_if_racing()
@@ -576,11 +576,11 @@ class Driver:
         On success, the event leaves the queue. Otherwise it stays at the front, and ``_advance`` tries it again.
         """
         if event.action is Action.DELIVER:
-            await self._replay_turn(event)  # It removes all events of the turn from the queue.
+            await self._replay_round(event)  # It removes all events of the round from the queue.
             return
 
         events = self._history.events
-        turn, time_us = event.position
+        round_number, time_us = event.position
         is_done = True
         if event.action is Action.RESTART:
             # A retry or ``Job.unblock`` happened here. The time that passed before it must not make timers expire.
@@ -607,22 +607,22 @@ class Driver:
         if is_done and events and events[0] is event:
             events.popleft()
             self._first_wait_ends_at = None
-            self._recorder.turn = max(self._recorder.turn, turn)
+            self._recorder.round_number = max(self._recorder.round_number, round_number)
             self._clock.move_to(time_us)
 
-    async def _replay_turn(self, first: ReplayEvent) -> None:
-        """Deliver the recorded outcomes that belong to the same turn as ``first``, in one iteration of the loop."""
-        turn, first_us = first.position
+    async def _replay_round(self, first: ReplayEvent) -> None:
+        """Deliver the recorded outcomes that belong to the same round as ``first``, in one iteration of the loop."""
+        round_number, first_us = first.position
         events = self._history.events
-        # Storing the turn gave the other tasks time to reach their next waits, so they must get that time now.
+        # Storing the round gave the other tasks time to reach their next waits, so they must get that time now.
         await self._let_code_react_if_racing()
         await self._fire_timers(first_us)
         await self._slot.wait_until_held()
 
-        self._recorder.turn = turn
+        self._recorder.round_number = round_number
         while events:
-            event_turn, time_us = events[0].position
-            if events[0].action is not Action.DELIVER or event_turn != turn:
+            event_round, time_us = events[0].position
+            if events[0].action is not Action.DELIVER or event_round != round_number:
                 break
             entry = events.popleft().entry
             self._clock.move_to(time_us)
@@ -672,7 +672,7 @@ class Driver:
     def end_replay(self) -> None:
         """Stop enforcing the recorded order. The job's code can still get the remaining recorded outcomes."""
         history = self._history
-        last_turn, end_us = history.end
+        last_round, end_us = history.end
         is_fully_replayed = not history.events and self._clock.is_replaying
         if not is_fully_replayed:
             # The clock is about to jump to the end of the history, which must not make the pending timers expire.
@@ -681,7 +681,7 @@ class Driver:
             self._make_unordered(history.events.pop().entry)
         self._clock.move_to(end_us)
         self._clock.end_replay()
-        self._recorder.turn = max(self._recorder.turn, last_turn)
+        self._recorder.round_number = max(self._recorder.round_number, last_round)
 
     # -- replaying wakeups ---------------------------------------------------------------------------------------------
 

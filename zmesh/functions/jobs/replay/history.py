@@ -40,8 +40,8 @@ MAX_LABEL_CHARS: Final = 100
 # ``Entry.data`` has this value if the job was cancelled, and then stopped waiting for the operation.
 BY_CANCEL: Final = b"cancelled"
 
-# A position in a history is (number of the last turn, time in microseconds). A turn is a batch of operation outcomes
-# that are stored and delivered together.
+# A position in a history is (number of the last round, time in microseconds). The outcomes of one round
+# are stored and delivered together.
 Position = tuple[int, int]
 START: Final[Position] = 0, 0
 NEVER: Final[Position] = 2**62, 0
@@ -267,8 +267,8 @@ class ScopeHistory:
     def _load(self, entries: Sequence[Entry]) -> None:
         """Index the entries, which must be sorted by ``ended``, and build the list of events to replay."""
         ends = [entry.ended for entry in entries]
-        # The last turn and the latest time may come from different entries.
-        self.end = max(turn for turn, _ in ends), max(time_us for _, time_us in ends)
+        # The last round and the latest time may come from different entries.
+        self.end = max(round_number for round_number, _ in ends), max(time_us for _, time_us in ends)
         rewinds = _Cuts(entries, EntryOutcome.REWOUND)
         unblocks = _Cuts(entries, EntryOutcome.UNBLOCKED)
         first_unblocked_at = unblocks.earliest_start(START)
@@ -444,9 +444,9 @@ def _wakeup_events(entry: Entry, reactions: Sequence[Position], cut_start: Posit
         cut_start: The position at which the replay stops following the history. ``NEVER`` keeps all wakeups.
     """
     events = []
-    turn, _ = entry.ended
+    round_number, _ = entry.ended
     for group in decode_wakeups(entry.data):
-        position = turn, group.time_us
+        position = round_number, group.time_us
         if cut_start != NEVER:
             reactions_in_between = bisect_right(reactions, cut_start) - bisect_right(reactions, position)
             if reactions_in_between <= 0:

@@ -72,11 +72,11 @@ class LegacyResults:
         alias = key.removeprefix(JOB_STEP)
         # A leading dot marks a nested step. The key does not name the enclosing step, so "." stands in for it.
         scope = "." if alias.startswith(".") else ""
-        # Newer entries are ordered by *turn*, the number of the batch in which their outcome was stored. These formats
-        # have no turns, so use the end time instead. Subtracting the highest possible turn makes the numbers negative,
-        # so that they sort before all entries of storage format 5 or later.
-        max_turn, _ = NEVER
-        position = entry.step.ended_ms - max_turn, revision
+        # Newer entries are ordered by the number of the round in which their outcome was stored. These formats
+        # have no rounds, so use the end time instead. Subtracting the highest possible round makes the numbers
+        # negative, so that they sort before all entries of storage format 5 or later.
+        max_round, _ = NEVER
+        position = entry.step.ended_ms - max_round, revision
         self._by_key[key] = msgspec.structs.replace(
             entry, alias=alias.removeprefix("."), scope=scope, label=entry.step.name, ended=position
         )

@@ -11,7 +11,7 @@ A job's *history* lets a later attempt *replay* the job: run its function again,
     the scope was cancelled or unblocked        note_marker
     the scope has raised, and may be retried    record_retry_point
 
-Entries are ordered by their *position*: the number of the last *turn* (a batch of outcomes that the code has received),
+Entries are ordered by their *position*: the number of the last round of outcomes that the code has received,
 and the time on the scope's clock.
 
 A replay finds an operation's entry by its *name*, a hash of the call. If the job calls a failed step again, that new
@@ -85,7 +85,7 @@ class JobOperation:
     is_alone = True
     # This is true while the operation counts toward the job's limit of ``MAX_STEPS``.
     is_counted = False
-    # The operation waits on this future until ``driver.py`` delivers the turn with its outcome.
+    # The operation waits on this future until ``driver.py`` delivers the round with its outcome.
     future: asyncio.Future[None]
 
     # If set, this overrides the end time that ``Job.steps`` shows.
@@ -117,16 +117,15 @@ class Recorder:
         entries = sorted(attempt.journal.entries_of(self.id), key=lambda entry: entry.ended)
         self.history = ScopeHistory(entries)
         self.clock = tasks.clock
-        # The job's code receives the outcomes of its operations in numbered batches, called turns. This is the number
-        # of the latest turn that the code has received.
-        self.turn = 0
+        # The latest round of outcomes that the job's code has received.
+        self.round_number = 0
         self.has_entries = self.history.end != START
         self._attempt = attempt
         self._journal = attempt.journal
         self._parent = parent
         self._step = step
-        # This is the number of the last turn in the history. During a replay, it can exceed ``turn``.
-        self._last_turn, _ = self.history.end
+        # This is the number of the last round in the history. During a replay, it can exceed ``round_number``.
+        self._last_round, _ = self.history.end
         # These are the failures that the job's code has received so far.
         self._failures: list[tuple[Position, EntryOutcome]] = []
 
@@ -157,11 +156,11 @@ class Recorder:
         return f"{key} {tries}" if tries else key
 
     def position(self) -> Position:
-        return self.turn, self.clock.now()
+        return self.round_number, self.clock.now()
 
-    def next_turn(self) -> int:
-        self._last_turn += 1
-        return self._last_turn
+    def next_round(self) -> int:
+        self._last_round += 1
+        return self._last_round
 
     # -- creating entries ----------------------------------------------------------------------------------------------
 
@@ -208,12 +207,13 @@ class Recorder:
 
         For a retry or an unblock, ``began`` is the position from which the job may deviate from its history.
         """
-        # A marker gets a turn of its own, after everything that is in the history.
+        # A marker gets a round of its own, after everything that is in the history.
         _, history_end_us = self.history.end
-        ended = self.next_turn(), max(history_end_us, self.clock.now()) + 1
+        ended = self.next_round(), max(history_end_us, self.clock.now()) + 1
         runtime = self._attempt.runtime
         step = JobStep("", OperationKind.SCOPE.value, runtime.node_id, runtime.wall_ms(), runtime.wall_ms())
-        name = f"{self.id or 'job'} turn {self._last_turn}"
+        # The name is stored in histories, so its wording must stay.
+        name = f"{self.id or 'job'} turn {self._last_round}"
         return Entry(step, b"", outcome, name, scope=self.id, began=min(began, ended), ended=ended)
 
     def prepare_write(self, entry: Entry) -> Write:
@@ -313,7 +313,7 @@ class Recorder:
         """
         self.note_wakeups()
         mark = self._marker_entry(outcome, began)
-        self.turn = self._last_turn
+        self.round_number = self._last_round
         _, ended_us = mark.ended
         self.clock.move_to(ended_us)
         self._journal.add_barrier(self.prepare_write(mark))

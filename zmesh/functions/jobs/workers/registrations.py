@@ -153,7 +153,7 @@ class RegisteredWorkers:
         self.by_name.pop(name, None)
         self._seen_at.pop(name, None)
 
-    def is_own_turn_to_revoke(self) -> bool:
+    def is_responsible_for_revoking(self) -> bool:
         """Whether this worker is among the first few living ones, by name. Only those revoke leases."""
         earlier_processes = (name.rpartition(" ")[0] for name in self.by_name if name < self._own_name)
         return not self._processes.are_enough_up(earlier_processes)

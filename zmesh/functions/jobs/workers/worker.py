@@ -460,7 +460,7 @@ class Worker:
         if self._recheck_timer is not None:
             self._recheck_timer.cancel()
             self._recheck_timer = None
-        if self._registered.is_own_turn_to_revoke() and not self._is_leaving:
+        if self._registered.is_responsible_for_revoking() and not self._is_leaving:
             in_doubt = self._registered.revoke_dead(now, grace_s)
             if in_doubt:
                 self._recheck_timer = self._loop.call_later(grace_s, self.on_membership_change)

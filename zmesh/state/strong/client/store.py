@@ -92,7 +92,7 @@ IN_FLIGHT: Final = 1000
 # At most this many callers may be joining the queues of locks at once. Without a limit, a burst of callers would fill
 # all ``IN_FLIGHT`` slots, and the commands that release locks would wait behind them. Meanwhile, the node would have to
 # renew and poll all their leases.
-MAX_LOCK_QUEUE_TURNS: Final = 128
+LOCK_QUEUE_SLOTS: Final = 128
 # On a slow store, a default timeout allows for this many round trips, including a redirect, a session and a margin.
 ROUND_TRIPS: Final = 4
 STATUS_RETRY_S: Final = 0.05
@@ -153,7 +153,7 @@ class StrongClient(StrongStore):
         self._slot_waiters: deque[asyncio.Future[None]] = deque()
         # This counts the calls that wait for a slot, or have just got one. No later call may overtake them.
         self._queued_calls = 0
-        self._lock_queue_turns = asyncio.Semaphore(MAX_LOCK_QUEUE_TURNS)
+        self._lock_queue_slots = asyncio.Semaphore(LOCK_QUEUE_SLOTS)
         # These windows limit the bytes of large commands and of deferred results that are in flight.
         self._uploads = ByteWindow()
         self._downloads = ByteWindow()
@@ -334,11 +334,11 @@ class StrongClient(StrongStore):
                 return
         self._free_slots += 1
 
-    async def _wait_within(self, deadline: RequestDeadline, turn: Awaitable[object]) -> None:
+    async def _wait_within(self, deadline: RequestDeadline, admission: Awaitable[object]) -> None:
         """Wait no longer than this call may, since the calls ahead of it may have longer timeouts."""
         try:
             async with sliding_timeout(partial(self._timeouts.longest_wait_s, deadline)):
-                await turn
+                await admission
         except TimeoutError:
             raise self._requests.timeout_error(may_have_arrived=self._exists()) from None
 
@@ -401,16 +401,16 @@ class StrongClient(StrongStore):
     # -- leases --------------------------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def turn_to_queue(self, timeout_s: float) -> AsyncIterator[None]:
+    async def lock_queue_slot(self, timeout_s: float) -> AsyncIterator[None]:
         """Limit how many callers join the queues of locks. Each gets its lease and writes its key in this block."""
-        if self._lock_queue_turns.locked():
-            await self._wait_within(self._deadline(timeout_s), self._lock_queue_turns.acquire())
+        if self._lock_queue_slots.locked():
+            await self._wait_within(self._deadline(timeout_s), self._lock_queue_slots.acquire())
         else:
-            await self._lock_queue_turns.acquire()
+            await self._lock_queue_slots.acquire()
         try:
             yield
         finally:
-            self._lock_queue_turns.release()
+            self._lock_queue_slots.release()
 
     async def grant(self, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
         """Get a lease, and renew it until ``revoke``. ``lost`` is called when it can no longer be relied on."""

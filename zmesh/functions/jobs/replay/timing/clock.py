@@ -191,11 +191,11 @@ class ScopeClock:
     # runs at a time. For example, timer A expires, and then a step finishes and timer B expires:
     #
     # 1. No countdown is running, so A fires in the next tick. ``_count_down_after_firing`` lets the job react to it.
-    # 2. Meanwhile, the step's result waits in ``wait_for_delivery_turn``, and B waits in ``_due``.
+    # 2. Meanwhile, the step's result waits in ``wait_until_deliverable``, and B waits in ``_due``.
     # 3. The result goes first, so that busy timers cannot starve it. ``_count_down_to_firing`` lets the job react.
     # 4. B fires, even if another result is waiting by then, so that results cannot starve timers either.
 
-    async def wait_for_delivery_turn(self) -> None:
+    async def wait_until_deliverable(self) -> None:
         """Wait until a result can be delivered to the job without racing against a timer or thread.
 
         A replay could not reproduce such a race. So the job first finishes reacting to the timers and threads that have
