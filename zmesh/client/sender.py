@@ -104,7 +104,7 @@ class SessionSource(Protocol):
 class QueuedRequest(PendingRequest):
     """A request in a ``RequestQueue``, with its latest attempt.
 
-    The inherited ``handle_failure`` asks for another attempt after ``MustResend``, and after a miss, which arrives as a
+    The inherited ``prepare_resend`` asks for another attempt after ``MustResend``, and after a miss, which arrives as a
     ``UsageError`` and is kept in ``miss``.
     """
 
@@ -137,8 +137,7 @@ class RequestQueue:
             try:
                 result = first.attempt.result()
             except (MustResend, UsageError) as error:
-                should_resend = first.handle_failure(error)
-                if not should_resend:
+                if not first.prepare_resend(error):
                     raise
             else:
                 self.pending.popleft()
@@ -152,8 +151,7 @@ class RequestQueue:
             try:
                 item = first.attempt.next_item(until)
             except (MustResend, UsageError) as error:
-                should_resend = first.handle_failure(error)
-                if not should_resend:
+                if not first.prepare_resend(error):
                     raise
             else:
                 # A worker has answered, so no later error of this stream is a miss.

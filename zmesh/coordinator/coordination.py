@@ -463,7 +463,7 @@ class Coordination(Locks):
         for work in self._drainables:
             work.drain()
         pausing = [singleton.pause() for singleton in self._singletons.values()]
-        draining = [keyed.rest(is_on=True) for keyed in self._keyed.values()]
+        draining = [keyed.rest() for keyed in self._keyed.values()]
         await asyncio.gather(*pausing, *draining)
 
     @property
@@ -502,8 +502,7 @@ class Coordination(Locks):
         for singleton in self._singletons.values():
             singleton.begin()
         for keyed in self._keyed.values():
-            # Turning the rest off lets this node host keys again.
-            self._runtime.tasks.spawn(keyed.rest(is_on=False))
+            self._runtime.tasks.spawn(keyed.resume_hosting())
 
 
 # Jobs and actors use the following operations. They are functions, so that they stay out of the public class.

@@ -82,6 +82,10 @@ class OutgoingMessage(Struct, eq=False):
         return True
 
 
+def _state_route(link: Link, priority: int) -> Route:
+    return Route(link, Kind.STATE, to_agent=0, from_agent=0, message_type=0, priority=priority, ttl_ms=0)
+
+
 class _StateQueue:
     """Messages to one node that wait for room on its link."""
 
@@ -89,9 +93,8 @@ class _StateQueue:
         self.link = link
         self._tasks = tasks
         self._draining: asyncio.Task[None] | None = None
-        # A route is the header of records. STATE records have no agents, message type or TTL, so those fields are 0.
-        self.route = Route(link, Kind.STATE, 0, 0, 0, 0, 0)
-        self.urgent_route = Route(link, Kind.STATE, 0, 0, 0, MessagePriority.HIGH, 0)
+        self.route = _state_route(link, MessagePriority.LOW)
+        self.urgent_route = _state_route(link, MessagePriority.HIGH)
         # A message stays in its stream until all of it is sent.
         self.streams: dict[int, deque[OutgoingMessage]] = {}
         self.queued_bytes = 0

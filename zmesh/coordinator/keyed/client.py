@@ -502,6 +502,10 @@ class KeyedAgents:
             while is_on and self._host.is_draining and self.owned:
                 await self._table.changed.wait()
 
+    async def resume_hosting(self) -> None:
+        """Internal. Accept agents again after ``rest``."""
+        await self.rest(is_on=False)
+
     def keep_last_slots(self, *, is_on: bool) -> None:
         """Internal. Continue to run the agents that no other node takes over, although this node is draining."""
         if self._host is not None:

@@ -17,7 +17,7 @@ import contextlib
 import secrets
 from collections.abc import AsyncGenerator, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -58,13 +58,18 @@ DEFAULT_VERSION: Final = VERSIONS_WITH_BATCHES[0]
 RequestKey = tuple[str, str, object]
 
 
+class _RegisteredAssistant(NamedTuple):
+    caller: Caller
+    assistant: Assistant
+    agent: Agent
+
+
 class AssistantTable:
     """The assistants that use a gateway, one per token, and their running requests."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
-        # This maps a token's name to its caller, its assistant and that assistant's agent.
-        self._by_token_name: dict[str, tuple[Caller, Assistant, Agent]] = {}
+        self._by_token_name: dict[str, _RegisteredAssistant] = {}
         self._registering = asyncio.Lock()
         self._running_requests: dict[RequestKey, asyncio.Task[None]] = {}
 
@@ -77,17 +82,17 @@ class AssistantTable:
 
     async def _find_or_register(self, caller: Caller) -> Assistant:
         if caller.name in self._by_token_name:
-            owner, assistant, agent = self._by_token_name[caller.name]
-            if owner.has_same_token(caller) and self._gateway.is_registered(agent):
-                return assistant
+            known = self._by_token_name[caller.name]
+            if known.caller.has_same_token(caller) and self._gateway.is_registered(known.agent):
+                return known.assistant
             # A new token has the same name, or the node has rejoined the mesh. The old agent may be closed already.
             with contextlib.suppress(NetworkError):
-                assistant.close()
-                await agent.close()
+                known.assistant.close()
+                await known.agent.close()
         assistant = Assistant(caller.name)
         caller = caller.across_renewals()
         agent = await assistant.register(caller.network, caller)
-        self._by_token_name[caller.name] = caller, assistant, agent
+        self._by_token_name[caller.name] = _RegisteredAssistant(caller, assistant, agent)
         self._gateway.close_when_token_ends(caller, agent, assistant.close)
         return assistant
 
