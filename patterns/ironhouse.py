@@ -25,12 +25,12 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 import zmq
-import zmq.auth
 from zmq.utils import z85
 
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.base.system import open_private
+from zmesh.base.text_files import to_utf8
 from zmesh.errors import AddressInUse, KeystoreError, UsageError
 from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.listeners import disconnect_clients
@@ -162,9 +162,25 @@ def _is_certificate(file: Path) -> bool:
 
 def _load(file: str | Path) -> tuple[bytes, bytes | None]:
     try:
-        return zmq.auth.load_certificate(path_of(file))
+        return _read_keys(path_of(file))
     except (OSError, ValueError) as error:
         raise KeystoreError(f"{file} cannot be read as a certificate: {error}") from None
+
+
+def _read_keys(file: Path) -> tuple[bytes, bytes | None]:
+    """Like ``zmq.auth.load_certificate``, which cannot read UTF-16. Raises ``OSError`` and ``ValueError``."""
+    public = secret = None
+    for line in to_utf8(file.read_bytes(), keyword=b"public-key").split(b"\n"):
+        name, equals, value = line.strip().partition(b"=")
+        if equals and name.startswith(b"public-key"):
+            public = value.strip(b" \t'\"")
+        elif equals and name.startswith(b"secret-key"):
+            secret = value.strip(b" \t'\"")
+        if public and secret:
+            break
+    if public is None:
+        raise ValueError("it has no line 'public-key = ...'")
+    return public, secret
 
 
 def _write(file: Path, text: str, mode: int) -> None:
@@ -288,7 +304,7 @@ class AllowedKeys:
         if file.name.endswith("_secret") or not file.is_file() or not _is_certificate(file):
             return fingerprint, None
         try:
-            return fingerprint, zmq.auth.load_certificate(file)[0]
+            return fingerprint, _read_keys(file)[0]
         except (OSError, ValueError) as error:
             # Running out of file descriptors is no fault of this file. ``_scan`` then keeps the previous keys.
             if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):

@@ -128,6 +128,8 @@ def test_older_disk_is_shrunk_saved_and_replayed(tmp_path):
     path = tmp_path / "small.json"
     path.write_text(to_json(small.scenario))
     assert run(read_scenario(path, Trusting)) == small
+    path.write_text(to_json(small.scenario), encoding="utf-16")
+    assert read_scenario(path, Trusting) == small.scenario
     path.write_text(to_json(replace(small.scenario, faults=(replace(fault, amount=-1.0),))))
     with pytest.raises(UsageError, match="must not be negative"):
         read_scenario(path, Trusting)

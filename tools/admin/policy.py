@@ -30,6 +30,7 @@ from msgspec.structs import replace
 import zmesh.security
 from zmesh.base.config import user_path
 from zmesh.base.model import show_count
+from zmesh.base.text_files import to_utf8
 from zmesh.errors import ConfigurationError, NetworkError, UsageError
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -66,7 +67,8 @@ CHANGES_PER_HISTORY_LINE = 2
 def read_file(file: Path) -> bytes:
     """Read a valid policy. Raises ``ConfigurationError``, with a line for each mistake."""
     try:
-        text = file.read_bytes()
+        # Nodes accept only UTF-8, so the text is converted before it is signed.
+        text = to_utf8(file.read_bytes())
     except OSError as error:
         raise ConfigurationError(f"cannot read {file}: {error.strerror}") from None
     zmesh.security.read_policy(text, str(file))

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 import zmesh.security
 from zmesh.base.config import NetworkConfig, user_path
 from zmesh.base.model import now_ms
+from zmesh.base.text_files import normalize_newlines, to_utf8
 from zmesh.errors import ConfigurationError, KeystoreError, UsageError
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -118,9 +119,10 @@ def _public_key(given: str | Path | None) -> str | None:
         # A running node may execute the command, and must not wait for a pipe.
         if not given.is_file() or given.stat().st_size > MAX_CERTIFICATE_BYTES:
             raise UsageError(f"there is no certificate file {given}")
-        text = given.read_text("utf-8-sig", "replace")
+        data = to_utf8(given.read_bytes(), keyword=b"public-key")
     except OSError as error:
         raise UsageError(f"cannot read {given}: {error.strerror}") from None
+    text = normalize_newlines(data.decode("utf-8-sig", "replace"))
     if SECRET_KEY_LINE.search(text):
         raise UsageError(
             f"{given} contains a secret key, which only the program should have: pass the public certificate, whose "

@@ -10,6 +10,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from zmesh.base.text_files import decode_text
 from zmesh.errors import UsageError
 from zmesh.messaging.validation import checked_group_name, checked_key
 
@@ -78,7 +79,7 @@ def _events(data: bytes, name: str) -> Iterator[tuple[int, Any]]:
     line = 1
     start = end = 0
     try:
-        text = data.decode(json.detect_encoding(data))
+        text = decode_text(data, is_json=True)
         while found := _NEXT_VALUE.search(text, end):
             line += text.count("\n", start, found.start())
             start = found.start()

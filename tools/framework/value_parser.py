@@ -23,9 +23,7 @@ from __future__ import annotations
 
 import ast
 import base64
-import codecs
 import difflib
-import json
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -35,6 +33,7 @@ from typing import Any, Final
 import msgspec
 
 from zmesh.base.config import nearest
+from zmesh.base.text_files import decode_text
 from zmesh.errors import InvalidArguments
 from zmesh.frontend.schemas import alternatives, linked
 from zmesh.serialization.json_syntax import (
@@ -348,10 +347,8 @@ def _assignment_value(schema: Schema, given: Assignment, files: Mapping[str, byt
 
 
 def _decode_file(data: bytes, file: str) -> str:
-    # Without a byte order mark, only JSON is recognized as UTF-16: other text can have NUL as a separator.
-    is_detectable = data.lstrip(b"\0").startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, b"{", b"["))
     try:
-        return data.decode(json.detect_encoding(data) if is_detectable else "utf-8-sig")
+        return decode_text(data)
     except UnicodeDecodeError as error:
         raise ValueError(f"byte {error.start + 1} of {file!r} is not UTF-8: save the file as UTF-8") from None
 

@@ -36,6 +36,7 @@ from msgspec.structs import replace
 
 from zmesh.base.public import exported_from
 from zmesh.base.system import HAS_POSIX_SIGNALS
+from zmesh.base.text_files import read_text
 from zmesh.base.version import __version__
 from zmesh.errors import UsageError
 from zmesh.testing.conditions import require
@@ -542,7 +543,7 @@ HOSTLESS_KINDS: Final = frozenset(
 def read_scenario(path: Path, subject_class: type[Subject]) -> Scenario:
     """The scenario in the file. Raises ``UsageError`` with what is wrong in it."""
     try:
-        scenario = from_json(path.read_text(encoding="utf-8"))
+        scenario = from_json(read_text(path))
     except OSError as error:
         raise UsageError(f"cannot read the scenario {path}: {error.strerror}") from error
     except msgspec.ValidationError as error:

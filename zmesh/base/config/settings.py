@@ -7,7 +7,6 @@ and ``zmesh-node`` have additional settings, which can be in the same file.
 
 from __future__ import annotations
 
-import codecs
 import enum
 import math
 import os
@@ -30,6 +29,7 @@ from zmesh.base.config.addresses import (
 from zmesh.base.config.timings import (
     PRESETS,
 )
+from zmesh.base.text_files import read_text
 from zmesh.errors import ConfigurationError
 
 # The optional part after the slash distinguishes the nodes of one machine, as in "desk/2".
@@ -552,14 +552,10 @@ def read_settings_file(path: str) -> dict[str, Value]:
 
 
 def _text_of(path: str) -> str:
-    """Read a text file, and normalize its line endings. It must be UTF-8, or UTF-16 with a byte order mark."""
     try:
-        data = user_path(path).read_bytes()
+        return read_text(user_path(path))
     except OSError as error:
         raise ConfigurationError(f"cannot read the configuration file {path}: {error.strerror}") from None
-    is_utf_16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell writes UTF-16.
-    try:
-        return re.sub("\r\n?", "\n", data.decode("utf-16" if is_utf_16 else "utf-8-sig"))
     except UnicodeDecodeError as error:
         raise ConfigurationError(
             f"{path}: invalid UTF-8 at byte {error.start}: save the file as UTF-8, which TOML requires"

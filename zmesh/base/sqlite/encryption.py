@@ -25,6 +25,7 @@ from msgspec import Struct
 
 from zmesh.base.config import user_path
 from zmesh.base.extras import install_advice
+from zmesh.base.text_files import read_text
 from zmesh.errors import JournalError
 
 if TYPE_CHECKING:
@@ -143,8 +144,7 @@ def read_key(directory: Path) -> StorageKey | None:
 
 def read_key_file(path: Path) -> StorageKey | None:
     try:
-        # Some editors begin a file with a byte order mark.
-        text = path.read_text(encoding="utf-8-sig").strip()
+        text = read_text(path).strip()
         if len(text) == 2 * KEY_BYTES:
             return StorageKey(bytes.fromhex(text))
     except FileNotFoundError:

@@ -31,6 +31,7 @@ from msgspec import Struct
 
 from zmesh.base.lazy import load
 from zmesh.base.public import exported_from
+from zmesh.base.text_files import decode_text, normalize_newlines
 from zmesh.errors import ConfigurationError, UsageError
 from zmesh.security.policy.rules import (
     ANYTHING,
@@ -142,13 +143,12 @@ def _decode(data: bytes, file: str) -> str:
         raise PolicyError(file, [PolicyProblem(0, "the file is not UTF-8, but probably UTF-16: save it as UTF-8")])
     data = restore_new_rules(data)
     try:
-        text = data.decode("utf-8-sig")
+        text = decode_text(data)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         shown = data[error.start : error.start + 1].hex()
         raise PolicyError(file, [PolicyProblem(line, f"byte {shown} is not UTF-8: save the file as UTF-8")]) from None
-    # Accept the line endings of Windows and of classic Mac OS too.
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    return normalize_newlines(text)
 
 
 def _syntax_problem(error: ValueError, text: str) -> PolicyProblem:
