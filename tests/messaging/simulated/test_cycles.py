@@ -245,6 +245,32 @@ async def test_background_task_waits_at_the_limit_for_a_slow_handler(mesh, way, 
     await until(lambda: len(handled) == 70, "all messages are handled")
 
 
+@pytest.mark.parametrize("way", ["id", "queue", "topic"])
+@simulated
+async def test_cycle_that_has_drained_after_a_deadlock_waits_at_the_limit_again(mesh, way):
+    errors = []
+    tasks = []
+
+    async def visit(send, page):
+        if page == b"deadlock":
+            try:
+                await send_many(send)
+            except zmesh.MailboxFull as error:
+                errors.append(error)
+        elif page == b"background":
+            tasks.append(asyncio.create_task(send_many(send)))
+            await asyncio.sleep(3)
+
+    send = await start_members(mesh, way, "a", visit)
+    await send(b"deadlock")
+    await asyncio.sleep(2)
+    assert errors
+    await send(b"background")
+    await asyncio.sleep(2)
+    assert not tasks[0].done()
+    await tasks[0]
+
+
 @simulated
 async def test_background_task_is_not_held_up_by_its_hung_handler_beside_another_subscriber(mesh):
     tasks = []

@@ -170,6 +170,20 @@ async def test_a_request_and_its_reply_do_not_wait_within_a_stream(mesh):
             assert await pair.time(requests) < PROMPT_S
 
 
+@pytest.mark.parametrize("count", [500, 2000])
+@simulated
+async def test_a_stream_that_thins_out_soon_stops_waiting_however_long_it_was_dense(mesh, count):
+    async with pair_of(mesh) as pair:
+        departures = await pair.stream("send", count)
+        # Each message now closely follows the arrival of the previous one, so no wait is useful.
+        for _ in range(100):
+            departures += await pair.stream("send", 1)
+            while len(pair.arrivals) < len(departures):  # noqa: ASYNC110  # ``until`` polls too rarely.
+                await asyncio.sleep(HOP_S)
+        delays_s = [arrived - sent for sent, arrived in zip(departures, pair.arrivals, strict=True)]
+        assert len([each for each in delays_s[count:] if each > PROMPT_S]) <= 10
+
+
 @simulated
 async def test_agents_that_take_turns_rarely_wait(mesh):
     async with pair_of(mesh) as pair:

@@ -209,6 +209,25 @@ async def test_messages_whose_outcome_no_node_knows_become_dead_letters(mesh, ca
     assert ["no other node knows" in each.error for each in await letters(script)] == [True, True]
 
 
+@pytest.mark.parametrize("outdated", ["hub", "spare"])
+@directed
+async def test_most_advanced_bookmark_wins_when_trustees_disagree(mesh, outdated):
+    trustees = {name: await mesh.node(name, voter=True) for name in ("hub", "spare")}
+    script, old = await send_and_exit(mesh, collect(got := [], 10), 4)
+    durable = node_of(old.network).durable
+    outbox = await old.call(durable.open_outbox)
+    early = BookmarkMessage(BookmarkAction.STORE, 0, list(durable.inbox.bookmarks()))
+    await old.call(outbox.acks.send_bookmarks, outdated, outbox.table.journal.journal_id, early)
+    await mesh.until(lambda: len(got) == 2, 25)
+    await trustees[outdated].leave()
+    await old.leave()
+    await trustees[outdated].start()
+    await (await ephemeral(mesh, "new")).agent(7, handler=collect(got))
+    await script.start()
+    await mesh.until(lambda: not in_outbox(script), 15)
+    assert (numbers_in(got), await letters(script)) == ([0, 1, 2, 3], [])
+
+
 @pytest.mark.parametrize("claimed_node", ["old", "new"])
 @directed
 async def test_only_the_holders_own_bookmark_ends_messages(mesh, claimed_node):

@@ -120,6 +120,23 @@ async def test_a_throttled_publisher_keeps_moving_and_regains_its_speed(mesh):
 
 
 @directed
+async def test_a_throttled_publisher_that_pauses_may_burst_only_one_window(mesh):
+    window_rows = WINDOW // ROW_BYTES
+    a, b = await nodes(mesh, "ab")
+    reader = await Reader().as_function(b)
+    # Many topics allow a backlog of several windows, so the throttle outlasts a long pause.
+    writer = Writer(a, 10 * window_rows, topics=40, pause_s=0.02)
+    await writer.done
+    await mesh.until(lambda: writer.sent - len(reader.got) <= 3 * window_rows, 100)
+    burst = Writer(a, topics=4, pause_s=0.001)
+    await asyncio.sleep(SLOW_S / 2)
+    # Each topic may exceed the room by one row.
+    assert window_rows <= burst.sent <= window_rows + 4
+    reader.seconds = 0
+    await burst.done
+
+
+@directed
 async def test_a_slow_queue_member_that_stays_away_is_given_up_with_a_warning(mesh, caplog):
     a, b = await nodes(mesh, "ab")
     await Reader().as_function(b, "savers")
