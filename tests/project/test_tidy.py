@@ -32,42 +32,8 @@ SIMULATOR = re.compile(
 )
 PRIVATE = re.compile(r"_(?!replace$|fields$)[a-zA-Z]\w*")  # those two are public names of named tuples
 PRIVATE_NAMES_IN_TESTS = 10  # lower it when there are fewer, and never raise it
-# Files that start tasks without ``Tasks``, and how many. Somebody awaits each of these, and so gets its failure.
-AWAITED_TASKS = {
-    "zmesh/transport/acceptor.py": 1,  # starts a transport, as the servers of asyncio do
-    "zmesh/client/areas/locks.py": 1,
-    "zmesh/client/portal.py": 1,
-    "zmesh/topics/reader.py": 1,
-    "zmesh/node/clients/server.py": 1,
-    "zmesh/client/async_channels.py": 2,
-    "zmesh/node/real_environment.py": 1,
-    "zmesh/node/admin/pairing.py": 2,
-    "zmesh/coordinator/singletons.py": 1,
-    "zmesh/registry/discovery/mdns.py": 1,
-    "zmesh/registry/discovery/dns.py": 1,
-    "zmesh/registry/discovery/service.py": 1,
-    "zmesh/base/http/etcd_client.py": 2,  # a login, and the checks that last as long as one large request
-    "zmesh/functions/remote.py": 2,
-    "zmesh/functions/backends/calls.py": 1,
-    "zmesh/functions/jobs/queries/index.py": 1,
-    "zmesh/functions/jobs/output/reader.py": 2,
-    "zmesh/functions/jobs/queries/status_watch.py": 1,
-    "zmesh/functions/jobs/retry.py": 1,
-    "zmesh/functions/jobs/wrappers/http.py": 1,
-    "zmesh/gateway/http/sse.py": 3,
-    "zmesh/gateway/services/functions.py": 1,
-    "zmesh/gateway/services/mesh_view.py": 1,
-    "zmesh/frontend/authorization.py": 1,
-    "zmesh/gateway/websocket/endpoint.py": 1,
-    "zmesh/messaging/rpc/failover.py": 1,
-    "zmesh/messaging/mailboxes/handlers.py": 2,
-    "zmesh/messaging/mailboxes/reader.py": 1,
-    "zmesh/messaging/routes/router.py": 1,
-    "zmesh/node/joining.py": 2,
-    "zmesh/base/process/loop.py": 1,
-    "zmesh/base/process/tasks.py": 2,
-    "zmesh/registry/health.py": 1,
-}
+TASK_START = re.compile(r"\b(?:create_task|ensure_future)\(")
+TASK_WAIVER = re.compile(r"# Unsupervised: \S")
 LEFT_FOR_LATER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
 
 
@@ -161,15 +127,45 @@ def test_unit_tests_wait_for_conditions_and_not_for_time() -> None:
     assert slept == []
 
 
+def _tasks_without_waiver(source: str) -> list[int]:
+    """The numbers of the lines that start a task, without a waiver in the comment above them."""
+    numbers = []
+    has_waiver = False
+    for number, line in enumerate(source.splitlines(), 1):
+        if TASK_WAIVER.search(line):
+            has_waiver = True
+        if not line.lstrip().startswith("#"):
+            if TASK_START.search(line) and not has_waiver:
+                numbers.append(number)
+            has_waiver = False
+    return numbers
+
+
+def test_each_task_is_supervised_or_says_why_not() -> None:
+    """A bare task that nobody awaits can die in silence."""
+    exempt = ("patterns/", "tools/", "zmesh/testing/", "zmesh/base/process/tasks.py")
+    found = [
+        f"{_name(path)}:{number}"
+        for path in SHIPPED
+        if not _name(path).startswith(exempt)
+        for number in _tasks_without_waiver(path.read_text(encoding="utf-8"))
+    ]
+    assert found == [], "use Tasks.spawn or Tasks.supervise, or write '# Unsupervised: REASON' above the call"
+
+
+def test_a_waiver_needs_a_reason_and_covers_one_line() -> None:
+    lines = [
+        "# Unsupervised: it is",
+        "# awaited.",
+        "create_task(a)",
+        "ensure_future(b)",
+        "# Unsupervised:",
+        "create_task(c)",
+    ]
+    assert _tasks_without_waiver("\n".join(lines)) == [4, 6]
+
+
 # -- private names of zmesh in tests -----------------------------------------------------------------------------------
-
-
-def test_background_tasks_start_in_one_way() -> None:
-    """A bare task that nobody awaits can die in silence: use ``Tasks.keep`` or ``Tasks.spawn``."""
-    library = [path for path in SHIPPED if _name(path).startswith("zmesh/") and "/testing/" not in _name(path)]
-    starts = re.compile(r"\b(?:create_task|ensure_future)\(")
-    found = {_name(path): len(starts.findall(path.read_text(encoding="utf-8"))) for path in library}
-    assert {name: count for name, count in found.items() if count} == AWAITED_TASKS
 
 
 @pytest.mark.slow

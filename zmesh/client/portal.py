@@ -212,6 +212,7 @@ class LoopCall:
             self.abandon()
         else:
             portal.calls[self] = None
+            # Unsupervised: ``_run`` passes every error to the calling thread.
             self._task = asyncio.get_running_loop().create_task(self._run(), context=self._context)
 
     async def _run(self) -> None:

@@ -302,6 +302,7 @@ class Singleton:
         """Do the work until the term is lost, or this node is cut off. Returns the exception that the work raised."""
         ending = asyncio.Event()
         leased_work = while_held(partial(self._work.run, ending=ending), term)
+        # Unsupervised: the loop below returns its failure.
         work = asyncio.get_running_loop().create_task(leased_work, name=f"zmesh {self.name}")
         self.is_running = True
         adapting = self._tasks.supervise(f"lease of {self.name}", adaptive_lease.adapt)

@@ -586,6 +586,7 @@ async def with_rights_changes(rights: ClientRights, items: AsyncIterator[T]) -> 
     stop = rights.listen(on_change)
     try:
         while True:
+            # Unsupervised: its result is read below.
             next_item = asyncio.ensure_future(anext(items, None))
             next_item.add_done_callback(lambda _: wakeup.set())
             while has_changed or not next_item.done():

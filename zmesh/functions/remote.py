@@ -151,6 +151,7 @@ class BaseRemote(FunctionProxy, RemoteFunction):
                     async for row in rows:
                         # Serialize the row immediately, because the iterable may reuse the same array for the next row.
                         payload = await self._pack(row, fixed)
+                        # Unsupervised: the loop below awaits each call.
                         call = asyncio.create_task(self._backend.call_in_map(payload))
                         unread[call] = None
                         calls.put_nowait(call)
@@ -158,6 +159,7 @@ class BaseRemote(FunctionProxy, RemoteFunction):
             finally:
                 calls.put_nowait(None)
 
+        # Unsupervised: it is awaited below.
         feeder = asyncio.create_task(feed())
         try:
             while (call := await calls.get()) is not None:

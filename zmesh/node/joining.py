@@ -71,7 +71,9 @@ class Joiner:
         if not seeds:
             await self._wait_for_discovered_node()
             return
+        # Unsupervised: it is awaited below.
         found = asyncio.create_task(self._wait_for_seed())
+        # Unsupervised: it is awaited below.
         refused = asyncio.create_task(self._pairing.refused_everywhere(seeds))
         try:
             await asyncio.wait((found, refused), return_when=asyncio.FIRST_COMPLETED)

@@ -123,6 +123,7 @@ class HealthMonitor:
 
     async def _check_loop(self, agent_id: int, health: HealthCheck) -> None:
         while True:
+            # Unsupervised: ``_record_result`` reads its result.
             check_task = self._loop.create_task(_call(health.check))
             try:
                 await asyncio.wait((check_task,), timeout=health.timeout_s)

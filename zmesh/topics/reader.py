@@ -24,6 +24,7 @@ class AsyncBatchStream(BatchStream):
         self._demand = asyncio.Event()
         self._outcomes = asyncio.Queue[_Outcome]()
         # A subscription may outlive the deadline and the trace of the handler that has opened it.
+        # Unsupervised: ``receive`` raises its error.
         self._task = asyncio.create_task(_advance(batches, self._demand, self._outcomes), context=contextvars.Context())
         # Readers measure their timeouts with this clock, which is virtual in a simulation.
         self.clock = self._task.get_loop().time

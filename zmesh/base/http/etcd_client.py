@@ -302,6 +302,7 @@ class EtcdClient:
 
         liveness_checks = None
         if len(request) > LARGE_BYTES:
+            # Unsupervised: if the checks fail, the request times out.
             liveness_checks = asyncio.create_task(self._postpone_while_alive(endpoint, postpone))
         body = bytearray()
         try:
@@ -387,6 +388,7 @@ class EtcdClient:
         while self.token is None:
             login = self._logins.get(endpoint)
             if login is None:
+                # Unsupervised: each request that needs the login awaits it.
                 login = self._logins[endpoint] = asyncio.create_task(self._log_in(endpoint), name="zmesh etcd login")
                 login.add_done_callback(partial(self._login_ended, endpoint))
             # Like ``asyncio.shield``, this lets the login continue if the waiting task is cancelled.

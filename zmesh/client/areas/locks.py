@@ -282,5 +282,6 @@ def _start_task(work: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[objec
     """Like ``_start_thread``, but run ``work`` as an asyncio task."""
     import asyncio  # A blocking client must not import it.
 
+    # Unsupervised: a client has no ``Tasks``, and the returned function waits for the end.
     task = asyncio.create_task(work)
     return lambda: asyncio.wait([task], timeout=CHECK_S)

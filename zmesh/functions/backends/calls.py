@@ -252,6 +252,7 @@ class LocalCalls:
             except returned_errors as error:
                 return error
 
+        # Unsupervised: they are awaited below.
         calls = [asyncio.create_task(outcome(worker.agent_id)) for worker in workers]
         try:
             results = [await call for call in calls]

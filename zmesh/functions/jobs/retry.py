@@ -162,6 +162,7 @@ async def watch_forever(
             current_state = await retry_until_available(store.read, (Get(prefix),), STORE_TIMEOUT_S)
             async with aclosing(store.watch_promptly(prefix, current_state.revision + 1)) as batches:
                 # A generator starts only when it is read, so request its first batch before the reload.
+                # Unsupervised: it is awaited below.
                 first_batch = asyncio.ensure_future(anext(batches))
                 try:
                     await reload()

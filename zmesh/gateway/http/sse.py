@@ -39,6 +39,7 @@ TEMPORARY_STATUSES: Final = (502, 503, 504)
 
 async def while_connected(request: Request, work: Awaitable[T]) -> T:
     """Await work only while the caller is connected. An unread body is dropped. Raises ``ClientDisconnect``."""
+    # Unsupervised: its end, for whatever reason, stops the work.
     disconnect = asyncio.ensure_future(_wait_for_disconnect(request))
     has_ended = False
     # A disconnect makes this timeout expire, which cancels the work.
@@ -154,9 +155,11 @@ class _Source:
 
     def __init__(self, events: Events) -> None:
         self._events = events
+        # Unsupervised: the response reads its result.
         self.next_event = asyncio.ensure_future(anext(events))
 
     def advance(self) -> None:
+        # Unsupervised: the response reads its result.
         self.next_event = asyncio.ensure_future(anext(self._events))
 
     async def end(self) -> None:

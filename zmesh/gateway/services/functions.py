@@ -354,6 +354,7 @@ async def with_progress(
 
     async with contextlib.aclosing(call(on_progress)) as values:
         while True:
+            # Unsupervised: its result is read below.
             next_value = asyncio.ensure_future(anext(values, None))
             next_value.add_done_callback(lambda _: wakeup.set())
             try:

@@ -208,7 +208,7 @@ class MeshSampler:
     async def _view(self) -> LiveMesh:
         now = monotonic()
         if self._sampling is None or now - self._sampled_at > INTERVAL_S / 2:
-            # Each watcher awaits this task, and gets its failure.
+            # Unsupervised: each watcher awaits this task, and gets its failure.
             self._sampling = asyncio.create_task(self._sample_mesh())
             self._sampled_at = now
         sampling = self._sampling

@@ -356,6 +356,7 @@ class WebSocketConnection:
         try:
             await self._send(self.codec.message([self.codec.encode(welcome)]))
             session.buffer.connect(self._send, session.caller.is_valid)
+            # Unsupervised: its result is read below.
             self._reading = asyncio.ensure_future(self._read(session))
             # The connection may have been closed while the welcome was being sent.
             if self._close_reason is None:

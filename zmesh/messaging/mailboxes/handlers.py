@@ -341,6 +341,7 @@ class EagerStarter:
             body = _TaskBody()
             context = initial.copy()
             body.send = body.begin
+            # Unsupervised: the mailbox reports the errors of its handlers.
             task = loop.create_task(body, context=context)
         else:
             task, body, context = spare
@@ -383,6 +384,7 @@ class EagerStarter:
             # Measure the normal count once, in a task that runs no handler.
             self._has_begun_measuring = True
             probe = RunningHandler(None)
+            # Unsupervised: it only counts references, and then ends.
             probe.task = self._loop.create_task(self._measure_baseline(probe), context=self._context.copy())
         return (
             count_references(call.task) <= self._baseline_references

@@ -289,6 +289,7 @@ class UnansweredRequests:
         ``answering`` runs in a task of its own, so that ``cancel`` can stop it without cancelling the reader.
         """
         key = (message._origin, message._number)
+        # Unsupervised: it is awaited below.
         self._stream_tasks[key] = asyncio.ensure_future(answering)
         try:
             await self._stream_tasks[key]

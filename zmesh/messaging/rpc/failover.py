@@ -180,6 +180,7 @@ class HedgedRequest:
             self._statistics.requests_failed_over += 1
         self._record_attempt(attempt, destination)
         asking = self._ask(destination, self._deadline - now)
+        # Unsupervised: ``_task_ended`` reads its result.
         self._tasks[attempt] = asyncio.get_running_loop().create_task(asking, context=self._context.copy())
         self._tasks[attempt].add_done_callback(partial(self._task_ended, attempt))
         self._restart_hedge_timer(now)

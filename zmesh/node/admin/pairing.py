@@ -227,6 +227,7 @@ class PairingListener:
         offer = await connection.receive(_Offer, ANSWER_S)
         request = JoinRequest(offer.name, connection.peer_host)
         self._asked(request)
+        # Unsupervised: it only ends the wait below.
         closed = asyncio.ensure_future(connection.wait_closed())
         await asyncio.wait((request._typed, closed), timeout=TYPING_S, return_when=asyncio.FIRST_COMPLETED)
         closed.cancel()
@@ -424,6 +425,7 @@ class Pairing:
     async def meshes(self) -> AsyncGenerator[NearbyMesh, None]:
         """Yield the meshes that this node could join now, then each that appears or opens its pairing port."""
         # The seeds are the addresses that the user has given. A node's pairing port follows its regular ports.
+        # Unsupervised: the probes end with this watch.
         probes = [asyncio.create_task(self._probe_seed(host, port + PORTS_PER_NODE)) for host, port in self._seeds]
         try:
             async for mesh in self._meshes.watch(lambda: tuple(self._nearby.values())):

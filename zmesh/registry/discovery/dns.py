@@ -223,6 +223,7 @@ async def ask_servers(
     for position, server in enumerate(resolver.nameservers):
         single = copy.copy(resolver)
         single.nameservers = [server]
+        # Unsupervised: it is awaited below.
         queries.append(asyncio.create_task(_ask_one(single, name, kind, timeout_s, position * HEAD_START_S)))
     failure = PeerError("this machine has no DNS server configured")
     try:

@@ -270,7 +270,7 @@ class MdnsDiscovery:
         """
         if self._repetitions_task is not None:
             self._repetitions_task.cancel()
-        # Zeroconf has already made this a task, so no new one is created.
+        # Unsupervised: Zeroconf has already made this a task, so no new one is created.
         self._repetitions_task = asyncio.ensure_future(repetitions)
 
     def _restart_queries(self, pause_s: float) -> None:

@@ -306,6 +306,7 @@ class Discovery:
 
     async def wait_for_listing(self) -> bool:
         """Wait until a method has found other nodes, or all have answered or failed. Returns whether there are any."""
+        # Unsupervised: they are awaited below.
         waits = [asyncio.ensure_future(method.wait_for_listing()) for method in self._methods.values()]
         try:
             for found in asyncio.as_completed(waits):

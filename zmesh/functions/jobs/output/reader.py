@@ -90,6 +90,7 @@ class OutputReader:
         """Wait for new output or the job's end. The first call starts the watches, and a failed one raises here."""
         if not self._watches:
             output = watch_forever(self._store.strong, self._prefix + JOB_OUTPUT, self._read_again, self._buffer)
+            # Unsupervised: their results are read below.
             self._watches = [asyncio.create_task(output), asyncio.create_task(self._watch_status())]
             for watch in self._watches:
                 watch.add_done_callback(lambda _: self._wakeup.set())

@@ -334,6 +334,7 @@ class JobIndex:
     async def _sync_while_used(self) -> None:
         """Keep the table current, and drop it after a whole period of ``IDLE_S`` without a query."""
         store = self._store
+        # Unsupervised: it is awaited below.
         watch = asyncio.ensure_future(watch_forever(store.strong, store.keys.status, self._load, self._apply))
         try:
             while self._was_queried and not watch.done():

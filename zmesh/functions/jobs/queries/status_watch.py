@@ -91,6 +91,7 @@ class StatusWatch:
 
     async def _watch_loop(self) -> None:
         """Watch the statuses of the function's jobs, until a periodic check finds that no caller is waiting."""
+        # Unsupervised: it is awaited below.
         watch = asyncio.ensure_future(
             watch_forever(self._strong, self._prefix, self._on_watch_start, self._on_status_changes)
         )

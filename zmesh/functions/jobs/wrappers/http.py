@@ -143,6 +143,7 @@ class _ResponseStream:
         # The client gets this error after the last chunk.
         self._final_error: BaseException | None = None
         step = RequestStep(self._send, request, step_id)
+        # Unsupervised: ``_on_outcome`` passes its error to the client.
         self._task = asyncio.create_task(caller.execution.step(step))
         self._task.add_done_callback(self._on_outcome)
 
