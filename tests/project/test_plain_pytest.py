@@ -2,6 +2,7 @@
 
 import re
 import runpy
+import shutil
 import subprocess
 import sys
 
@@ -26,6 +27,17 @@ def test_quick(): ...
 
 def test_other(): ...
 """
+# pytest-asyncio is no dependency. These files have its entry point, and the warning with which its version 1.5 starts.
+PYTEST_ASYNCIO = {
+    "stand_in-1.dist-info/METADATA": "Name: stand-in\nVersion: 1",
+    "stand_in-1.dist-info/entry_points.txt": "[pytest11]\nasyncio = stand_in",
+    "stand_in.py": """
+import warnings, pytest
+
+def pytest_configure():
+    warnings.warn(pytest.PytestDeprecationWarning("asyncio_default_fixture_loop_scope is unset"))
+""",
+}
 
 
 def run_pytest(directory, *arguments):
@@ -52,6 +64,17 @@ def test_a_selection_reaches_other_tests_and_an_async_one_names_its_decorators(t
     output = run_pytest(tmp_path, *arguments)
     assert "@simulated from tests.support.meshes" in output
     assert QUICK_TIER_NOTE not in output
+
+
+def test_the_projects_settings_work_beside_pytest_asyncio(tmp_path):
+    for name, text in (PYTEST_ASYNCIO | {"test_listed.py": LISTED}).items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text, encoding="utf-8")
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    command = [sys.executable, "-m", "pytest", "test_listed.py"]
+    variables = environment(tmp_path) | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": ""}
+    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_the_first_test_of_the_contributors_guide_passes(tmp_path):
