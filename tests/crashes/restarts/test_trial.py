@@ -6,7 +6,7 @@ from tests.crashes.restarts.real_driver import run_real
 from tests.crashes.restarts.simulated_driver import run_simulated
 from tests.crashes.restarts.trial import Plan
 from tests.support.real_meshes import in_loop
-from zmesh.testing.environment.machine import _SimulatedMachineHome
+from zmesh.testing.environment.machine import SimulatedMachineHome
 
 MODES = {
     "stops": {},
@@ -57,7 +57,7 @@ def test_a_simulated_seed_repeats_exactly(capsys):
 @pytest.mark.computes
 @pytest.mark.ablation
 def test_the_trial_notices_machines_that_ignore_their_stopped_nodes(monkeypatch):
-    monkeypatch.setattr(_SimulatedMachineHome, "scan", lambda *_, **__: [])
+    monkeypatch.setattr(SimulatedMachineHome, "scan", lambda *_, **__: [])
     violations = run_simulated(Plan(1, machines=1))
     assert {each.feature for each in violations} >= {"counter", "QUORUM", "retained", "message", "group"}
 

@@ -67,7 +67,7 @@ class SimulatedMachine:
         """Start a process on the host of a name that is free."""
 
         async def run_and_exit(place: Place) -> None:
-            place.planes.machine = _SimulatedMachineHome(self, host)
+            place.planes.machine = SimulatedMachineHome(self, host)
             if not is_named:
                 place.network.config = place.network.config.with_changes(node_id=None)
             await main(place)
@@ -104,7 +104,7 @@ class _ProgramProcess(CoroutineProcess):
             self._machine.hosts[name].kill()
 
 
-class _SimulatedMachineHome:
+class SimulatedMachineHome:
     """The ``MachineHome`` of the node on ``host``."""
 
     def __init__(self, machine: SimulatedMachine, host: Host) -> None:
@@ -152,7 +152,7 @@ class _SimulatedMachineHome:
         errors: list[NetworkError] = []
 
         async def main(place: Place) -> None:
-            siblings = _SimulatedMachineHome(machine, host)
+            siblings = SimulatedMachineHome(machine, host)
             home = SimulatedHome(host, revival.config.mesh_name, is_client=False, machine=siblings, revival=revival)
             try:
                 await run_revived(revival, place.planes, home, siblings)
