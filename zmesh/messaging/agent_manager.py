@@ -681,6 +681,7 @@ class AgentManager:
         # Encrypt a durable message without a session key. Before the message is delivered, the receiver might be
         # downgraded to a zmesh version that does not support session keys.
         if options.is_durable:
+            self.recipients.warn_if_sealed_for_ephemeral(to_agent, node_id)
             return await self._send_durable(agent, to_agent, sealer.seal(data, [node_id], purpose), options)
         key = None
         # Encryption with a session key adds more overhead, which could push a large message over the size limit.

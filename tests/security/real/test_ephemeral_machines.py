@@ -537,3 +537,25 @@ async def test_sealed_durable_message_can_be_opened_after_a_server_has_forwarded
         sender = await web.register_agent()
         await (await sender.send(7, b"secret", durable=True, sealed=True)).handled(PATIENCE_S)
         assert (got[0].payload, got[0].sender_node, server.statistics().durable_stored) == (b"secret", "web", 1)
+
+
+@pytest.mark.parametrize("is_published", [False, True])
+@in_loop
+async def test_sealed_durable_message_to_an_ephemeral_receiver_warns_once(tmp_path: Path, caplog, is_published) -> None:
+    async with site_in(tmp_path) as (site, server):
+        web = await site.start("web", "web", server.invite(ephemeral=True))
+        sender = await server.register_agent(1)
+        for agent_id, node in (2, server), (3, web):
+            agent = await node.register_agent(agent_id, handler=lambda _message: None)
+            await agent.join_group(f"for.{agent_id}")
+        await server.registry.wait_for_agent(3)
+
+        async def warnings_after(to: int, **options: bool) -> int:
+            await (sender.publish(f"for.{to}", b"", **options) if is_published else sender.send(to, b"", **options))
+            return caplog.text.count("is sealed for the ephemeral node")
+
+        assert await warnings_after(2, sealed=True, durable=True) == 0
+        assert await warnings_after(3, sealed=True) == 0
+        assert await warnings_after(3, durable=True) == 0
+        for _ in range(2):
+            assert await warnings_after(3, sealed=True, durable=True) == 1

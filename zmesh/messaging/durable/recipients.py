@@ -15,6 +15,7 @@ consecutive messages as one ``StoredSpan``.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -60,10 +61,17 @@ from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.policy.enforcer import NOBODY, machine_of
 from zmesh.security.policy.rules import Act, subscription_act
 
+logger = logging.getLogger("zmesh.topics")
+
 # A copy waits only this long for an agent with a random id, because a restart gives that agent another id.
 RANDOM_ID_WAIT_S: Final = 3600.0
 PLAN_TTL_MS: Final = 250  # Plans are short-lived, because members expire and sessions end without any notice.
 MAX_PLANS: Final = 10_000  # The cache of plans is emptied at this size.
+SEALED_FOR_EPHEMERAL: Final = (
+    "a durable message for agent %d is sealed for the ephemeral node %s, so a deploy that replaces that machine before "
+    "the message is handled would lose it: run the agent on a permanent machine, or send without sealed=True. This "
+    "warning is not repeated"
+)
 
 # Members are listed by (the pattern that they have joined, their queue's name). The name is "" outside a queue.
 PatternAndQueue = tuple[str, str]
@@ -117,6 +125,7 @@ class Recipients:
         self._known_members = KnownMembers(plane, registry, durable, directory, agents, absence_s)
         self.reporter = MembershipReporter(plane, groups, directory, agents, self._known_members)
         self._has_begun_learning = False
+        self._has_warned_of_sealing = False
         self._plans: dict[tuple[int, str], PublishPlan] = {}  # The key is (publishing agent, group).
         self._asked_at_version = -1  # The registry had this version at the last ``ask_older_nodes``.
 
@@ -232,7 +241,14 @@ class Recipients:
                 lose(LossCause.UNKNOWN_AGENT, group, from_agent=from_agent, to_agent=to_agent, detail=str(error))
             else:
                 sealed_copies[copy] = checked_payload(sealed, ATTACHMENT_BYTES, "the limit for durable messages")
+                self.warn_if_sealed_for_ephemeral(to_agent, node_id)
         return sealed_copies
+
+    def warn_if_sealed_for_ephemeral(self, to_agent: int, node_id: str) -> None:
+        """Warn once of durable messages that only an ephemeral machine can decrypt. Its successor has other keys."""
+        if not self._has_warned_of_sealing and is_ephemeral(self._registry.certificate_of(node_id)):
+            self._has_warned_of_sealing = True
+            logger.warning(SEALED_FOR_EPHEMERAL, to_agent, node_id)
 
     def _work_of(self, copy: MemberCopy) -> int:
         return self._durable.work_of(copy.to_agent)
