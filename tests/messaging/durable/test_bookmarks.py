@@ -47,7 +47,7 @@ async def test_bookmark_has_its_stored_format_and_is_ignored_when_damaged(tmp_pa
         await BookmarkTable(journal).store([bookmark(7)])
     with closing(sqlite3.connect(path)) as connection, connection:
         (value,) = connection.execute("SELECT value FROM meta WHERE name = ?", (name,)).fetchone()
-        assert value.hex() == f"000000000000000197c410{'00' * 16}0701a377656209059102"
+        assert value.hex() == f"000000000000000198c410{'00' * 16}0701a37765620905910200"
         connection.execute("UPDATE meta SET value = ? WHERE name = ?", (value[:-1] + b"\3", name))
     with opened(path) as journal:
         assert await BookmarkTable(journal).find(bookmark(7)) is None

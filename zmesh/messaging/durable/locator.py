@@ -197,7 +197,7 @@ class AgentLocator(Protocol):
         """The running node that takes the messages which ``node_id`` has received for an agent, if there is one."""
 
     def reviver_of(self, node_id: str) -> str | None:
-        """A running node that can revive this stopped node with its journal, if there is one."""
+        """A running node that has access to this stopped node's journal, if there is one."""
 
     def has_random_id(self, agent_id: int) -> bool:
         """Whether this is an agent of this node whose id no earlier agent can have had."""

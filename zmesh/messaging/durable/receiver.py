@@ -133,6 +133,7 @@ class DurableInbox:
         self._signer = signer
         self._sibling_keys = sibling_keys
         self._max_attempts = attempts
+        self.is_ephemeral = is_ephemeral
         self.table = InboxTable(journal)
         # The seed differs for each start of a node, but is the same when a simulation is repeated.
         rng = random.Random(f"{runtime.node_id} {runtime.incarnation}")
@@ -567,11 +568,15 @@ class DurableInbox:
 
         A replayed dead letter counts as failed until it ends, because the messages after it have been handled.
         """
-        failed = self.reporter.unresolved_numbers(sequence) if self.reporter is not None else set()
+        if self.reporter is not None:
+            failed = self.reporter.unresolved_numbers(sequence)
+        else:
+            failed = set(self._progress.unsafe_letters(sequence))
         stored_up_to = self.machine.last(sequence)
         waiting = (span.first for span in self.machine.unended_spans(sequence) if span.first not in failed)
         ended_up_to = min(waiting, default=stored_up_to + 1) - 1
-        return Bookmark(*sequence, self._runtime.node_id, stored_up_to, ended_up_to, sorted(failed))
+        producer_id = self.table.history_of(*sequence).known_at(ended_up_to)
+        return Bookmark(*sequence, self._runtime.node_id, stored_up_to, ended_up_to, sorted(failed), producer_id)
 
     def give_away(self, sequence: SequenceKey, spans: Iterable[ReceivedSpan]) -> None:
         """Delete spans that are in this node's outbox now (``takeover.py``), and resume their sequence."""

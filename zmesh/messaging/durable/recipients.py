@@ -23,7 +23,7 @@ from itertools import chain, starmap
 from typing import Any, Final, NamedTuple
 
 from zmesh.base.limits import ATTACHMENT_BYTES
-from zmesh.base.model import Capability, Encoding, MessageState, has_generated_name
+from zmesh.base.model import Capability, Encoding, MessageState
 from zmesh.base.wildcards import matches
 from zmesh.errors import JournalError, Refused, UnknownAgent, UsageError
 from zmesh.messaging.durable.forwarding.proofs import certificate_of, has_proof
@@ -373,8 +373,6 @@ class Recipients:
         return home if home is not None and self.shares_inboxes(node_id, home) and self.is_up(home) else None
 
     def reviver_of(self, node_id: str) -> str | None:
-        if not has_generated_name(node_id):
-            return None
         own = self._runtime.node_id
         machine = machine_of(node_id)
         if machine == machine_of(own) and self._durable.machine is not None:

@@ -41,6 +41,7 @@ from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.batches import size_of
 from zmesh.messaging.durable.bookmarks.exchange import BookmarkExchange
 from zmesh.messaging.durable.bookmarks.recovery import KeptRecovery
+from zmesh.messaging.durable.bookmarks.work import WorkRecovery
 from zmesh.messaging.durable.expiry import StoredExpiries
 from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
@@ -189,8 +190,9 @@ class DurableMessages:
         self._expiries: StoredExpiries | None = None
         # This stores the messages that ephemeral machines forward, or declines them.
         self._server: ForwardingServer | None = None
-        # A *bookmark* says which messages an ephemeral node had handled when it left, so that they are not resent.
+        # A *bookmark* says which messages a node had handled when it left, so that they are not resent.
         self._bookmarks: BookmarkExchange | None = None
+        self._work_recovery: WorkRecovery | None = None
 
         # Only an ephemeral machine has these two parts, and ``inbox.reporter``, which tells senders of dead letters.
         self._forwarder: Forwarder | None = None
@@ -264,7 +266,10 @@ class DurableMessages:
 
     def _guard_against_lost_disks(self, outbox: DurableOutbox, inbox: DurableInbox, on_ephemeral: bool) -> None:
         """Create this machine's side of what protects the messages in ephemeral machines' inboxes."""
-        self._bookmarks = BookmarkExchange(self._runtime, self._registry, self.locator, outbox.acks, inbox)
+        self._bookmarks = BookmarkExchange(
+            self._runtime, self._registry, self.locator, outbox.acks, inbox, self.machine
+        )
+        self._work_recovery = WorkRecovery(self._runtime, self.locator, self._bookmarks, outbox.work_queue)
         if on_ephemeral:
             self._loss_warnings = EphemeralLossWarnings(self._runtime, self.locator, self._storage)
         else:
@@ -683,6 +688,8 @@ class DurableMessages:
         due = min(self.outbox.handle_timeout(now), self.inbox.handle_timeout(now))
         if self._recovery is not None:
             self._recovery.start_due()
+        if self.outbox.work_queue.stopped_holders and self._work_recovery is not None:
+            self._work_recovery.start_due()
         report_full_until = self._full_at + REPORT_FULL_FOR_S
         if now < report_full_until:
             due = min(due, report_full_until)
@@ -702,6 +709,9 @@ class DurableMessages:
     async def drain_and_transfer(self, timeout_s: float) -> None:
         """Before this node leaves, give the messages that it has published to queues to members that are present."""
         if self.outbox is not None:
+            if not self._registry.table.nodes[self._runtime.node_id].record.is_revived:
+                # Otherwise a program whose runs are all short would never reassign the work of a retired machine.
+                self.outbox.work_queue.awaits_stopped_machines = False
             with suppress(TimeoutError):
                 # A backlog takes twice as long, because its rows are assigned before they are sent.
                 async with asyncio.timeout(2 * timeout_s if self.outbox.backlogs.all else timeout_s):
@@ -718,8 +728,10 @@ class DurableMessages:
         A permanent node waits briefly for the outcomes of its kept messages. An ephemeral node reports its progress and
         its dead letters to permanent nodes, and moves its undelivered messages to its server.
         """
-        if self._recovery is not None:
+        if self._recovery is not None and self._bookmarks is not None:
             await self._recovery.finish(timeout_s)
+            await asyncio.sleep(0)  # This lets the handlers that have just returned report that.
+            self._bookmarks.send_unreported()
         else:
             await self._report_to_senders(timeout_s)
             await self._move_to_server(timeout_s)
@@ -753,6 +765,8 @@ class DurableMessages:
             self._forwarder.close(error)
         if self._recovery is not None:
             self._recovery.close()
+        if self._work_recovery is not None:
+            self._work_recovery.close()
         if self.outbox is not None and self.inbox is not None:
             self.outbox.close(error)
             self.inbox.leave()

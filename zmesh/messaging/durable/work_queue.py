@@ -37,7 +37,6 @@ from functools import cache, partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-from zmesh.base.model import has_generated_name
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.dispatch import STALLED_S, DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.expiry import expiry_of
@@ -57,6 +56,7 @@ from zmesh.messaging.durable.storage.sender_epochs import UNKNOWN
 from zmesh.messaging.protocol.durable.codec import (
     MAX_DURABLE_BATCH,
     AssignmentUpdate,
+    Bookmark,
     DurableBatchAck,
     SequencePosition,
     SequenceSpan,
@@ -220,6 +220,9 @@ class WorkQueue:
         self._holder_wait_s = min(HOLDER_WAIT_S, takeover_s)
         # Maps an agent to the end of the wait for its former node.
         self._holder_deadlines: dict[int, float] = {}
+        self.awaits_stopped_machines = True
+        # ``WorkRecovery`` is due to ask what these nodes have handled of these sequences.
+        self.stopped_holders: dict[OutboxKey, str] = {}
         # These spans belong to a ``Reassignment`` that has not ended.
         self._moving: dict[SentSpan, None] = {}
         self._stale_copies = _StaleCopies(locator)
@@ -300,19 +303,20 @@ class WorkQueue:
                     self.revoke(span, [span])
         return self._begin_reassignment(moves)
 
-    def _awaits_holder(self, now: float, oldest: SentSpan) -> bool:
-        """Whether an absent agent's former node has yet to report what it has handled.
-
-        That node's reports were lost if it has finished the work while this node was stopped.
-        """
+    def _may_have_missed_reports(self, oldest: SentSpan) -> bool:
+        """Whether another node may have finished an agent's work while this node was stopped."""
         stored = self._spans.stored[oldest]
         has_followed_progress = stored.producer_id == self._shipper.producer_id or oldest in self._assigned
-        if has_followed_progress or not stored.node or not has_generated_name(stored.node):
+        return not has_followed_progress and stored.node not in ("", self._runtime.node_id)
+
+    def _awaits_holder(self, now: float, oldest: SentSpan) -> bool:
+        """Whether this node has yet to learn what an absent agent's former node has handled."""
+        if not self._may_have_missed_reports(oldest):
             return False
-        if stored.node == self._runtime.node_id:
-            return False
+        stored = self._spans.stored[oldest]
         # Only a queue group's events also wait for a machine on which nothing runs yet, as after a restart of all.
-        if not (is_queue(stored.target) or self._locator.reviver_of(stored.node)):
+        awaits_machine = self.awaits_stopped_machines and is_queue(stored.target)
+        if not (awaits_machine or self._locator.reviver_of(stored.node)):
             return False
         if oldest.to_agent not in self._holder_deadlines:
             if not self._has_substitute(stored):
@@ -413,6 +417,18 @@ class WorkQueue:
                 self._acks.send(node_id, DurableBatchAck(self._journal_id, asked=asked, reclaimed=positions))
             elif is_awaited:
                 self._acks.request_revival(node_id)
+
+    def find_stopped_holders(self, now: float) -> None:
+        """Fill ``stopped_holders``, but only while a reassignment is being delayed, so that the questions end."""
+        for (agent_id, _, _), spans in self._workload.spans.items():
+            oldest = next(iter(spans))
+            if not self._may_have_missed_reports(oldest) or self._locator.home_of(agent_id) is not None:
+                continue
+            holder = self._spans.stored[oldest].node
+            is_lost = self._absences.must_reassign(now, agent_id, Reachability.ABSENT)
+            is_delayed = not is_lost or now < self._holder_deadlines.get(agent_id, 0.0)
+            if is_delayed and not self._locator.is_up(holder):
+                self.stopped_holders[oldest.sequence] = holder
 
     def _to_reclaim(self, agent_id: int, oldest: SentSpan, newest: SentSpan) -> list[SentSpan]:
         """Return those of an agent's oldest and newest span that should be reclaimed.
@@ -563,6 +579,18 @@ class WorkQueue:
         if ack.gone:
             self._receive_gone(report for report in ack.gone if self._may_report_on(node_id, report.to_agent))
 
+    def receive_bookmark(self, sequence: OutboxKey, bookmark: Bookmark, *, is_final: bool) -> None:
+        """End the work that a stopped node has finished. With ``is_final``, the rest need not wait for that node."""
+        # If this disk was rolled back, the numbers after that producer's last one here belong to other messages.
+        last_known = dict(self._spans.table.known_producers(*sequence)).get(bookmark.producer_id, 0)
+        if bookmark.producer_id != UNKNOWN:
+            last = min(bookmark.ended, last_known, *(number - 1 for number in bookmark.failed))
+            for span in self._workload.spans_of(*sequence, last=last):
+                self.end_parts(span, [(span.first, last)])
+        to_agent, _ = sequence
+        if is_final and to_agent in self._holder_deadlines:
+            self._holder_deadlines[to_agent] = 0.0
+
     def _may_report_on(self, node_id: str, agent_id: int) -> bool:
         """Whether to trust a node's report on an agent. The agent's former node may have let messages expire."""
         return self._locator.home_of(agent_id) in (node_id, None)
@@ -705,6 +733,7 @@ class WorkQueue:
 # At this interval, a sender is asked which work is still assigned to this node.
 ASK_S: Final = 0.5
 SUSPENSION_S: Final = 10.0  # After this long, work resumes without an answer, because the sender may be gone for good.
+MAX_FINISHED: Final = 256  # A leaving node makes bookmarks of this many of the most recently finished sequences.
 
 
 class ReceivedWork:
@@ -744,6 +773,7 @@ class ReceivedWork:
         self._absent_senders: dict[str, None] = {}
         # Maps a sequence to the time when its sender last reclaimed it.
         self.reclaimed_at: dict[SequenceKey, float] = {}
+        self._finished: dict[SequenceKey, None] = {}
 
     def track(self, stored: StoredSpan) -> None:
         """Call this for each span that enters the inbox."""
@@ -762,9 +792,18 @@ class ReceivedWork:
                 else:
                     del sequences[sequence]
                     self.reclaimed_at.pop(sequence, None)
+                    self._finished.pop(sequence, None)
+                    self._finished[sequence] = None
+                    if len(self._finished) > MAX_FINISHED:
+                        del self._finished[next(iter(self._finished))]
             if not sequences:
                 del self._sequences[agent_id]
         return found
+
+    def unreported_sequences(self) -> list[SequenceKey]:
+        """The sequences whose senders are not up, and so may have missed the reports about their work items."""
+        sequences = self.prune_and_list_senders() | self._finished
+        return [each for each in sequences if not self._locator.is_up(self._sender_of(each))][:MAX_DURABLE_BATCH]
 
     def _sender_of(self, sequence: SequenceKey) -> str:
         return self._acks.senders.get(sequence.journal_id, "")

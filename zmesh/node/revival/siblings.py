@@ -99,6 +99,16 @@ class Siblings:
             found |= {each.name: None for each in others if each.journal_version is not None}
         return {name: summary for name, summary in found.items() if has_generated_name(name)}
 
+    async def summary_of(self, name: str) -> JournalSummary | None:
+        """See ``MachineJournals``."""
+        await self.scan()
+        sibling = self.absent.get(name)
+        if name in self.running or (sibling is not None and sibling.directory.use is not NameUse.FREE):
+            return None
+        if sibling is None or sibling.summary is None:
+            return JournalSummary([], [], {})
+        return sibling.summary
+
     async def identity_of(self, name: str) -> Identity | None:
         with suppress(KeystoreError):
             return await in_thread(self._machine.identity_of, name)

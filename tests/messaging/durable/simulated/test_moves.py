@@ -5,11 +5,13 @@ import functools
 import random
 
 import pytest
+from msgspec.structs import replace
 
 import zmesh
 from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.siblings.moves import MOVE_TIMEOUT_S
+from zmesh.messaging.protocol.durable.codec import BookmarkAction, BookmarkMessage
 from zmesh.testing.environment.machine import SimulatedMachine
 
 PACKER = 2
@@ -49,12 +51,12 @@ class Packer:
         await asyncio.sleep(1000 if len(self.done) == limit else work_s)
         self.done.append(number)
 
-    def register(self, program, limit=None, work_s=0.001):
+    def register(self, program, limit=None, work_s=0.001, agent_id=PACKER):
         async def pack(message):
             self.senders.add(message.sender_node)
             await self._work(int(message.payload), limit, work_s)
 
-        return program.agent(PACKER, ["pack"], handler=pack)
+        return program.agent(agent_id, ["pack"], handler=pack)
 
     def subscribe(self, program, limit=None, work_s=0.001):
         async def bill(order: int) -> None:
@@ -353,6 +355,87 @@ async def test_events_handled_while_their_publisher_was_stopped_are_not_repeated
         await desk()
     await shop.publish(1)
     await packer.expect(mesh, [0, 1])
+
+
+async def give_work(shop, worker, packer, kind, limit):
+    """Store four work items in one row. The worker takes a second for each, and gets stuck at ``limit``."""
+    await take_work(worker, packer, kind, limit, work_s=1)
+    await asyncio.sleep(1)
+    if kind == "capability":
+        await shop.send(range(4), to=zmesh.Capability("pack"))
+    else:
+        orders = shop.network.topic("orders", int)
+        await shop.call(lambda: asyncio.gather(*(orders.publish(each, durable=True) for each in range(4))))
+
+
+def take_work(program, packer, kind, limit=None, work_s=0.001):
+    if kind == "capability":
+        return packer.register(program, limit, work_s, agent_id=None)
+    return packer.subscribe(program, limit, work_s)
+
+
+@pytest.mark.parametrize("handled", [2, 4])
+@pytest.mark.parametrize("kind", ["queue", "capability"])
+@pytest.mark.parametrize(("name", "witness"), [("desk/packer", "desk"), ("desk/packer", "shed"), (None, "shed")])
+@unhurried
+async def test_running_node_tells_a_restarted_sender_what_a_stopped_one_has_handled(mesh, name, witness, kind, handled):
+    machines = {each: machine(mesh, each) for each in ("shed", "desk", "lamp")}
+    await machines[witness]()
+    worker = await machines["desk"](name)
+    shop = await machines["lamp"]()
+    packer = Packer()
+    await give_work(shop, worker, packer, kind, limit=handled)
+    await shop.stop()
+    await mesh.until(lambda: len(packer.done) == handled, 8.0)
+    await asyncio.sleep(1)
+    await worker.stop()
+    await take_work(await machines["lamp"](), packer, kind)
+    waits_for_desk = kind == "queue" and witness != "desk"
+    await packer.expect(mesh, range(4), 12.0 if waits_for_desk else 4.0)
+
+
+@pytest.mark.parametrize("kind", ["queue", "capability"])
+@unhurried
+async def test_short_runs_of_a_sender_reassign_only_the_unhandled_work_of_a_retired_machine(mesh, kind):
+    lamp = machine(mesh, "lamp")
+    shop = await lamp()
+    worker = await machine(mesh, "desk")()
+    packer = Packer()
+    await give_work(shop, worker, packer, kind, limit=2)
+    await asyncio.sleep(4)
+    await worker.stop()
+    await shop.stop()
+    await take_work(await machine(mesh, "shed")(), packer, kind)
+    shop = await lamp()
+    await asyncio.sleep(5)
+    await shop.stop()
+    await packer.expect(mesh, range(4))
+
+
+@pytest.mark.parametrize("flaw", ["another producer", "no producer", "dead letter"])
+@unhurried
+async def test_bookmark_ends_only_work_that_is_certainly_safe(mesh, flaw):
+    shed = await machine(mesh, "shed")()
+    lamp = machine(mesh, "lamp")
+    shop = await lamp()
+    worker = await machine(mesh, "desk")()
+    packer = Packer()
+    await give_work(shop, worker, packer, "capability", limit=0)
+    await shop.stop()
+    await asyncio.sleep(1)
+    durable = node_of(worker.network).durable
+    (real,) = map(durable.inbox.bookmark_of, durable.inbox.machine.sequences)
+    (stored,) = durable.inbox.spans.by_row.values()
+    changes = {
+        "another producer": {"producer_id": stored.producer_id + 1},
+        "no producer": {"producer_id": 0},
+        "dead letter": {"producer_id": stored.producer_id, "failed": [stored.first]},
+    }
+    message = BookmarkMessage(BookmarkAction.STORE, 0, [replace(real, ended=real.stored, **changes[flaw])])
+    await worker.call(durable.outbox.acks.send_bookmarks, shed.name, real.journal_id, message)
+    await worker.stop()
+    await take_work(await lamp(), packer, "capability")
+    await packer.expect(mesh, range(4))
 
 
 @pytest.mark.parametrize("has_same_name", [False, True])

@@ -38,6 +38,7 @@ DECODERS = {
     "note": decode_durable_ack,
     "spans": decode_durable_batch,
     "outcomes": decode_durable_ack,
+    "bookmark": decode_durable_ack,
     "move": decode_durable_ack,
     "revive": decode_durable_ack,
 }

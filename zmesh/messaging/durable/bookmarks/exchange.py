@@ -16,10 +16,12 @@ from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.bookmarks.table import BookmarkTable
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.receiver import DurableInbox
+from zmesh.messaging.durable.siblings.stopped import MachineJournals
 from zmesh.messaging.protocol.durable.codec import MAX_DURABLE_BATCH, Bookmark, BookmarkAction, BookmarkMessage
 from zmesh.messaging.protocol.durable.effects import SequenceKey
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
+from zmesh.security.policy.enforcer import machine_of
 
 # Bookmarks are stored on this many nodes, so that one can still answer during a rolling restart.
 TRUSTEES: Final = 3
@@ -35,6 +37,9 @@ class BookmarkExchange:
 
     A trustee answers from its table. A sender may also need a bookmark before the ephemeral node has stopped, if
     another node has already taken over the receiving agent. So an ephemeral node answers too, from its inbox.
+
+    A permanent node leaves bookmarks only for work items (``work.py``). While it is stopped, the other nodes of its
+    machine can also answer from its journal.
     """
 
     def __init__(
@@ -44,18 +49,20 @@ class BookmarkExchange:
         locator: AgentLocator,
         acks: DurableBatchAcks,
         inbox: DurableInbox,
+        machine: MachineJournals | None,
     ) -> None:
         self._runtime = runtime
         self._registry = registry
         self._locator = locator
         self._acks = acks
         self._inbox = inbox
+        self._machine = machine
         self._journal_id = inbox.table.journal.journal_id
         self._table = BookmarkTable(inbox.table.journal)
         self._answers: PendingReplies[list[Bookmark], None] = PendingReplies(runtime.loop, first_id=0)
 
-    def _trustees(self) -> list[str]:
-        """Choose the trustees, in the same way on every node. Those that are likely to stay up come first."""
+    def trustees_of(self, holder: str) -> list[str]:
+        """Choose a node's trustees, in the same way on every node. Those that are likely to stay up come first."""
 
         def rank(record: NodeRecord) -> tuple[bool, bool, str]:
             stays_up = record.voter_preference == VoterPreference.STAYS
@@ -65,18 +72,37 @@ class BookmarkExchange:
 
         capable = (record for record in self._registry.records_up() if record.supports_bookmarks and not record.client)
         ranked = (record.node_id for record in sorted(capable, key=rank))
+        elsewhere = (node_id for node_id in ranked if machine_of(node_id) != machine_of(holder))
         # ``may_serve`` accepts the permanent nodes that the policy trusts to replicate state.
-        return list(filter(self._locator.may_serve, ranked))[:TRUSTEES]
+        return list(filter(self._locator.may_serve, elsewhere))[:TRUSTEES]
 
     async def store_own(self) -> None:
         """Store this ephemeral node's bookmarks on the trustees. Call this after its handlers have stopped."""
         bookmarks = list(self._inbox.bookmarks())
-        trustees = self._trustees()
+        trustees = self.trustees_of(self._runtime.node_id)
         requests = []
         for start in range(0, len(bookmarks), MAX_DURABLE_BATCH):
             page = bookmarks[start : start + MAX_DURABLE_BATCH]
             requests += [self._request(node_id, BookmarkAction.STORE, page) for node_id in trustees]
         await asyncio.gather(*requests)
+
+    def send_unreported(self) -> None:
+        """Tell the trustees about the work of absent senders, without making this leaving node wait for an answer."""
+        bookmarks = [self._inbox.bookmark_of(sequence) for sequence in self._inbox.work.unreported_sequences()]
+        if bookmarks:
+            for node_id in self.trustees_of(self._runtime.node_id):
+                with self._answers.expect(node_id) as pending:
+                    request = BookmarkMessage(BookmarkAction.STORE, pending.request_id, bookmarks)
+                    self._acks.send_bookmarks(node_id, self._journal_id, request)
+
+    async def ask(self, node_id: str, holder: str, to_agent: int, priority: int) -> list[Bookmark]:
+        """Ask one node, which may be this one, for a holder's bookmark. Raises ``JournalError``."""
+        wanted = Bookmark(self._journal_id, to_agent, priority, holder)
+        if node_id == self._runtime.node_id:
+            found = await self._find(wanted)
+        else:
+            found = await self._request(node_id, BookmarkAction.FETCH, [wanted])
+        return [bookmark for bookmark in found if bookmark.node_id == holder]
 
     async def fetch(self, holder: str, to_agent: int, priority: int, first: int) -> Bookmark | None:
         """Ask how far the ephemeral node ``holder`` has handled this node's messages to one agent at one priority.
@@ -84,13 +110,10 @@ class BookmarkExchange:
         Both the holder and the trustees are asked. A bookmark counts only if the holder had stored message number
         ``first`` when it made the bookmark. Returns the most advanced one, or None. Raises ``JournalError``.
         """
-        wanted = Bookmark(self._journal_id, to_agent, priority, holder)
-        others = [node_id for node_id in (holder, *self._trustees()) if node_id != self._runtime.node_id]
-        answers = await asyncio.gather(*(self._request(node_id, BookmarkAction.FETCH, [wanted]) for node_id in others))
-        answers.append(await self._find(wanted))
+        asked = dict.fromkeys((holder, *self.trustees_of(holder), self._runtime.node_id))
+        answers = await asyncio.gather(*(self.ask(node_id, holder, to_agent, priority) for node_id in asked))
         # Ignore the bookmarks of an earlier machine with the same name, which never stored message ``first``.
-        bookmarks = chain.from_iterable(answers)
-        found = (bookmark for bookmark in bookmarks if bookmark.node_id == holder and bookmark.stored >= first)
+        found = (bookmark for bookmark in chain.from_iterable(answers) if bookmark.stored >= first)
         return max(found, key=attrgetter("ended"), default=None)
 
     async def _request(self, node_id: str, action: BookmarkAction, bookmarks: list[Bookmark]) -> list[Bookmark]:
@@ -125,12 +148,19 @@ class BookmarkExchange:
 
         Bookmarks about other nodes are ignored, because a false bookmark would make a sender delete messages.
         """
-        # The condition holds if this node is permanent, the other is ephemeral, and both support bookmarks.
-        if self._locator.keeps_copies(self._runtime.node_id, node_id):
+        if not self._inbox.is_ephemeral:
             await self._table.store([bookmark for bookmark in bookmarks if bookmark.node_id == node_id])
 
     async def _find(self, wanted: Bookmark) -> list[Bookmark]:
-        if wanted.node_id == self._runtime.node_id:
-            return [self._inbox.bookmark_of(SequenceKey(wanted.journal_id, wanted.to_agent, wanted.priority))]
+        holder = wanted.node_id
+        sequence = SequenceKey(wanted.journal_id, wanted.to_agent, wanted.priority)
+        if holder == self._runtime.node_id:
+            return [self._inbox.bookmark_of(sequence)]
+        if self._machine is not None and machine_of(holder) == machine_of(self._runtime.node_id):
+            if self._inbox.is_ephemeral:
+                # Report no progress, because a summary does not show which dead letters the sender has yet to copy.
+                return [Bookmark(*sequence, holder)]
+            summary = await self._machine.summary_of(holder)
+            return [] if summary is None else [summary.bookmark_of(holder, sequence)]
         stored = await self._table.find(wanted)
         return [] if stored is None else [stored]

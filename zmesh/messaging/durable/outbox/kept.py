@@ -235,7 +235,7 @@ class KeptMessages:
         """Map each row that can be shortened to the number of its first unfinished message."""
         firsts = {}
         for span, stored in self._spans.stored.items():
-            may_be_partly_handled = not stored.target and (stored.attempts or span in self._assigned)
+            may_be_partly_handled = stored.attempts or span in self._assigned
             if may_be_partly_handled:
                 unfinished = next(self._work.unfinished_parts(span), span)
                 if unfinished.first > span.first:

@@ -120,9 +120,9 @@ class DurableOutbox:
         # On an ephemeral machine, this is offered each new span, and returns whether it will store the span elsewhere.
         self.divert: Callable[[SubmittedSpan], bool] | None = None
         # The work queue follows work items until they are handled, and takes them back from lost or slow agents.
-        self._work_queue = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
+        self.work_queue = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
         # Messages that only an ephemeral receiver has stored are *kept* here until it has finished with them.
-        self.kept = KeptMessages(runtime, self._spans, self._shipper, self._work_queue, locator)
+        self.kept = KeptMessages(runtime, self._spans, self._shipper, self.work_queue, locator)
         # If this disk was rolled back, messages may have numbers that were used before, and need new ones.
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self.producer_id)
 
@@ -136,7 +136,7 @@ class DurableOutbox:
         self._published_ms = 0  # All publications in ``_submitted`` have this timestamp.
 
         # The assigner finds agents for the work items that have none.
-        self.assigner = Assigner(runtime, self, self._spans, self._shipper, locator, self._work_queue, self._renumberer)
+        self.assigner = Assigner(runtime, self, self._spans, self._shipper, locator, self.work_queue, self._renumberer)
         self.backlogs = self.assigner.backlogs
 
         # These spans of an earlier process wait here until ``start``.
@@ -494,7 +494,7 @@ class DurableOutbox:
                 to_ship.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
             self._runtime.statistics.durable_stored += span.length
         for before, parts in replaced.items():
-            self._work_queue.revoke(before, parts)
+            self.work_queue.revoke(before, parts)
         return to_ship, awaiting_receipts
 
     def _track_back_from_forwarding(self, submission: SubmittedSpan, before: SentSpan, span: SentSpan) -> None:
@@ -548,7 +548,7 @@ class DurableOutbox:
         """React to agents that have moved or gone, and to connections that are lost."""
         self._shipper.mesh_changed()
         self.assigner.mesh_changed()
-        self._work_queue.report_stale_copies()
+        self.work_queue.report_stale_copies()
 
     def handle_timeout(self, now: float) -> float:
         """Expire messages, check the links, and reassign work if that is due. Returns when to call this again."""
@@ -556,15 +556,16 @@ class DurableOutbox:
         if due is not None and due <= now:
             self._shipper.apply(self.machine.handle_timeout(now))
         self._shipper.check_links()
-        has_work = bool(self.backlogs.all) or self._work_queue.has_work
-        has_begun_check = has_work and self._work_queue.begin_check(now)
+        has_work = bool(self.backlogs.all) or self.work_queue.has_work
+        has_begun_check = has_work and self.work_queue.begin_check(now)
         if has_begun_check:
-            self._work_queue.reclaim()
+            self.work_queue.reclaim()
+            self.work_queue.find_stopped_holders(now)
             self.kept.find_lost(now)
             self._workload.update_prefetch()
-            self._work_queue.poll_assigned_work(now)
+            self.work_queue.poll_assigned_work(now)
             self.assigner.mesh_changed()  # The directory and the members' reports change without notice.
-        return earliest(self.machine.next_deadline(), self._work_queue.check_at if has_work else None)
+        return earliest(self.machine.next_deadline(), self.work_queue.check_at if has_work else None)
 
     def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process the answers and questions of a receiving node. Raises ``ProtocolViolation``."""
@@ -579,16 +580,16 @@ class DurableOutbox:
         # ``UNKNOWN`` is the producer id in the reports of older nodes, which do not record one.
         for span, outcome, error in _outcomes_as_spans(ack.handled, (self.producer_id, UNKNOWN)):
             self.receipts.ended(span, outcome, error)
-        self._work_queue.receive_progress(node_id, ack)
+        self.work_queue.receive_progress(node_id, ack)
         # A node *releases* work that waits behind a slow item, so that idle agents can have it (``work_queue.py``).
         for released in ack.released:
             if self._locator.home_of(released.to_agent) != node_id:
                 continue
-            plan = self._work_queue.plan_for_released(released)
+            plan = self.work_queue.plan_for_released(released)
             if plan:
                 self._runtime.tasks.spawn(self.assigner.store_again(plan))
         if ack.asked:
-            self._work_queue.receive_questions(node_id, ack.asked)
+            self.work_queue.receive_questions(node_id, ack.asked)
         self.assigner.ack_arrived()
         if self.kept.awaits_acks:
             self.kept.receive_ack(node_id, ack)
@@ -611,7 +612,7 @@ class DurableOutbox:
             # A number below an earlier ack means that the node has lost work. Otherwise nothing is resent.
             latest = {(acked.to_agent, acked.priority): acked for acked in ack.acked}
             for acked in latest.values():
-                self._work_queue.resend_lost(node_id, acked)
+                self.work_queue.resend_lost(node_id, acked)
 
     def _receive_conflicts_and_gaps(self, now: float, node_id: str, ack: DurableBatchAck, assignee: str) -> None:
         """Renumber messages whose numbers the node has for others (conflicts), and resend those it lacks (gaps)."""
@@ -622,7 +623,7 @@ class DurableOutbox:
                     node_id, conflict.to_agent, conflict.priority, conflict.first, conflict.last
                 )
         for gap in ack.gaps:
-            has_lost_stored_messages = self._work_queue.resend_lost(node_id, gap)
+            has_lost_stored_messages = self.work_queue.resend_lost(node_id, gap)
             if not has_lost_stored_messages:
                 self._shipper.apply(self.machine.gap(now, node_id, gap.to_agent, gap.priority, gap.last), assignee)
 
@@ -651,7 +652,7 @@ class DurableOutbox:
             yield backlog.oldest[0].target, backlog.count, backlog.oldest[0].timestamp_ms
         for (_, _, target), spans in self._workload.spans.items():
             if is_queue(target):
-                count = sum(part.length for span in spans for part in self._work_queue.unfinished_parts(span))
+                count = sum(part.length for span in spans for part in self.work_queue.unfinished_parts(span))
                 yield target, count, min(self._spans.stored[span].timestamp_ms for span in spans)
 
     def count_unstored(self) -> int:

@@ -24,6 +24,9 @@ class MachineJournals(Protocol):
     async def journals(self) -> Mapping[str, JournalSummary | None]:
         """Map each other node with a generated name and a journal to its summary, or to None while it is running."""
 
+    async def summary_of(self, name: str) -> JournalSummary | None:
+        """Summarize a node's journal, or return None while it runs. A missing or damaged one counts as empty."""
+
     def check_soon(self) -> None:
         """Ask ``DurableMessages.can_progress`` about the stopped nodes again, and run those that are needed."""
 

@@ -11,9 +11,11 @@ from typing import NamedTuple
 from zmesh.base.sqlite.files import SETTINGS, connect, connect_to_read, with_suffix_added
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.storage.members import read_groups
-from zmesh.messaging.durable.storage.message_table import MAX_ROW, SequenceEnd, read_sequence_ends
-from zmesh.messaging.durable.storage.rows import MAX_NUMBER, StoredSpan, unpack_head
+from zmesh.messaging.durable.storage.message_table import MAX_ROW, SequenceEnd, SequenceNumbers, read_sequence_ends
+from zmesh.messaging.durable.storage.rows import MAX_NUMBER, NUMBER_BITS, StoredSpan, unpack_head
+from zmesh.messaging.durable.storage.sender_epochs import ProducerHistory
 from zmesh.messaging.durable.tables import inbox_sequence
+from zmesh.messaging.protocol.durable.codec import Bookmark
 from zmesh.messaging.protocol.durable.effects import SequenceKey
 
 
@@ -35,6 +37,13 @@ class JournalSummary(NamedTuple):
     def ends_of(self, agent_id: int) -> dict[SequenceKey, SequenceEnd]:
         ends = ((SequenceKey(*inbox_sequence(key)), end) for key, end in self.received.items())
         return {sequence: end for sequence, end in ends if sequence.to_agent == agent_id}
+
+    def bookmark_of(self, node_id: str, sequence: SequenceKey) -> Bookmark:
+        """How far the journal's node has handled a sequence."""
+        end = self.ends_of(sequence.to_agent).get(sequence, SequenceEnd(0, []))
+        waiting = (span.first for span in self.inbox if (span.journal_id, span.to_agent, span.priority) == sequence)
+        ended = min(waiting, default=end.last + 1) - 1
+        return Bookmark(*sequence, node_id, end.last, ended, producer_id=ProducerHistory(end.producers).known_at(ended))
 
 
 def summarize_file(path: Path) -> JournalSummary:
@@ -64,6 +73,12 @@ def summarize(connection: sqlite3.Connection) -> JournalSummary:
         span.target = span.from_node
         span.from_node = ""
     inbox = list(_outer_spans(connection, "inbox"))
+    sequences = SequenceNumbers.read_copy(connection, "inbox_streams")
+    for span in inbox:
+        # Only its sequence's key says which journal a row is from.
+        sequence = sequences.get(span.row >> NUMBER_BITS)
+        if sequence is not None:
+            span.journal_id, _, _ = inbox_sequence(sequence.key)
     return JournalSummary(outbox, inbox, read_sequence_ends(connection, "inbox"), read_groups(connection))
 
 

@@ -70,6 +70,11 @@ class ProducerHistory:
         producer_id, _ = self.starts[index - 1]
         return producer_id
 
+    def known_at(self, number: int) -> int:
+        """Like ``at``, but returns ``UNKNOWN`` for a forgotten producer."""
+        producer_id = self.at(number)
+        return UNKNOWN if producer_id == FORGOTTEN else producer_id
+
     def has_other_producers(self, producer_id: int, first: int, last: int) -> bool:
         """Whether the sequence has messages of another producer under these numbers."""
         if producer_id == UNKNOWN:

@@ -264,7 +264,7 @@ class LetterReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Bookmark(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """How far the ephemeral node ``node_id`` has come in one sequence of a sender's journal."""
+    """How far the node ``node_id`` has come in one sequence of a sender's journal."""
 
     journal_id: _JournalId
     to_agent: WireAgentId
@@ -274,6 +274,8 @@ class Bookmark(msgspec.Struct, array_like=True, frozen=True, gc=False):
     ended: WireNumber = 0  # All messages up to this number have ended.
     # These are the numbers of the messages that became dead letters. A journal keeps no more than this many.
     failed: Annotated[list[WireNumber], Meta(max_length=10_000)] = []
+    # This process of the sender has numbered the message ``ended``. Nodes before version 0.10 drop the field.
+    producer_id: WireNumber = 0
 
 
 class BookmarkAction(enum.IntEnum):
