@@ -100,8 +100,8 @@ async def test_a_receiver_that_knows_no_producer_ids_shows_the_rollback_by_its_l
     monkeypatch.setattr(
         inbox.DurableInbox,
         "receive",
-        lambda self, node, batch, release: receive(
-            self, node, DurableBatch(batch.journal_id, [], spans=batch.spans), release
+        lambda self, node, batch, *others: receive(
+            self, node, DurableBatch(batch.journal_id, [], spans=batch.spans), *others
         ),
     )
     a, _ = await forget_a_batch(mesh, worker := Worker())
