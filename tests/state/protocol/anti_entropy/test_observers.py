@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
 from zmesh.state.protocol import crdt
 from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
@@ -68,6 +70,36 @@ def test_no_change_waits_longer_than_half_a_second() -> None:
     add(mesh, "home")
     mesh.run_for(0.5)
     assert {total(mesh, name) for name in names} == {2}
+
+
+def with_former_replica(first_to_know: str) -> Mesh:
+    mesh = Mesh(["home", "former"], only(NUMBER, "home", "former"))
+    mesh.do("former", mesh.machines["former"].observe(NUMBER))
+    mesh.run_for(1.0)
+    mesh.place(only(NUMBER, "home"), names=[first_to_know])
+    mesh.settle()
+    return mesh
+
+
+@pytest.mark.parametrize("first_to_know", ["home", "former"])
+def test_a_replica_that_becomes_an_observer_gets_the_next_change_at_once(first_to_know: str) -> None:
+    mesh = with_former_replica(first_to_know)
+    mesh.place(only(NUMBER, "home"))
+    mesh.settle()
+    add(mesh, "home")
+    assert total(mesh, "former") == 1
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_an_early_request_to_observe_ends_with_its_connection_or_its_withdrawal(is_lost: bool) -> None:
+    mesh = with_former_replica("former")
+    if is_lost:
+        mesh.cut("former")
+    else:
+        mesh.place(only(NUMBER, "home", "former"), names=["former"])
+    mesh.settle()
+    mesh.place(only(NUMBER, "home"), names=["home"])
+    assert not mesh.machines["home"].copies[NUMBER].observers
 
 
 def test_a_forgotten_observer_catches_up_at_its_next_reminder() -> None:

@@ -139,6 +139,8 @@ class AntiEntropy:
         self._last_digest_serial = 0
         self._compare_at = 0.0
         self._placement = KnownPlacement()
+        # These requests, by sender and shard, come from replicas that have learned of a new placement before this node.
+        self._early_observes: dict[tuple[str, int], Observe] = {}
         # Besides the effects, the queue has the ``connected`` nodes and their ``histories``: the contexts that were
         # exchanged over each connection, so that later digests need only contain the differences.
         self._effects = EffectQueue(self._placement, settings)
@@ -215,6 +217,8 @@ class AntiEntropy:
         self._adapt_existing_copies(now)
         self._open_new_replicas()
         self._drop_unneeded(now)
+        for sender, number in list(self._early_observes):
+            self._receive_observe(now, sender, self._early_observes.pop((sender, number)))
         if is_new_epoch:
             self._begin_epoch(now)
         return self._effects.take()
@@ -318,6 +322,7 @@ class AntiEntropy:
         self._effects.histories.pop(node, None)
         for copy in self.copies.values():
             copy.observers.discard(node)
+            self._early_observes.pop((node, copy.number), None)
             self._forget_peer(now, copy, node)
         return self._effects.take()
 
@@ -565,7 +570,9 @@ class AntiEntropy:
         copy = self.copies.get(observe.shard)
         if copy is None or not copy.is_replica:
             self._effects.reply(sender, Unobserve(observe.shard))
-        elif sender not in copy.replicas:
+        elif sender in copy.replicas:
+            self._early_observes[sender, observe.shard] = observe
+        else:
             interests = frozenset(observe.interests) if isinstance(observe, ObserveSome) else None
             if isinstance(observe, ObserveSome) and sender not in copy.observers:
                 self._start_comparison_with_observer(copy, sender, observe)
@@ -595,6 +602,7 @@ class AntiEntropy:
         copy = self.copies.get(unobserve.shard)
         if copy is not None:
             copy.observers.discard(sender)
+            self._early_observes.pop((sender, copy.number), None)
             copy.peers.pop(sender, None)
             copy.unmerged.pop(sender, None)
             self._stop_waiting_for(now, copy, sender)
