@@ -124,7 +124,7 @@ async def test_backup_and_dead_letters_reach_the_files_of_a_revived_node(home, t
 
 @pytest.mark.parametrize("file", ["identity.msgpack", "incarnation", "messages.sqlite"])
 @in_loop
-async def test_damaged_directory_is_reported_kept_and_tried_again(home, file):
+async def test_damaged_directory_is_reported_kept_and_tried_again(home, file, caplog):
     name = await strand(home)
     path = directory(home, name) / file
     intact = path.read_bytes()
@@ -132,6 +132,7 @@ async def test_damaged_directory_is_reported_kept_and_tried_again(home, file):
     async with Mesh(home) as mesh:
         network = await mesh.node(None)
         receiver = await network.register_agent(9)
+        assert "has not handed over" not in caplog.text, "the start has waited for the damaged node"
         (problem,) = failures(network)
         assert (problem.source, str(path) in problem.reason) == (name, True)
         assert path.read_bytes() == b"damaged" * 1000

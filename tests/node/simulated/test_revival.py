@@ -68,6 +68,33 @@ async def test_first_read_has_the_write_of_the_program_that_ended_last(mesh, lev
     assert (reader.name, await reader.get("plan", level)) == ("desk", b"done")
 
 
+@pytest.mark.parametrize("slowness_s", [0, 0.002])
+@directed
+async def test_start_waits_for_all_state_of_a_killed_program(mesh, slowness_s):
+    desk = SimulatedMachine(mesh, "desk")
+    writer = await start(mesh, desk, "desk/writer")
+    keys = [f"page-{number}" for number in range(20)]
+    for key in keys:
+        await writer.put(key, bytes(50_000))
+    await asyncio.sleep(1)
+    writer.host.kill()
+    writer.host.slow_down(slowness_s)
+    reader = await start(mesh, desk)
+    writer.host.pause()
+    assert [key for key in keys if await reader.get(key)] == keys
+
+
+@directed
+async def test_stopped_node_without_state_opens_no_store(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    sender = await start(mesh, desk, "desk/sender")
+    await sender.call(sender.network.send, 9, b"order", durable=True)
+    await sender.stop()
+    successor = await start(mesh, desk)
+    await asyncio.sleep(3)
+    assert not node_of(successor.network).state_host.weak.is_stored
+
+
 @pytest.mark.parametrize("level", [ConsistencyLevel.EVENTUAL, QUORUM])
 @directed
 async def test_stranded_node_is_revived_only_once(mesh, level):
@@ -339,6 +366,17 @@ async def test_messages_of_a_stopped_sender_are_delivered_unless_the_user_has_na
     await asyncio.sleep(2)
     assert received == [b"0", b"1", b"2"] * arrives
     assert (desk.revived_by, receiver.problems()) == ({}, [])
+
+
+@directed
+async def test_stopped_node_without_a_journal_delays_no_durable_message(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    await strand(mesh, desk)
+    program = await start(mesh, desk)
+    received = []
+    await program.agent(9, handler=received.append)
+    await program.call(program.network.send, 9, b"order", durable=True)
+    await mesh.until(lambda: received, 1)
 
 
 @directed
