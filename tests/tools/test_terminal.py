@@ -10,9 +10,12 @@ import logging
 import os
 import pty
 import re
+import socket
+import stat
 import termios
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -28,6 +31,7 @@ from zmesh.tools.framework.terminal import (
     cells,
     fitting,
     piped_lines,
+    request_line,
     typed_lines,
 )
 
@@ -446,3 +450,17 @@ def test_the_prompt_announces_only_the_users_agents(tmp_path: Path) -> None:
             terminal.type("quit\n")
             terminal.expect("left the mesh")
         assert "(echo)" not in terminal.screen
+
+
+@pytest.mark.parametrize("line", [b"continue\n", b""])
+def test_a_request_for_a_line_passes_no_socket_that_macos_could_shut_down(line: bytes) -> None:
+    prompt, debugger = socket.socketpair()
+    with ThreadPoolExecutor(1) as pool, prompt, debugger:
+        answer = pool.submit(request_line, debugger)
+        _, descriptors, _, _ = socket.recv_fds(prompt, 1, 2)
+        kinds = {stat.S_IFMT(os.fstat(descriptor).st_mode) for descriptor in descriptors}
+        os.write(descriptors[0], line)
+        for descriptor in descriptors:
+            os.close(descriptor)
+        assert answer.result() == line
+    assert kinds == {stat.S_IFIFO}

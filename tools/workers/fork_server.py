@@ -144,10 +144,15 @@ def _child_exit_socket() -> Iterator[socket.socket]:
 
 
 def _receive_channel(supervisor: socket.socket) -> socket.socket | None:
-    """Receive the channel for a new worker. Return None if the supervisor has gone."""
-    _, descriptors, _, _ = socket.recv_fds(supervisor, bufsize=1, maxfds=1)
+    """Receive and acknowledge the channel for a new worker. Return None if the supervisor has gone."""
+    try:
+        _, descriptors, _, _ = socket.recv_fds(supervisor, bufsize=1, maxfds=1)
+    except ConnectionResetError:  # The supervisor has left an acknowledgement unread.
+        return None
     if not descriptors:
         return None
+    with contextlib.suppress(ConnectionError):
+        supervisor.send(b"a")
     channel = socket.socket(fileno=descriptors[0])
     channel.set_inheritable(False)
     return channel

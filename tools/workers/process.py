@@ -13,6 +13,7 @@ import signal
 import socket
 import subprocess
 import sys
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -48,27 +49,30 @@ class ForkServer:
         self._hash_seed = hash_seed
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
+        # The channel ends that the fork server has not acknowledged yet, oldest first. They must stay open here,
+        # because macOS empties and shuts down a socket to which only an unread message refers.
+        self._in_transit: deque[socket.socket] = deque()
 
     def fork(self, heartbeat_file: int) -> socket.socket:
         """Request a new worker. Returns the supervisor's end of its channel. Raises ``OSError``."""
         if self._socket is None or self._process is None or self._process.poll() is not None:
             self._socket = self._start()
         ours, theirs = socket.socketpair()
-        with theirs:
-            try:
-                files = [heartbeat_file] if self._prompt is None else [heartbeat_file, self._prompt.fileno()]
-                # The files wait in the channel until the worker reads them. The channel's other end goes to the fork
-                # server. Descriptors cannot be sent without data, so each message has one arbitrary byte.
-                socket.send_fds(ours, [b"p"], files)
-                socket.send_fds(self._socket, [b"w"], [theirs.fileno()])
-            except OSError:
-                ours.close()
-                raise
+        try:
+            files = [heartbeat_file] if self._prompt is None else [heartbeat_file, self._prompt.fileno()]
+            # The files wait in the channel until the worker reads them. The channel's other end goes to the fork
+            # server. Descriptors cannot be sent without data, so each message has one arbitrary byte.
+            socket.send_fds(ours, [b"p"], files)
+            socket.send_fds(self._socket, [b"w"], [theirs.fileno()])
+        except OSError:
+            ours.close()
+            theirs.close()
+            raise
+        self._in_transit.append(theirs)
         return ours
 
     def _start(self) -> socket.socket:
-        if self._socket is not None:
-            self._socket.close()
+        self._disconnect()
         ours, theirs = socket.socketpair()
         # Only the supervisor reports to systemd, so its children do not get that socket.
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
@@ -79,12 +83,30 @@ class ForkServer:
                 pass_fds=[theirs.fileno()],
                 env=environment | variables_for(self._hash_seed),
             )
+        asyncio.get_running_loop().add_reader(ours.fileno(), self._read_acknowledgement, ours)
+        # uvloop has made the socket non-blocking, but a burst of requests must wait for buffer space.
+        ours.setblocking(True)
         return ours
+
+    def _read_acknowledgement(self, server: socket.socket) -> None:
+        with contextlib.suppress(ConnectionError):
+            if server.recv(1):
+                self._in_transit.popleft().close()
+                return
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        """Close the socket to the fork server. If that has died, the channels that it did not receive reach EOF."""
+        if self._socket is not None:
+            asyncio.get_running_loop().remove_reader(self._socket.fileno())
+            self._socket.close()
+            self._socket = None
+        while self._in_transit:
+            self._in_transit.pop().close()
 
     async def close(self) -> None:
         """End the fork server. It first ends any worker that is left."""
-        if self._socket is not None:
-            self._socket.close()
+        self._disconnect()
         if self._process is not None:
             await asyncio.to_thread(self._process.wait)
 

@@ -14,7 +14,7 @@ import os
 import signal
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
 from typing import Any, Final, TextIO
 
@@ -96,24 +96,28 @@ class _WaitingReader:
 def _read_line_for_debugger(terminal: int, stop_pipe: int, requests: socket.socket) -> None:
     """Answer one request on ``requests`` with the next line that the user types.
 
-    The request carries the descriptor of a socket for the answer. The terminal returns to its original mode meanwhile,
-    so that it echoes and edits the line itself. zmesh's prompt cannot do that while a debugger blocks the event loop.
+    The request carries a pipe for the answer, and one that reaches EOF if the debugger's process ends. The terminal
+    returns to its original mode meanwhile, so that it echoes and edits the line itself. zmesh's prompt cannot do that
+    while a debugger blocks the event loop.
     """
     import termios
 
-    _, passed_descriptors, _, _ = socket.recv_fds(requests, 1, 1)
-    if not passed_descriptors:  # This process has too many open files.
-        return
-    with socket.socket(fileno=passed_descriptors[0]) as debugger, suppress(OSError, termios.error):
+    _, pipes, _, _ = socket.recv_fds(requests, bufsize=1, maxfds=2)
+    with ExitStack() as stack, suppress(OSError, termios.error):
+        for pipe in pipes:
+            stack.callback(os.close, pipe)
+        if len(pipes) < 2:  # This process has too many open files.
+            return
+        answer_pipe, exit_pipe = pipes
         mode = termios.tcgetattr(terminal)
         termios.tcsetattr(terminal, termios.TCSANOW, _original_modes.get(terminal, mode))
         try:
             # The wait also ends if the reader is stopped, or if the debugger's process has ended.
-            readable = wait_for_input((terminal, stop_pipe, debugger.fileno()))
+            readable = wait_for_input((terminal, stop_pipe, exit_pipe))
             line = os.read(terminal, INPUT_READ_BYTES) if readable == [terminal] else b""
         finally:
             termios.tcsetattr(terminal, termios.TCSANOW, mode)
-        debugger.sendall(line)
+        os.write(answer_pipe, line)
 
 
 @contextmanager
