@@ -180,6 +180,50 @@ def test_groups_and_validation_errors_are_caught_again():
     assert repr(validation.errors()) == repr(invalid.errors())
 
 
+def failed_page(number, chars):
+    error = ConnectionError(f"page {number}: " + "x" * chars)
+    error.status = 502
+    error.__cause__ = TimeoutError(number)
+    return error
+
+
+@pytest.mark.parametrize(
+    ("levels", "count", "chars"), [(1, 40, 4000), (5, 3, 10), (100, 40, 4000), (2, 300, 15_000), (1, 1500, 10)]
+)
+def test_a_large_or_deep_group_keeps_its_members(levels, count, chars):
+    members = [failed_page(number, chars) for number in range(count)]
+    group = ExceptionGroup("pages " * 4000, members)
+    for _ in range(levels - 1):
+        group = ExceptionGroup("tasks", [group])
+    missed = []
+    again = replayed(replayed(group), missed=missed)
+    for _ in range(levels - 1):
+        (again,) = again.exceptions
+    assert again.message == "pages " * 4000
+    for member, original in zip(again.exceptions, members, strict=True):
+        assert isinstance(member, ConnectionError)
+        assert str(member) == str(original)[:4096]
+        assert (member.status, member.__cause__.args) == (502, original.__cause__.args)
+    assert missed == []
+
+
+def test_a_group_beyond_the_limits_takes_little_space_and_is_not_rebuilt():
+    large = ExceptionGroup("pages", [failed_page(number, 4000) for number in range(1100)])
+    deep = KeyError()
+    for _ in range(2000):
+        deep = ExceptionGroup("tasks", [deep])
+    for group in large, deep:
+        assert len(record_error(group)) < 50_000
+        with pytest.raises(TypeError, match="ExceptionGroup cannot be rebuilt"):
+            replayed(group)
+
+
+def test_a_member_can_have_its_own_group_as_its_cause():
+    group = ExceptionGroup("tasks", [KeyError(1), KeyError(2)])
+    group.exceptions[0].__cause__ = group
+    assert replayed(group).exceptions[0].__cause__.message == "tasks"
+
+
 def test_each_job_gets_its_own_local_class():
     def job():
         class Local(KeyError):

@@ -34,8 +34,12 @@ MAX_VALUE_BYTES: Final = 16 * 1024
 # If a serialized exception exceeds this size, its argument values, attribute values and causes are left out.
 MAX_ERROR_BYTES: Final = 256 * 1024
 MAX_LARGE_ERROR_BYTES: Final = 4 * 1024 * 1024
-# Nested exceptions, such as a ``__cause__`` or the members of an ``ExceptionGroup``, are recorded to this depth.
+# In an ``ExceptionGroup`` above ``MAX_ERROR_BYTES``, values of up to this size stay, such as a status code or a URL.
+MAX_SMALL_VALUE_BYTES: Final = 256
+# Nested exceptions, such as a ``__cause__``, are recorded to this depth. They can form cycles.
 MAX_DEPTH: Final = 4
+# A raised group cannot be rebuilt without all groups within it, so only Python's recursion limit bounds their depth.
+MAX_GROUP_DEPTH: Final = 100
 # If an exception has more arguments than this, its message is recorded in their place.
 MAX_ARGS: Final = 64
 # Python prints only this many members of an ``ExceptionGroup``, so the remaining members need no recorded traceback.
@@ -86,9 +90,14 @@ class UnrecordedValue(TypeError):
 
 
 def record_error(error: BaseException) -> bytes:
-    recorded = _to_recorded_error(error, MAX_DEPTH)
+    recorded = _to_recorded_error(error, MAX_DEPTH, MAX_GROUP_DEPTH)
     data = msgspec.msgpack.encode(recorded)
-    if len(data) > MAX_ERROR_BYTES and not isinstance(error, LargeError):
+    max_bytes = MAX_ERROR_BYTES
+    if len(data) > max_bytes and recorded.members:
+        _drop_large_values(recorded)
+        data = msgspec.msgpack.encode(recorded)
+        max_bytes = MAX_LARGE_ERROR_BYTES
+    if len(data) > max_bytes and not isinstance(error, LargeError):
         recorded = _without_values(recorded)
         data = msgspec.msgpack.encode(recorded)
     _add_frames(recorded, error)
@@ -111,7 +120,7 @@ def restore_error(data: bytes, function: object, on_missing: Callable[[str], Non
 # -- recording ---------------------------------------------------------------------------------------------------------
 
 
-def _to_recorded_error(error: BaseException, depth: int) -> RecordedError:
+def _to_recorded_error(error: BaseException, depth: int, group_depth: int = 0) -> RecordedError:
     # A rebuilt exception may have a *substitute* class, which only corrects its ``str`` (see ``_instantiate``).
     ancestry = [
         error_class
@@ -128,9 +137,13 @@ def _to_recorded_error(error: BaseException, depth: int) -> RecordedError:
         recorded.problems = [_record_problem(problem, depth) for problem in error.errors()]
     if isinstance(error, ExceptionGroup):
         args = (error.message,)
-        recorded.attributes.pop("exceptions", None)
-        recorded.members = [_to_recorded_error(member, depth - 1) for member in error.exceptions] if depth else []
-    max_bytes = MAX_LARGE_ERROR_BYTES if isinstance(error, LargeError) else MAX_VALUE_BYTES
+        if group_depth:
+            # Even the deepest member keeps its direct cause.
+            member_depth = max(depth - 1, 1)
+            recorded.members = [_to_recorded_error(each, member_depth, group_depth - 1) for each in error.exceptions]
+        elif depth:
+            recorded.members = [_to_recorded_error(each, depth - 1) for each in error.exceptions]
+    max_bytes = MAX_LARGE_ERROR_BYTES if isinstance(error, LargeError | ExceptionGroup) else MAX_VALUE_BYTES
     recorded.args = [_record_part(argument, depth, max_bytes=max_bytes) for argument in args]
     if depth and isinstance(error.__cause__, Exception):
         recorded.cause = _to_recorded_error(error.__cause__, depth - 1)
@@ -143,6 +156,22 @@ def _record_problem(problem: dict[str, Any], depth: int) -> RecordedProblem:
         context = {name: _record_part(value, depth) for name, value in problem["ctx"].items()}
     invalid_input = _record_part(problem["input"], depth)
     return problem["type"], problem["msg"], problem["loc"], invalid_input, context
+
+
+def _drop_large_values(recorded: RecordedError) -> None:
+    """Turn the large arguments and attributes of a group, its members and their causes into placeholders."""
+    # The only argument of a group is its message, without which it cannot be rebuilt.
+    if not recorded.members:
+        recorded.args = [_keep_if_small(part) for part in recorded.args]
+    recorded.attributes = {name: _keep_if_small(part) for name, part in recorded.attributes.items()}
+    for member in recorded.members:
+        _drop_large_values(member)
+    if recorded.cause is not None:
+        _drop_large_values(recorded.cause)
+
+
+def _keep_if_small(part: RecordedPart) -> RecordedPart:
+    return part if len(msgspec.msgpack.encode(part)) <= MAX_SMALL_VALUE_BYTES else RecordedPart()
 
 
 def _without_values(recorded: RecordedError) -> RecordedError:
@@ -174,7 +203,10 @@ def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
             with suppress(Exception):  # A property may raise anything.
                 if not name.startswith("_"):
                     yield f"{CLASS_ATTRIBUTE}{name}", getattr(error, name)
-    yield from attributes_of(error)
+    for name, value in attributes_of(error):
+        # A group's members are recorded separately.
+        if not (name == "exceptions" and isinstance(error, ExceptionGroup)):
+            yield name, value
     if "__notes__" in vars(error):
         yield "__notes__", error.__notes__
 
