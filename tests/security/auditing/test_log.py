@@ -417,6 +417,24 @@ def test_reading_on_gives_what_comes(tmp_path: Path) -> None:
     assert count == 60
 
 
+@pytest.mark.parametrize("missing_bytes", [1, 2, 40])
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_follow_can_start_inside_a_line(tmp_path: Path, has_crashed: bool, missing_bytes: int) -> None:
+    files = AuditFiles(tmp_path)
+    files.append([entry("before"), entry("partly written")])
+    (path,) = files.segments()
+    whole = path.read_bytes()
+    path.write_bytes(whole[:-missing_bytes])
+    news = files.follow()
+    assert next(news) is None
+
+    if not has_crashed:
+        path.write_bytes(whole)
+    files.append([entry("after")])
+    # After a crash, the entry about the repair replaces the incomplete one.
+    assert list(iter(lambda: next(news), None)) == list(files.entries())[-2:]
+
+
 def test_what_a_program_does_to_the_files_of_a_stopped_node_is_written(founder: Keystore, tmp_path: Path) -> None:
     node = founder.audit().directory.parent / "nodes" / "desk"
     node.mkdir(parents=True)
