@@ -202,6 +202,7 @@ def test_who_finds_nobody_says_so_once_unless_it_is_said_already(tmp_path: Path,
     case.node_home.release()
     assert [notice.kind for notice in case.reports] == ([] if has_bootstrap else ["nobody_found"])
     if not has_bootstrap:
+        assert "ZMESH_BOOTSTRAP" in case.reports[0].reason
         assert "--bootstrap tcp://HOST:PORT" in case.reports[0].reason
         assert "within 6 s" in case.reports[0].reason
         assert "1 address " in case.reports[0].reason

@@ -210,7 +210,8 @@ class PeerCache:
         addresses = f"{count} addresses" if count > 1 else f"{count} address"
         reason = (
             f"no peers found within {waited_s:g} s, not even at the {addresses} where they were last seen: start "
-            "another node, or pass the address of a running one with --bootstrap tcp://HOST:PORT; still searching"
+            "another node, or give the address of a running one, in ZMESH_BOOTSTRAP or with zmesh-node "
+            "--bootstrap tcp://HOST:PORT; still searching"
         )
         if DISCOVERY_ADVICE:
             reason += f". If other nodes are running, {DISCOVERY_ADVICE}"

@@ -289,7 +289,7 @@ def parse_discovery_address(address: str) -> DiscoveryAddress:
         return _parse_dns_address(address)
     raise ConfigurationError(
         "a discovery address must be consul://HOST:8500, etcd://HOST:2379 or dns://NAME; pass the address of a node "
-        "to --bootstrap instead"
+        "to --bootstrap or NetworkConfig(bootstrap=...) instead"
     )
 
 

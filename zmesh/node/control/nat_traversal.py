@@ -442,7 +442,7 @@ class NatTraversal:
             f"reach nodes behind a NAT or a firewall: upgrade it, or {self._port_advice()}"
         )
         if len(self._membership.view) == 1:
-            reason += ". To join through an up-to-date node, pass its address to --bootstrap"
+            reason += ". To join through an up-to-date node, use its address as the bootstrap address"
         return reason
 
     def _port_advice(self) -> str:

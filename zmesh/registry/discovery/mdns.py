@@ -170,7 +170,7 @@ class MdnsDiscovery:
             self._state = f"failed: {reason}"
             self._failed(
                 f"mDNS discovery is off ({reason}), so nodes on this network will not be found automatically: give "
-                "one of them as a bootstrap address (--bootstrap)"
+                "one of them as a bootstrap address (ZMESH_BOOTSTRAP=tcp://HOST:PORT)"
             )
 
     async def _open(self) -> None:
