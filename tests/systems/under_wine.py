@@ -141,7 +141,9 @@ def test_a_reader_of_the_readme_pairs_with_linux_and_runs_its_programs() -> None
             server.type(f"{code[1]} {code[2]}\n")
             server.expect("node pc joined")
             pc.expect(r"server\S*\s*joined")
-            assert windows.run("python greeting.py") == "b'hello'\n"
+            with linux.terminal("python worker.py") as worker:
+                assert windows.run("python planner.py") == "agent 2 stored b'HELLO'\n"
+                assert worker.wait() == 0
             pc.type("say from-windows\r")
             server.expect("from-windows")
             server.type("say from-linux\n")
