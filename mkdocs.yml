@@ -1,4 +1,5 @@
 # The manual as a site, for Zensical: `make site` builds it into build/site, and fails on a broken link or anchor.
+# Zensical reads MkDocs' format, but `mkdocs build` cannot build this site.
 site_name: zmesh
 site_description: A brokerless network for agents, in Python on ZeroMQ
 docs_dir: build/site-source  # docs/build_site.py copies docs/ there

@@ -100,7 +100,7 @@ def test_every_path_in_pages_and_sources_exists() -> None:
 
 
 OPTIONS_OF_OTHERS = {
-    *("--filename", "--from-file"),  # of kubectl
+    *("--filename", "--from-file", "--for", "--output", "--ignore-daemonsets", "--delete-emptydir-data"),  # of kubectl
     *("--upgrade", "--prefer-binary", "--requirement"),  # of pip
     *("--build", "--no-deps", "--project-name"),  # of Docker Compose
     *("--no-cache-dir", "--name", "--restart", "--network", "--now", "--system", "--help", "--write-out", "--physical"),
@@ -242,9 +242,10 @@ def test_every_json_event_is_listed() -> None:
 
 def test_the_policies_of_the_manual_are_sound() -> None:
     (shown,) = blocks("docs/guides/access-policy.md", "toml")
+    (reference,) = blocks("docs/reference/policy.md", "toml")
     files = sorted((ROOT / "examples/policies").glob("*.toml"))
     assert len(files) == 3
-    for text in (shown.encode(), *(file.read_bytes() for file in files)):
+    for text in (shown.encode(), reference.encode(), *(file.read_bytes() for file in files)):
         assert read_policy(text).examples >= 2
 
 
