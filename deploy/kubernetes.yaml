@@ -6,7 +6,7 @@
 # All pods but the founder wait for their join strings. Create these once:
 #
 #   kubectl apply --filename deploy/kubernetes.yaml
-#   kubectl rollout status statefulset/zmesh-founder
+#   kubectl wait statefulset/zmesh-founder --for=jsonpath='{.status.availableReplicas}'=1 --timeout=5m
 #   kubectl exec zmesh-founder-0 -- zmesh invite --machines 100 --address tcp://zmesh-founder-0.zmesh:7650 |
 #     kubectl create secret generic zmesh-join --from-file=string=/dev/stdin
 #   kubectl exec zmesh-founder-0 -- zmesh invite --ephemeral --machines 1000000 --valid 365d \
@@ -32,6 +32,8 @@ metadata:
   name: zmesh-founder
 spec:
   serviceName: zmesh
+  # Kubernetes would update both sets of voters at once. When zmesh-node has rolled out, delete the founder's pod.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app: zmesh, role: founder}
   template:
@@ -41,9 +43,17 @@ spec:
       terminationGracePeriodSeconds: 30
       # By default the kubelet opens all files to the group at each mount, and a node refuses keys that are so.
       securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch}
+      affinity: # two voters on one machine would fail together
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: zmesh}}}
       containers:
         - name: node
           image: zmesh-server
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
           resources:
             requests: {cpu: 250m, memory: 256Mi}
           env:
@@ -84,9 +94,17 @@ spec:
       terminationGracePeriodSeconds: 30
       # By default the kubelet opens all files to the group at each mount, and a node refuses keys that are so.
       securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch}
+      affinity: # two voters on one machine would fail together
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: zmesh}}}
       containers:
         - name: node
           image: zmesh-server
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
           resources:
             requests: {cpu: 250m, memory: 256Mi}
           env:
@@ -134,6 +152,9 @@ spec:
       containers:
         - name: worker
           image: zmesh-node
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
           command: [zmesh-node, --agent, app, --workers, "2"]
           resources: # adjust these to your application
             requests: {cpu: 500m, memory: 512Mi}

@@ -562,3 +562,34 @@ def test_the_manifest_is_one_of_kubernetes() -> None:
             kubernetes_validate.validate(document, version, strict=True)
     with pytest.raises(kubernetes_validate.ValidationError):
         kubernetes_validate.validate(documents[1] | {"replicas": 3}, "1.35", strict=True)
+
+
+def specs_of(*kinds: str) -> dict[str, dict]:
+    return {each["metadata"]["name"]: each["spec"] for each in yaml.safe_load_all(MANIFEST) if each["kind"] in kinds}
+
+
+def test_kubernetes_updates_one_set_of_voters_and_keeps_voters_apart() -> None:
+    voters = specs_of("StatefulSet")
+    strategies = {name: spec.get("updateStrategy") for name, spec in voters.items()}
+    assert strategies == {"zmesh-founder": {"type": "OnDelete"}, "zmesh-node": None}
+    # kubectl refuses this command for the strategy OnDelete.
+    assert "rollout status statefulset/zmesh-founder" not in MANIFEST
+    for spec in voters.values():
+        assert [claim["metadata"]["name"] for claim in spec["volumeClaimTemplates"]] == ["data"]
+        rules = spec["template"]["spec"]["affinity"]["podAntiAffinity"]
+        (rule,) = rules["preferredDuringSchedulingIgnoredDuringExecution"]
+        assert rule["podAffinityTerm"]["topologyKey"] == "kubernetes.io/hostname"
+        avoided = rule["podAffinityTerm"]["labelSelector"]["matchLabels"]
+        assert all(avoided.items() <= other["template"]["metadata"]["labels"].items() for other in voters.values())
+
+
+def test_all_pods_have_the_settings_of_a_restricted_namespace() -> None:
+    for spec in specs_of("StatefulSet", "Deployment").values():
+        pod = spec["template"]["spec"]
+        (container,) = pod["containers"]
+        assert pod["securityContext"]["runAsNonRoot"]
+        assert container["securityContext"] == {
+            "allowPrivilegeEscalation": False,
+            "capabilities": {"drop": ["ALL"]},
+            "seccompProfile": {"type": "RuntimeDefault"},
+        }
