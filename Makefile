@@ -24,6 +24,7 @@ help:
 	@echo 'make check     lint, types and import contracts'
 	@echo 'make examples  build the examples in C, Node.js, Rust and Zig, in build/examples'
 	@echo 'make test-bindings  format check, lint and tests of the Rust crate and the Zig module'
+	@echo 'make test-macos     make test, under an emulation of macOS'
 	@echo 'make test-windows   install Wine, and test the Windows build of Python beside a Linux node; needs root'
 	@echo 'make mistakes  switch off safety rules and plant mistakes, one at a time, and see the tests catch each'
 	@echo 'make mutants   mutation testing of FILES with their tests (TESTS, SINCE, SAMPLE, SEED)'
@@ -246,6 +247,10 @@ test-core: $(VENV)/.installed-dev
 test-bindings: $(VENV)/.installed-dev system-packages $(BINDINGS)
 	$(BIN)/python -m pytest -q tests/bindings
 
+.PHONY: test-macos
+test-macos: $(VENV)/.installed-dev
+	@$(BIN)/python -m tests.systems.imitation -m tests.run quick $(TESTS)
+
 .PHONY: test-windows
 test-windows: build/wine/.installed
 	$(BIN)/python -m pytest -v tests/systems/under_wine.py
@@ -258,6 +263,7 @@ test-standard: test-requirements
 test-extended: test-requirements
 	@$(BIN)/python -m tests.run extended $(TIER_OPTIONS)
 ifeq ($(TESTS),)
+	@$(MAKE) --no-print-directory test-macos
 	@if $(CAN_INSTALL_WINE); then $(MAKE) --no-print-directory test-windows; else echo 'skipped: $(WINE_NEEDS)' >&2; fi
 endif
 

@@ -43,6 +43,7 @@ pytest_plugins = [
 
 GRACE_S = 5.0
 POLL_S = 0.01
+HAS_PROC = Path("/proc/self").exists()  # Without it, as on macOS, leaked descriptors and processes go unnoticed.
 NEED_ROOT = {"namespaces", "small_disk"}  # fixtures
 WATCHED_FILES = ("socket:", "pipe:", "anon_inode:")  # plus regular files below the test's own directory
 # Starlette reads files in AnyIO's pool, which belongs to the process and keeps its idle threads for 10 s.
@@ -164,9 +165,9 @@ class _OpenResources:
     """What is open now."""
 
     def __init__(self) -> None:
-        self.files = _open_files()
+        self.files = _open_files() if HAS_PROC else set()
         self.threads = {thread for thread in threading.enumerate() if thread.name != POOLED_THREAD}
-        self.children = _children()
+        self.children = _children() if HAS_PROC else set()
         self.contexts = {context for context in _contexts if not context.closed}
         self.registered = direct_descriptors | locked_descriptors  # a forked child loses whatever has these numbers
 

@@ -25,8 +25,11 @@ from tests import durations, selection
 from tests.support import CORE_ONLY
 
 ROOT = Path(__file__).parents[1]
-CORES = min(len(os.sched_getaffinity(0)), 8)  # each worker collects all tests, so more would gain little
+USABLE_CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+CORES = min(USABLE_CORES, 8)  # each worker collects all tests, so more would gain little
 NO_TESTS = 5  # pytest's exit code
+# The default of macOS takes half of the 103 bytes that the path of a Unix socket may have.
+TEMPORARY_ROOT = "/tmp" if sys.platform == "darwin" else None
 
 
 class Case(NamedTuple):
@@ -37,7 +40,7 @@ class Case(NamedTuple):
 
 def run_pytest(markers, files, arguments, output=None, **variables):
     """Run pytest once, in a temporary directory that goes with it. Returns its cases."""
-    with tempfile.TemporaryDirectory(prefix="zmesh-") as directory:
+    with tempfile.TemporaryDirectory(prefix="zmesh-", dir=TEMPORARY_ROOT) as directory:
         os.chmod(directory, 0o711)  # tests of permissions act as another user
         report = Path(directory, "report.xml")
         command = [sys.executable, "-m", "pytest", "-q", "-m", markers, f"--junitxml={report}"]

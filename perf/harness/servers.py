@@ -25,7 +25,8 @@ def free_port(count: int = 1) -> int:
     """Reserve ``count`` consecutive TCP ports on 127.0.0.1 until ``release_ports``, and return the first.
 
     Each port is held by a socket that is bound but never listens. This keeps the OS from using the port for an outgoing
-    connection. A server can still bind the port if it sets SO_REUSEADDR, as libzmq and Go do.
+    connection. A server can still bind the port if it sets SO_REUSEADDR, as libzmq and Go do. macOS would refuse
+    that server, so there the ports are only checked, and not held.
     """
     while True:
         block = [socket.socket()]
@@ -43,6 +44,8 @@ def free_port(count: int = 1) -> int:
         for each in block:
             each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         _kept.extend(block)
+        if sys.platform == "darwin":
+            release_ports()
         return first
 
 

@@ -184,7 +184,9 @@ async def test_metrics_are_for_those_with_a_token_and_name_what_is_not_installed
     async with gateway(tmp_path / "home") as (network, client):
         async with client.get("/metrics") as answer:
             found = samples(await answer.read())
-        assert (found["zmesh_nodes active"], found["process_open_fds"] > 0) == (1, True)
+        assert found["zmesh_nodes active"] == 1
+        if sys.platform == "linux":  # prometheus_client reads this from /proc.
+            assert found["process_open_fds"] > 0
         async with client.get("/metrics", headers={"Authorization": "Bearer zmt_wrong"}) as answer:
             assert (answer.status, "zmesh_" in await answer.text()) == (401, False)
         async with client.get("/metrics", headers=shown(new_token(network, "web", may=["ask summarize"]))) as answer:

@@ -37,6 +37,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -257,14 +258,16 @@ class Reader:
 
     def _start_node(self, command: Command) -> Process:
         """Start ``zmesh-node``, and wait for the notification by which it tells systemd that it is ready."""
-        name = f"zmesh-page-{os.getpid()}-{len(self._processes)}"
-        variables = {"NOTIFY_SOCKET": f"@{name}"}
+        # The test's own directory can be too long for the path of a socket.
+        directory = self._servers.enter_context(tempfile.TemporaryDirectory())
+        variables = {"NOTIFY_SOCKET": f"{directory}/notify"}
         nodes = [each for each in self._processes if each.command.text.startswith("zmesh-node")]
         if not any(each.command.machine == command.machine and each.popen.poll() is None for each in nodes):
             port = self._node_ports.setdefault(command.machine, node_port())  # stands for the well-known port
             variables["ZMESH_LISTEN"] = f"tcp://127.0.0.1:{port}"
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as notifications:
-            notifications.bind(f"\0{name}")
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifications:
+            notifications.setblocking(False)
+            notifications.bind(variables["NOTIFY_SOCKET"])
             process = self._start(command, variables)
 
             def is_ready() -> bool:

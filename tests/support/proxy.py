@@ -9,8 +9,11 @@ import asyncio
 import os
 import socket
 import struct
+import sys
 from types import TracebackType
 from typing import Any, Self
+
+import pytest
 
 CHUNK_BYTES = 64 * 1024
 PORTS = 4
@@ -24,6 +27,8 @@ class Proxy:
     """
 
     def __init__(self, number: int) -> None:
+        if sys.platform == "darwin":
+            pytest.skip("the proxy needs several loopback addresses, and macOS has only 127.0.0.1")
         self._shown, self._hidden = f"127.0.2.{number}", f"127.0.1.{number}"
         self._base = 0
         self._may_pass = [asyncio.Event() for _ in range(PORTS)]

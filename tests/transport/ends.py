@@ -301,7 +301,8 @@ async def ends(home: Path, *names: str, way: str = "unix", listening: bool = Tru
 
 
 def _open_descriptors() -> set[int]:
-    return set(map(int, os.listdir("/proc/self/fd")))
+    """Without /proc, as on macOS, this finds none."""
+    return {int(path.name) for path in Path("/proc/self/fd").glob("*")}
 
 
 def cut_all() -> int:

@@ -42,6 +42,7 @@ def pair() -> tuple[SharedMemoryWriter, SharedMemoryReader]:
     return writer, reader
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="nodes share memory only on Linux")
 def test_payloads_of_all_sizes_arrive_whole_while_others_are_still_held() -> None:
     """Held against a queue, with views that are dropped in any order."""
     writer, reader = pair()

@@ -53,9 +53,14 @@ def refuse(event, arguments):
             raise OSError("AF_UNIX path too long")
         if path.startswith(b"\0"):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+    if event == "socket.bind" and arguments[0].family == socket.AF_INET:
+        host = arguments[1][0]
+        if host.startswith("127.") and host != "127.0.0.1":
+            raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
     if event == "ctypes.dlsym" and arguments[1] in MISSING_IN_C:
         raise AttributeError(f"symbol not found: {arguments[1]}")
 
 
-take_names_away()
-sys.addaudithook(refuse)
+if sys.platform != "darwin":
+    take_names_away()
+    sys.addaudithook(refuse)

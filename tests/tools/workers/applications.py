@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import textwrap
 from pathlib import Path
@@ -73,6 +74,9 @@ def events(node: Running, name: str, at_least: int = 0) -> list[Event]:
 
 def is_running(pid: int) -> bool:
     try:
+        if sys.platform != "linux":  # Without /proc, a zombie counts as running.
+            os.kill(pid, 0)
+            return True
         return Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[0] != "Z"
     except OSError:
         return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.transport import connections
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="nodes connect by Unix sockets only on Linux")
 @pytest.mark.parametrize("size", [6 * MIB, pytest.param(64 * MIB, marks=pytest.mark.slow)])
 @in_loop
 async def test_two_nodes_of_a_machine_say_how_they_are_connected(home: Path, size: int) -> None:
