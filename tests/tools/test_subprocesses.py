@@ -24,6 +24,8 @@ from tests.tools.workers.applications import (
 )
 from zmesh.base.system import process_parents
 
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="leftover subprocesses are terminated only on Linux")
+
 CHILDREN = """
 import multiprocessing, subprocess
 
