@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.patterns.machine.codec import codec_of
@@ -302,7 +303,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         self._waiting = 0
         self._oldest_since = 0.0  # The oldest unread message arrived at or before this time.
         # The keys are the random ids that publishers choose at each start. The oldest comes first.
-        self._clocks: dict[bytes, PublisherClock] = {}
+        self._clocks: BoundedTable[bytes, PublisherClock] = BoundedTable(MAX_CLOCKS)
         self._reason = ""
         self.skips_messages = newest
         # With ``newest``, this holds the newest unread message for each publisher and topic.
@@ -320,9 +321,8 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         run, sent_at_us = _STAMP.unpack(frames[1])
         clock = self._clocks.get(run)
         if clock is None:
-            clock = self._clocks[run] = PublisherClock()
-            if len(self._clocks) > MAX_CLOCKS:
-                del self._clocks[next(iter(self._clocks))]
+            clock = PublisherClock()
+            self._clocks.put(run, clock)
         sent_at = sent_at_us / 1e6
         clock.learn(now, sent_at)
         message = TimedMessage(sent_at, clock, [frames[0], *frames[2:]])

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.patterns.binary_star import OWN_STATUS, PEER_STATUS, BinaryStarMachine, BinaryStarState
 from zmesh.patterns.clone.client_machine import CloneClientMachine
 from zmesh.patterns.clone.messages import (
@@ -73,7 +74,7 @@ class CloneServerMachine(PatternMachine[Any]):
         # This is a heap of (expiry time, key). Entries that disagree with ``_expires_at`` are stale, and are skipped.
         self._expiries: list[tuple[float, bytes]] = []
         # The UUIDs of recently applied changes, which are used to detect duplicates.
-        self._applied: OrderedDict[bytes, None] = OrderedDict()
+        self._applied: BoundedTable[bytes, None] = BoundedTable(MAX_REMEMBERED)
         # This maps each client to the snapshot messages that have not been sent yet.
         self._snapshots: dict[bytes, Iterator[SendMessage]] = {}
         self._number = 0
@@ -177,9 +178,7 @@ class CloneServerMachine(PatternMachine[Any]):
             self.dropped += 1
             return []
         if update.uuid:
-            self._applied[update.uuid] = None
-            if len(self._applied) > MAX_REMEMBERED:
-                self._applied.popitem(last=False)
+            self._applied.put(update.uuid, None)
         return [self._apply(now, update)]
 
     def _apply(self, now: float, update: Update) -> Effect[Any]:
@@ -224,7 +223,7 @@ class _PendingChanges:
         # This maps each change's UUID to its arrival time and its frames.
         self._changes: OrderedDict[bytes, tuple[float, Frames]] = OrderedDict()
         self._size_bytes = 0
-        self._published: OrderedDict[bytes, None] = OrderedDict()
+        self._published: BoundedTable[bytes, None] = BoundedTable(MAX_REMEMBERED)
 
     def add(self, now: float, frames: Frames) -> None:
         change = decode_update(frames)
@@ -239,9 +238,7 @@ class _PendingChanges:
         """Forget the changes that the active server has handled. ``frames`` is that server's update or heartbeat."""
         update = decode_update(frames)
         if update is not None and update.uuid:
-            self._published[update.uuid] = None
-            if len(self._published) > MAX_REMEMBERED:
-                self._published.popitem(last=False)
+            self._published.put(update.uuid, None)
             if update.uuid in self._changes:
                 self._remove(update.uuid)
         while self._changes:

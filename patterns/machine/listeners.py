@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import zmq
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.system import (
     HAS_UNIX_SOCKETS,
     duplicate_socket,
@@ -37,7 +38,7 @@ MAX_OWN_FILES: Final = 1000  # Limits the size of ``_own_files``.
 # This maps each socket file that this process has created to its ZeroMQ socket. ``_has_listener`` uses it to see
 # whether the socket is closed. Connecting to the file would not show that reliably, because ZeroMQ closes sockets in
 # the background. The keys come from ``_identity``.
-_own_files: Final[dict[tuple[int, int, int], weakref.ref[zmq.Socket[Any]]]] = {}
+_own_files: Final[BoundedTable[tuple[int, int, int], weakref.ref[zmq.Socket[Any]]]] = BoundedTable(MAX_OWN_FILES)
 # This lock guards changes of ``_own_files`` and ``_authenticating``.
 _lock = threading.Lock()
 
@@ -61,9 +62,7 @@ def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
             raise AddressInUse(f"{endpoint} is already in use by another program: stop it, or choose another path")
         yield
         with _lock, contextlib.suppress(OSError):
-            _own_files[_identity(os.stat(path))] = weakref.ref(listener)
-            if len(_own_files) > MAX_OWN_FILES:
-                del _own_files[next(iter(_own_files))]
+            _own_files.put(_identity(os.stat(path)), weakref.ref(listener))
 
 
 def _identity(status: os.stat_result) -> tuple[int, int, int]:

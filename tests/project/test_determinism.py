@@ -22,7 +22,7 @@ SIMULATED += sorted((ROOT / "zmesh" / "registry").glob("*.py"))
 SIMULATED += sorted((ROOT / "tests" / "subjects").glob("*.py"))
 # The rest of a simulated AgentNetwork, without ``network`` and ``model``, which have calls that only real nodes make.
 FILES = """
-    base/backoff base/decoders base/incidents base/limits base/records base/statistics base/wildcards
+    base/backoff base/bounded base/decoders base/incidents base/limits base/records base/statistics base/wildcards
     coordinator/drain coordinator/member_events
     node/administrator node/assembly node/environment node/joining node/own_record node/peer_cache node/peer_finder
     transport/interfaces transport/relay/codec

@@ -41,6 +41,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "errors.py": PURE,
     "base": frozenset({"*", "msgspec"}),
     "base/backoff.py": PURE | {"msgspec"},
+    "base/bounded.py": PURE,
     "base/decoders.py": PROTOCOL,
     "base/http": frozenset({"*", "aiohttp", "msgspec"}),
     "base/incidents.py": PURE | {"msgspec"},

@@ -6,7 +6,10 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
-CONTAINERS = (dict, list, set, deque)
+from zmesh.base.bounded import BoundedCache, BoundedTable
+
+# These count as parts of their owners.
+CONTAINERS = (dict, list, set, deque, BoundedCache, BoundedTable)
 
 
 def census() -> Counter[str]:
@@ -18,7 +21,7 @@ def census() -> Counter[str]:
     counts = Counter[str]()
     for each in gc.get_objects():
         kind = type(each)
-        if _is_counted(str(kind.__module__)) and not isinstance(each, type):
+        if _is_counted(str(kind.__module__)) and not isinstance(each, type) and kind not in CONTAINERS:
             counts[kind.__name__] += 1
             _count_entries(counts, kind.__name__, _attributes(each))
     for name, module in list(sys.modules.items()):
@@ -47,7 +50,7 @@ def components_of(root: object, *, with_public: bool = False) -> Iterator[object
         for each in gc.get_referents(waiting.pop()):
             module = str(type(each).__module__)
             is_internal = module.startswith("zmesh.") and not module.startswith("zmesh.testing")
-            is_component = is_internal or (with_public and module == "zmesh")
+            is_component = (is_internal and type(each) not in CONTAINERS) or (with_public and module == "zmesh")
             if id(each) not in seen and (is_component or isinstance(each, (*CONTAINERS, tuple))):
                 seen.add(id(each))
                 waiting.append(each)

@@ -12,6 +12,7 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     wildcards.py    names with ``*`` and ``>``, and an index that matches them
     backoff.py      exponential backoff with jitter
     pending_replies.py    matches the replies of other nodes to their requests
+    bounded.py      dictionaries with a limited number of entries
     clock_steps.py  notices when the wall clock is set
     decoders.py     MessagePack decoders that are built on first use
     text_files.py   decodes the files that users write, in UTF-8 or UTF-16

@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.limits import (
     ATTACHMENT_BYTES,
     INLINE_BYTES,
@@ -1029,21 +1030,20 @@ class _AgentHomes:
         self._runtime = runtime
         self._registry = registry
         self._own_agents = own_agents
-        self.unlisted: dict[int, _UnlistedSender] = {}
+        self.unlisted: BoundedTable[int, _UnlistedSender] = BoundedTable(MAX_AGENTS)
 
     def remember_sender(self, node_id: str, agent_id: int) -> None:
         """Remember which node a new agent's message came from, so that replies work before the registry catches up."""
         if agent_id == SYSTEM_AGENT or agent_id in self._own_agents or self._registry.home_of(agent_id) is not None:
             return
         expires_at = self._runtime.clock() + self._runtime.with_min_wait(UNLISTED_SENDER_S)
-        self.unlisted[agent_id] = _UnlistedSender(node_id, expires_at)
-        if len(self.unlisted) > MAX_AGENTS:
-            oldest = next(iter(self.unlisted))
-            del self.unlisted[oldest]
+        self.unlisted.put(agent_id, _UnlistedSender(node_id, expires_at))
 
     def forget_node(self, node_id: str) -> None:
         """Discard the entries that ``remember_sender`` made for a node, because the node has left."""
-        self.unlisted = {sender: entry for sender, entry in self.unlisted.items() if entry.node_id != node_id}
+        for sender, entry in list(self.unlisted.items()):
+            if entry.node_id == node_id:
+                del self.unlisted[sender]
 
     def check_alive(self, node_id: str) -> None:
         """Raise ``PeerLost`` if the registry considers the node dead.
@@ -1067,4 +1067,6 @@ class _AgentHomes:
     def forget_listed(self) -> None:
         """Discard the entries of the agents that the registry has learned of."""
         home_of = self._registry.home_of
-        self.unlisted = {sender: entry for sender, entry in self.unlisted.items() if home_of(sender) is None}
+        for sender in list(self.unlisted):
+            if home_of(sender) is not None:
+                del self.unlisted[sender]

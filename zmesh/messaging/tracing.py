@@ -17,7 +17,6 @@ from __future__ import annotations
 import re
 import sys
 from asyncio import CancelledError
-from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
@@ -26,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from msgspec import Struct
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.lazy import cached_property
 from zmesh.base.limits import MAX_TRACE_CHARS, MAX_TRACE_HEADERS
 from zmesh.base.model import AgentMessage, Capability
@@ -167,7 +167,7 @@ class Tracing:
         # These cache the contexts of the last message sent, and of the last one received.
         self._last_sent: _SendingContext | None = None
         self._last_received: _ReceivingContext | None = None
-        self._trace_id_by_message: OrderedDict[str, str] = OrderedDict()
+        self._trace_id_by_message: BoundedTable[str, str] = BoundedTable(MAX_REMEMBERED)
 
     def detect_provider(self, _now: float = 0.0) -> None:
         """Check whether the program has set a tracer provider, and start tracing if so."""
@@ -411,9 +411,7 @@ class Tracing:
         span.set_attribute("messaging.message.id", message_id)
         span_context = span.get_span_context()
         if span_context.is_valid and span_context.trace_flags.sampled:
-            self._trace_id_by_message[message_id] = trace.format_trace_id(span_context.trace_id)
-            if len(self._trace_id_by_message) > MAX_REMEMBERED:
-                self._trace_id_by_message.popitem(last=False)
+            self._trace_id_by_message.put(message_id, trace.format_trace_id(span_context.trace_id))
 
     # -- spans ---------------------------------------------------------------------------------------------------------
 

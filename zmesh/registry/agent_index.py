@@ -6,6 +6,7 @@ from bisect import insort
 from collections.abc import Callable, Hashable
 from typing import Final, TypeVar
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.model import ECHO, STARTING_KEY, is_builtin_echo
 from zmesh.base.records import AgentRecord
 from zmesh.base.wildcards import matches
@@ -40,7 +41,7 @@ class AgentIndex:
         # The members of each queue, by (group or pattern, queue name).
         self._by_queue: dict[tuple[str, str], list[Entry]] = {}
         # The cache of ``queues_of``.
-        self._queues_by_group: dict[str, list[tuple[str, str]]] = {}
+        self._queues_by_group: BoundedCache[str, list[tuple[str, str]]] = BoundedCache(MAX_CACHED_GROUPS)
         # The node that was passed to ``use_as_last_resort``.
         self.last_resort: str | None = None
         # The values of ``RELOADING_KEY``, by node id.
@@ -146,10 +147,8 @@ class AgentIndex:
             return []
         found = self._queues_by_group.get(group)
         if found is None:
-            if len(self._queues_by_group) >= MAX_CACHED_GROUPS:
-                self._queues_by_group.clear()
             found = sorted((pattern, queue) for pattern, queue in self._by_queue if matches(pattern, group))
-            self._queues_by_group[group] = found
+            self._queues_by_group.put(group, found)
         return found
 
     def all_members(self, queue: tuple[str, str]) -> list[int]:

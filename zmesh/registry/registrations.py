@@ -14,6 +14,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.model import Capability
 from zmesh.base.records import MAX_RECENT_AGENTS, RecentAgents, Registration
 from zmesh.registry.registry import Registry
@@ -30,7 +31,7 @@ class OwnRegistrations:
     def __init__(self) -> None:
         self.version = 0
         self._capabilities: dict[int, tuple[str, ...]] = {}
-        self._recent: dict[int, Registration] = {}  # The oldest comes first.
+        self._recent: BoundedTable[int, Registration] = BoundedTable(MAX_RECENT_AGENTS)  # The oldest comes first.
         self._complete_after = 0
 
     def add(self, agent_id: int, capabilities: tuple[str, ...]) -> None:
@@ -39,10 +40,10 @@ class OwnRegistrations:
             return
         self.version += 1
         self._capabilities[agent_id] = capabilities
-        self._recent.pop(agent_id, None)
-        self._recent[agent_id] = Registration(self.version, agent_id, capabilities)
-        if len(self._recent) > MAX_RECENT_AGENTS:
-            self._complete_after = self._recent.pop(next(iter(self._recent))).version
+        evicted = self._recent.put(agent_id, Registration(self.version, agent_id, capabilities), as_newest=True)
+        if evicted is not None:
+            _, oldest = evicted
+            self._complete_after = oldest.version
 
     def remove(self, agent_id: int) -> None:
         self._capabilities.pop(agent_id, None)

@@ -19,6 +19,7 @@ from typing import Final, Protocol, cast
 
 from msgspec import Struct
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.errors import NetworkError, ProtocolViolation
 from zmesh.messaging.durable.forwarding.proofs import headers_for_handler
 from zmesh.messaging.durable.storage.rows import StoredSpan
@@ -161,7 +162,7 @@ class InboxDispatcher:
         self._next_id = 1
         self._credit = NoCredit()
         # Caches an ``Origin`` for each (sender node, group).
-        self._origins: dict[tuple[str, str], Origin] = {}
+        self._origins: BoundedCache[tuple[str, str], Origin] = BoundedCache(MAX_CACHED_ORIGINS)
         self._to_deliver: deque[DispatchedSpan] = deque()
         # These deliveries have yet to be passed to ``on_progress``.
         self._to_report: dict[int, DispatchedSpan] = {}
@@ -230,11 +231,9 @@ class InboxDispatcher:
         self._in_flight[delivery_id] = dispatched
         origin = self._origins.get((stored.sender_node, stored.group))
         if origin is None:
-            if len(self._origins) >= MAX_CACHED_ORIGINS:
-                # Most entries are probably those of groups, whose number has no limit.
-                self._origins.clear()
             origin = Origin(stored.sender_node, "", stored.group or None, on_progress=self._record_activity)
-            self._origins[stored.sender_node, stored.group] = origin
+            # If the cache is full, most entries are probably those of groups, whose number has no limit.
+            self._origins.put((stored.sender_node, stored.group), origin)
 
         dispatched.origin = origin
         dispatched.began_at = self._runtime.clock()

@@ -17,6 +17,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.limits import MAX_TTL_MS
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
@@ -69,7 +70,7 @@ class LetterExpiries:
         self._runtime = runtime
         self._table = table
         # Maps a message's id to its expiry on the lease clock.
-        self._expires_at: dict[str, float] = {}
+        self._expires_at: BoundedTable[str, float] = BoundedTable(MAX_DEAD_LETTERS)
 
     def __len__(self) -> int:
         return len(self._expires_at)
@@ -77,9 +78,9 @@ class LetterExpiries:
     def add(self, stored: StoredSpan, message_ids: Iterable[str]) -> None:
         """Record that these messages of a span are dead letters."""
         if stored.expires_ms:
-            self._expires_at |= dict.fromkeys(message_ids, start_ttl(stored, self._runtime))
-            while len(self._expires_at) > MAX_DEAD_LETTERS:
-                del self._expires_at[next(iter(self._expires_at))]
+            expires_at = start_ttl(stored, self._runtime)
+            for message_id in message_ids:
+                self._expires_at.put(message_id, expires_at)
 
     async def correct(self) -> None:
         """Store the expiries by the present setting of the wall clock. Raises ``JournalError``."""

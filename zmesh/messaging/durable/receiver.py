@@ -20,6 +20,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, 
 from functools import partial
 from typing import Final
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.timers import TimerGroup, earliest
@@ -981,7 +982,7 @@ class MovedMessages:
 
     def __init__(self) -> None:
         # Maps a message's id to the agent that has handled it, or to ``NOT_HANDLED``.
-        self.handled_by: dict[str, int] = {}
+        self.handled_by: BoundedTable[str, int] = BoundedTable(MAX_OUTCOMES)
 
     def applies_to(self, stored: StoredSpan) -> bool:
         """Whether the messages were replayed, or renumbered so that their ids no longer match their numbers."""
@@ -994,6 +995,4 @@ class MovedMessages:
         """Remember which agent has handled messages. ``NOT_HANDLED`` never replaces an agent."""
         for message_id in ids:
             if handled_by != NOT_HANDLED or message_id not in self.handled_by:
-                self.handled_by[message_id] = handled_by
-            if len(self.handled_by) > MAX_OUTCOMES:
-                del self.handled_by[next(iter(self.handled_by))]
+                self.handled_by.put(message_id, handled_by)

@@ -22,6 +22,7 @@ from functools import partial
 from itertools import chain, starmap
 from typing import Any, Final, NamedTuple
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import Capability, Encoding, MessageState
 from zmesh.base.wildcards import matches
@@ -126,7 +127,8 @@ class Recipients:
         self.reporter = MembershipReporter(plane, groups, directory, agents, self._known_members)
         self._has_begun_learning = False
         self._has_warned_of_sealing = False
-        self._plans: dict[tuple[int, str], PublishPlan] = {}  # The key is (publishing agent, group).
+        # The key is (publishing agent, group).
+        self._plans: BoundedCache[tuple[int, str], PublishPlan] = BoundedCache(MAX_PLANS)
         self._asked_at_version = -1  # The registry had this version at the last ``ask_older_nodes``.
 
     async def start(self) -> None:
@@ -271,10 +273,8 @@ class Recipients:
         await self._directory.keepers.learn()
         keys = self._known_members.keys_matching(group)
         choices = [*self._choices_for_members(from_agent, keys), *self._choices_for_queues(from_agent, group, keys)]
-        if len(self._plans) >= MAX_PLANS:
-            self._plans.clear()
         candidates = chain.from_iterable(choices)
-        plan = self._plans[from_agent, group] = PublishPlan(
+        plan = PublishPlan(
             choices,
             forbidden={
                 copy for copy in candidates if not self.may_receive_from_group(copy.to_agent, group, copy.target)
@@ -285,6 +285,7 @@ class Recipients:
             directory_version=self._directory.table.version,
             made_ms=self._runtime.wall_ms(),
         )
+        self._plans.put((from_agent, group), plan)
         return plan
 
     def _choices_for_members(self, from_agent: int, keys: list[PatternAndQueue]) -> Iterator[list[MemberCopy]]:

@@ -37,6 +37,7 @@ from functools import cache, partial
 from itertools import islice
 from typing import Final, NamedTuple
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.dispatch import STALLED_S, DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.expiry import expiry_of
@@ -116,15 +117,13 @@ class _StaleCopies:
 
     def __init__(self, locator: AgentLocator) -> None:
         self._locator = locator
-        self.by_sequence: dict[OutboxKey, _StaleRange] = {}
+        self.by_sequence: BoundedTable[OutboxKey, _StaleRange] = BoundedTable(MAX_STALE_SEQUENCES)
 
     def add(self, span: SentSpan, node_id: str) -> None:
         earlier = self.by_sequence.get(span.sequence)
         last = span.last if earlier is None else max(span.last, earlier.last)
-        self.by_sequence[span.sequence] = _StaleRange(node_id, last)
-        if len(self.by_sequence) > MAX_STALE_SEQUENCES:
-            # Dropping the oldest entry is safe: its node asks for its assignments when the agent is registered again.
-            del self.by_sequence[next(iter(self.by_sequence))]
+        # Dropping the oldest entry is safe: its node asks for its assignments when the agent is registered again.
+        self.by_sequence.put(span.sequence, _StaleRange(node_id, last))
 
     def pop_reachable(self, excluded: Collection[OutboxKey]) -> dict[str, list[SequencePosition]]:
         """Remove the sequences whose nodes are up, and return them by node."""

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES
 from zmesh.base.wildcards import WildcardIndex
 from zmesh.errors import PeerLost
@@ -229,7 +230,7 @@ class ConflatingPublisher:
         self.buffers: dict[tuple[str, bytes], BuffersByPriority] = {}
         self._index: WildcardIndex[tuple[str, bytes]] = WildcardIndex()
         # This caches the buffers of the subscriptions that match each group.
-        self._matching: dict[str, list[BuffersByPriority]] = {}
+        self._matching: BoundedCache[str, list[BuffersByPriority]] = BoundedCache(MAX_SUBJECTS)
         # These buffers send a round in the next iteration of the event loop.
         self._due: dict[ConflationBuffer, None] = {}
         self.abandoned: dict[str, _AbandonedPeer] = {}
@@ -289,9 +290,8 @@ class ConflatingPublisher:
     def _subscriptions_of(self, group: str) -> list[BuffersByPriority]:
         found = self._matching.get(group)
         if found is None:
-            if len(self._matching) >= MAX_SUBJECTS:
-                self._matching.clear()
-            found = self._matching[group] = [self.buffers[key] for key in self._index.match(group)]
+            found = [self.buffers[key] for key in self._index.match(group)]
+            self._matching.put(group, found)
         return found
 
     # -- messages ------------------------------------------------------------------------------------------------------

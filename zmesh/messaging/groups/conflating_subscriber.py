@@ -17,7 +17,6 @@ Rounds and requests travel over the link between the two nodes, through the ``Un
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice
@@ -26,6 +25,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import ProtocolViolation
@@ -184,7 +184,7 @@ class ConflatingSubscriber:
         self._in_flight = [InFlightCredit(self) for _ in range(PRIORITIES)]
         # This holds the highest message number seen for each (group, sender, key), and is used to drop duplicates. For
         # example, a message can arrive once live, and again as a retained message.
-        self._highest_numbers: OrderedDict[tuple[str, int, int, Subject], int] = OrderedDict()
+        self._highest_numbers: BoundedTable[tuple[str, int, int, Subject], int] = BoundedTable(2 * MAX_SUBJECTS)
         # This counts how often another message has gone ahead of a waiting ``newest=True`` message.
         self._passed_over = 0
         # This counts how many deliveries in a row have overtaken a message of lower priority. When the count reaches
@@ -225,9 +225,7 @@ class ConflatingSubscriber:
                     "the policy does not allow the sending agent to publish to this group",
                 )
                 continue
-            self._highest_numbers[key] = message.number
-            if len(self._highest_numbers) > 2 * MAX_SUBJECTS:
-                self._highest_numbers.popitem(last=False)
+            self._highest_numbers.put(key, message.number)
             for lost, cause in pending.waiting.put(message):
                 pending.fresh_at.pop(subject_of(lost), None)
                 self._record_loss(feed, lost, cause, detail_of(cause, f"agent {self.agent_id}"))

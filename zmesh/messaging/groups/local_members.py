@@ -20,6 +20,7 @@ from typing import Final, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessagePriority, MessageType, MissedMessages
 from zmesh.base.wildcards import WildcardIndex, is_pattern, matches, overlaps
@@ -327,7 +328,7 @@ class LocalMembers:
         # A pattern has a topic of its own here. ``members_of`` finds the agents whose patterns match a group.
         self._joined: dict[bytes, dict[int, int]] = {}
         self._patterns: WildcardIndex[int] = WildcardIndex()
-        self._members_of_cache: dict[bytes, tuple[int, ...]] = {}
+        self._members_of_cache: BoundedCache[bytes, tuple[int, ...]] = BoundedCache(MAX_CACHED_TOPICS)
         self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
         # Every agent gets broadcasts, but only these pass them to a user's code.
         self._broadcast_listeners: dict[int, None] = {}
@@ -413,12 +414,11 @@ class LocalMembers:
         """Return the ids of the agents that subscribe to ``topic``, directly or through a pattern, each once."""
         found = self._members_of_cache.get(topic)
         if found is None:
-            if len(self._members_of_cache) >= MAX_CACHED_TOPICS:
-                self._members_of_cache.clear()
             members = dict.fromkeys(self._joined.get(topic, ()))
             if topic[0] == GROUP and self._patterns:
                 members |= dict.fromkeys(self._patterns.match(group_of(topic) or ""))
-            found = self._members_of_cache[topic] = tuple(members)
+            found = tuple(members)
+            self._members_of_cache.put(topic, found)
         return found
 
     def count(self, topic: bytes) -> int:

@@ -19,6 +19,7 @@ from typing import Final, Generic, TypeVar
 
 from msgspec.structs import astuple, replace
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import MessagePriority
 from zmesh.base.wildcards import matches
@@ -270,7 +271,7 @@ class ObserverFeeds:
         self._links = links
         self._unicast = unicast
         self._departed_nodes = away
-        self._feeds_by_group: dict[str, list[ObserverFeed]] = {}
+        self._feeds_by_group: BoundedCache[str, list[ObserverFeed]] = BoundedCache(MAX_GROUPS)
 
     def update(self, node_id: str, request: ObserveRequest) -> ObserverFeed | None:
         """Add an observer, or remove it if ``request.groups`` is empty. Returns the feed only if it is new."""
@@ -325,7 +326,5 @@ class ObserverFeeds:
 
     def _feeds_of(self, group: str) -> list[ObserverFeed]:
         if group not in self._feeds_by_group:
-            if len(self._feeds_by_group) >= MAX_GROUPS:
-                self._feeds_by_group.clear()
-            self._feeds_by_group[group] = [feed for feed in self.feeds.values() if feed.matches(group)]
+            self._feeds_by_group.put(group, [feed for feed in self.feeds.values() if feed.matches(group)])
         return self._feeds_by_group[group]

@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.model import AgentMessage, MissedMessages
 from zmesh.errors import PeerLost, ProtocolViolation, UsageError
 from zmesh.messaging.groups.local_members import (
@@ -65,7 +66,7 @@ class Observer:
         self._unskippable: asyncio.Queue[AgentMessage] = asyncio.Queue()
         self._missed: dict[tuple[str, str | None], MissedMessages] = {}
         # This maps (node id, incarnation, group) to the next expected message number.
-        self._expected: dict[tuple[str, int, str], int] = {}
+        self._expected: BoundedCache[tuple[str, int, str], int] = BoundedCache(MAX_GROUPS)
         # These keys of ``_expected`` belong to groups that the policy has stopped this node from watching. If frames
         # arrive again later, the gap is reported as forbidden, and not as the result of slow reading.
         self._forbidden: set[tuple[str, int, str]] = set()
@@ -79,10 +80,8 @@ class Observer:
         if not frame.is_retained:
             key = node_id, frame.incarnation, frame.group
             expected = self._expected.pop(key, frame.first)
-            # Limit the memory. Forgetting the numbers only hides a gap before each group's next frame.
-            if len(self._expected) >= MAX_GROUPS:
-                self._expected.clear()
-            self._expected[key] = frame.first + frame.count
+            # Clearing a full cache only hides a gap before each group's next frame.
+            self._expected.put(key, frame.first + frame.count)
             if expected < frame.first:
                 self._skip(origin, expected, frame.first - expected, was_forbidden=key in self._forbidden)
             self._forbidden.discard(key)

@@ -12,11 +12,11 @@ called ``topic`` that has the type ``bytes``, such as ``control.topic``, is a to
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Collection, Iterator
 from math import inf
 from typing import Final, Protocol
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessageState
 from zmesh.base.process.timers import TimerGroup
@@ -741,15 +741,15 @@ class EvictedTopics:
     """
 
     def __init__(self) -> None:
-        self._by_name: OrderedDict[bytes, PastTopic] = OrderedDict()
+        self._by_name: BoundedTable[bytes, PastTopic] = BoundedTable(MAX_PAST_TOPICS)
         self._unlisted = PastTopic()
 
     def add(self, name: bytes, past: PastTopic) -> None:
         if past.next_record > self._unlisted.next_record:
-            self._by_name[name] = past
-        if len(self._by_name) > MAX_PAST_TOPICS:
-            _, oldest = self._by_name.popitem(last=False)
-            self._unlisted = PastTopic(max(oldest.next_record, self._unlisted.next_record))
+            evicted = self._by_name.put(name, past)
+            if evicted is not None:
+                _, oldest = evicted
+                self._unlisted = PastTopic(max(oldest.next_record, self._unlisted.next_record))
 
     def take(self, name: bytes) -> PastTopic:
         """Remove and return the state from which a new or recreated topic starts."""

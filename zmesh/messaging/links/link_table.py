@@ -19,6 +19,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.limits import FRAME_BYTES, INITIAL_CREDIT_BYTES, MAX_PART_BYTES
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost, ProtocolViolation
@@ -94,7 +95,7 @@ class LinkTable:
         self._ack_timer_at = inf
 
         # The inbound session of a closed link is kept, to detect duplicates if its peer returns.
-        self._closed_sessions: dict[str, InboundSession] = {}
+        self._closed_sessions: BoundedTable[str, InboundSession] = BoundedTable(MAX_CLOSED_SESSIONS)
         self._last_session_number = runtime.incarnation - 1
         self._clocks = PeerClocks(runtime, self.get)
         # A preamble is a callback that sends records ahead of a link's next one (see ``Outbox.set_preamble``). This
@@ -375,10 +376,7 @@ class LinkTable:
 
     def _remember_closed_session(self, node_id: str, inbound: InboundSession) -> None:
         # Insert the entry at the end, so that the first one is always the oldest.
-        self._closed_sessions.pop(node_id, None)
-        self._closed_sessions[node_id] = inbound
-        if len(self._closed_sessions) > MAX_CLOSED_SESSIONS:
-            del self._closed_sessions[next(iter(self._closed_sessions))]
+        self._closed_sessions.put(node_id, inbound, as_newest=True)
 
     def forget_peer(self, node_id: str, reason: str) -> None:
         """Close the link to a peer, and forget the peer's address, so that nothing more can be sent to the peer."""

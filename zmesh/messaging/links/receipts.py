@@ -18,11 +18,12 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from enum import Enum, auto
 from functools import partial
 from math import inf
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 from weakref import ref
 
 import msgspec
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.model import MessageState, is_number
 from zmesh.base.process.loop import LoopThread
 from zmesh.base.public import exported_from
@@ -35,7 +36,6 @@ from zmesh.messaging.protocol.control_codec import MAX_ASKED, AskOutcome, Outcom
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 
-T = TypeVar("T")
 # This outcome means that the receiver's log of lost messages no longer reaches back to the message.
 FORGOTTEN: Final = "forgotten"
 # No record has this number. Asking for its outcome tests whether a peer supports ranges, and is answered at once.
@@ -413,18 +413,18 @@ class EndedSessions:
 
     def __init__(self) -> None:
         # All records below these numbers were acknowledged.
-        self._sent: dict[str, int] = {}
+        self._sent: BoundedTable[str, int] = BoundedTable(MAX_SESSIONS)
         # All records below these numbers have arrived. The origin lives as long as one of its messages is queued or
         # being handled.
-        self._received: dict[str, tuple[int, ref[Origin]]] = {}
+        self._received: BoundedTable[str, tuple[int, ref[Origin]]] = BoundedTable(MAX_SESSIONS)
 
     def sending_ended(self, prefix: str, acknowledged_below: int) -> None:
         """Record how far a session from this node has come."""
-        _remember(self._sent, prefix, acknowledged_below)
+        self._sent.put(prefix, acknowledged_below)
 
     def receiving_ended(self, origin: Origin, received_below: int) -> None:
         """Record how far a session to this node has come."""
-        _remember(self._received, origin.id_prefix, (received_below, ref(origin)))
+        self._received.put(origin.id_prefix, (received_below, ref(origin)))
 
     def sent_below(self, prefix: str) -> int:
         """The number below which all messages of the session were acknowledged; 0 if the session is not known."""
@@ -437,9 +437,3 @@ class EndedSessions:
         """
         below, origin = self._received.get(prefix, (0, None))
         return below, origin() if origin is not None else None
-
-
-def _remember(sessions: dict[str, T], prefix: str, value: T) -> None:
-    sessions[prefix] = value
-    if len(sessions) > MAX_SESSIONS:
-        del sessions[next(iter(sessions))]

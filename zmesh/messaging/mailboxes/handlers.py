@@ -26,6 +26,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
+from zmesh.base.bounded import BoundedCache, BoundedTable
 from zmesh.base.interpreter.internals import count_references, enter_task, leave_task, mark_as_awaited
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, Encoding, MessageType
@@ -465,7 +466,7 @@ class ResponseSender:
         self._max_bytes = max_bytes
         self._load = load
         # For each outbox, the routes are cached by (requesting agent, encoding).
-        self._routes: dict[Outbox, dict[tuple[int, Encoding], Route]] = {}
+        self._routes: dict[Outbox, BoundedCache[tuple[int, Encoding], Route]] = {}
         self._last_route: Route | None = None
 
     def answer(self, outbox: Outbox, message: ReceivedMessage, result: object) -> None:
@@ -514,13 +515,12 @@ class ResponseSender:
             self._routes = {
                 other_outbox: cached for other_outbox, cached in self._routes.items() if other_outbox.closed is None
             }
-            routes = self._routes[outbox] = {}
+            routes = self._routes[outbox] = BoundedCache(MAX_ROUTES)
         route = routes.get((to_agent, encoding))
         if route is None:
-            if len(routes) >= MAX_ROUTES:
-                # Most routes are probably for agents that were closed.
-                routes.clear()
-            route = routes[to_agent, encoding] = answer_route(outbox, REPLY, to_agent, self._agent_id)
+            route = answer_route(outbox, REPLY, to_agent, self._agent_id)
+            # If the cache is full, most routes are probably for agents that were closed.
+            routes.put((to_agent, encoding), route)
             route.encoding = encoding
         return route
 
@@ -636,7 +636,7 @@ class AgentFailures:
         self._wall_ms = wall_ms
         self.count = 0
         # Maps the most recent distinct errors to when each last occurred, oldest first.
-        self.errors: dict[str, int] = {}
+        self.errors: BoundedTable[str, int] = BoundedTable(MAX_RECENT_ERRORS)
 
     def raised(self, error_type: str, error_text: str) -> None:
         """Count a handler's exception."""
@@ -652,10 +652,7 @@ class AgentFailures:
 
     def _add(self, error: str, count: int) -> None:
         self.count += count
-        self.errors.pop(error, None)
-        self.errors[error] = self._wall_ms()
-        if len(self.errors) > MAX_RECENT_ERRORS:
-            del self.errors[next(iter(self.errors))]
+        self.errors.put(error, self._wall_ms(), as_newest=True)
 
 
 class FailureReporter:

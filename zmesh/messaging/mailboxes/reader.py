@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.model import AgentMessage
 from zmesh.base.statistics import Counters
 from zmesh.messaging.losses import Losses
@@ -264,14 +265,12 @@ class UnansweredRequests:
     """Requests that were read and not answered yet, so that their readers can see when the requester gives up."""
 
     def __init__(self) -> None:
-        self._open: dict[tuple[Origin | None, int], ReceivedMessage] = {}
+        self._open: BoundedTable[tuple[Origin | None, int], ReceivedMessage] = BoundedTable(MAX_UNANSWERED)
         self._stream_tasks: dict[tuple[Origin | None, int], asyncio.Future[None]] = {}
 
     def add(self, message: ReceivedMessage) -> None:
         """Add a request that has been read."""
-        if len(self._open) >= MAX_UNANSWERED:
-            del self._open[next(iter(self._open))]
-        self._open[message._origin, message._number] = message
+        self._open.put((message._origin, message._number), message)
 
     def remove(self, message: ReceivedMessage) -> None:
         """Remove a request that is answered."""

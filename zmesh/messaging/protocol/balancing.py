@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import enum
 from bisect import bisect_right
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from itertools import accumulate
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.bounded import BoundedCache, BoundedTable
 from zmesh.base.model import Choice
 from zmesh.errors import check
 
@@ -213,7 +213,7 @@ class Chooser(Generic[T]):
         self._rng = rng
         self._next_index = 0
         self._fraction = 0.0
-        self._sessions: OrderedDict[str, T] = OrderedDict()
+        self._sessions: BoundedTable[str, T] = BoundedTable(MAX_SESSIONS)
 
         # The caches below are derived from this list of candidates, and are rebuilt when ``choose`` gets a different
         # list object.
@@ -223,7 +223,7 @@ class Chooser(Generic[T]):
         # This lists the candidates twice, so that a slice can wrap around.
         self._ring: list[T] = []
         self._candidate_set: dict[T, None] = {}
-        self._rendezvous_cache: dict[str, T] = {}
+        self._rendezvous_cache: BoundedCache[str, T] = BoundedCache(MAX_CACHED_RENDEZVOUS_KEYS)
 
         self._strategies: dict[Choice, Callable[[Sequence[T], str], T]] = {
             Choice.ROUND_ROBIN: self._round_robin,
@@ -298,18 +298,15 @@ class Chooser(Generic[T]):
         chosen = self._rendezvous_cache.get(key)
         if chosen is None:
             chosen = max(candidates, key=lambda target: rendezvous_score(target.agent_id, key))
-            if len(self._rendezvous_cache) >= MAX_CACHED_RENDEZVOUS_KEYS:
-                self._rendezvous_cache.clear()
-            self._rendezvous_cache[key] = chosen
+            self._rendezvous_cache.put(key, chosen)
         return chosen
 
     def _sticky(self, candidates: Sequence[T], key: str) -> T:
         sessions = self._sessions
         target = sessions.get(key)
         if target is None or target not in self._candidate_set:
-            target = sessions[key] = self._least_outstanding(candidates, key)
-            if len(sessions) > MAX_SESSIONS:
-                sessions.popitem(last=False)
+            target = self._least_outstanding(candidates, key)
+            sessions.put(key, target)
         sessions.move_to_end(key)
         return target
 

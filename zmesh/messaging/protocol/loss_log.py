@@ -18,6 +18,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.public import exported_from
 
 # A full log takes about 5 MiB.
@@ -122,7 +123,7 @@ class LossLog:
         # Maps a session to its entries of more than one message.
         self._ranges: dict[str, deque[_Entry]] = {}
         # Maps a session to the number below which its entries may have been evicted.
-        self._evicted_below: dict[str, int] = {}
+        self._evicted_below: BoundedTable[str, int] = BoundedTable(MAX_SESSIONS)
         self._superseded: deque[_Entry] = deque(maxlen=limit)
         self._sessions: dict[str, _SessionLosses] = {}
         self.counts: dict[LossCause, int] = dict.fromkeys(LossCause, 0)
@@ -210,9 +211,7 @@ class LossLog:
                 del self._ranges[entry.prefix]
         # Reinserting the session moves it to the end, so the first one has gone longest without an eviction.
         evicted_end = max(self._evicted_below.pop(entry.prefix, 0), entry.first + entry.loss.count)
-        self._evicted_below[entry.prefix] = evicted_end
-        if len(self._evicted_below) > MAX_SESSIONS:
-            del self._evicted_below[next(iter(self._evicted_below))]
+        self._evicted_below.put(entry.prefix, evicted_end)
 
 
 def shortened(detail: str) -> str:

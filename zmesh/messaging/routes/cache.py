@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
 from zmesh.base.model import Capability
 from zmesh.messaging.links.receipts import Receipt
@@ -45,7 +46,7 @@ class MessageRoutes:
         # ``Agent.send`` uses these routes unchecked, so none of them may have a trace.
         self.by_agent: dict[object, Route] = {}
         self._traced_by_agent: dict[object, Route] = {}
-        self.by_capability: dict[object, CapabilityRoute] = {}
+        self.by_capability: BoundedCache[object, CapabilityRoute] = BoundedCache(MAX_CAPABILITY_ROUTES)
         # This holds the route and the session key of the last sealed message to each agent.
         self.sealed: dict[int, tuple[Route, SessionKey]] = {}
 
@@ -112,10 +113,8 @@ class MessageRoutes:
     def remember_capability(self, router: Router, from_agent: int, to: Capability) -> None:
         """Create the cached route to a capability, unless it exists."""
         if to not in self.by_capability:
-            # So many entries probably come from short-lived routing keys, such as one for each user's session.
-            if len(self.by_capability) >= MAX_CAPABILITY_ROUTES:
-                self.by_capability.clear()
-            self.by_capability[to] = CapabilityRoute(router, from_agent, to, self.max_bytes)
+            # A full cache probably comes from short-lived routing keys, such as one for each user's session.
+            self.by_capability.put(to, CapabilityRoute(router, from_agent, to, self.max_bytes))
 
     def clear(self) -> None:
         self.by_agent.clear()

@@ -14,6 +14,7 @@ from typing import Any, Final, TypedDict
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, Capability, Choice, Encoding, MessagePriority, MessageType
 from zmesh.base.public import exported_from
@@ -165,7 +166,7 @@ class Requester:
         """
         self.agent_id = agent_id
         # Routes are cached by (agent id, settings, TTL in ms, whether a job sends), until the mesh changes.
-        self.routes: dict[tuple[int, RequestSettings, int, bool], Route] = {}
+        self.routes: BoundedCache[tuple[int, RequestSettings, int, bool], Route] = BoundedCache(MAX_ROUTES)
         self.runtime = plane.runtime
         self.requests = plane.requests
         self.router = router
@@ -324,10 +325,8 @@ class Requester:
                 settings.encoding,
                 is_of_job,
             )
-            if len(self.routes) >= MAX_ROUTES:
-                self.routes.clear()
             if trace is None:
-                self.routes[key] = route
+                self.routes.put(key, route)
         return route
 
     async def _wait_for_room_and_send_if_large(self, route: Route, data: bytes, offset: int | None) -> int | None:

@@ -19,6 +19,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import Final, NamedTuple
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import query_each
 from zmesh.base.process.threads import in_thread
@@ -440,19 +441,17 @@ class SignedLogs:
     """
 
     def __init__(self) -> None:
-        self._logs: dict[_LogName, list[_Countersignature]] = {}
+        self._logs: BoundedTable[_LogName, list[_Countersignature]] = BoundedTable(MAX_LOGS)
         # The logs for which a contradiction has been reported.
         self._contradicted: dict[_LogName, None] = {}
         # The logs of ephemeral machines, the least recently signed first.
-        self._ephemeral: dict[_LogName, None] = {}
+        self._ephemeral: BoundedTable[_LogName, None] = BoundedTable(MAX_EPHEMERAL_LOGS)
         # The ids of the logs that were started by an accepted reset.
-        self.started_by_reset: dict[str, None] = {}
+        self.started_by_reset: BoundedTable[str, None] = BoundedTable(MAX_LOGS)
 
     def forget_ended(self, reset: LogReset) -> list[str]:
         """Forget the logs that have ended. Returns the nodes that they were signed for."""
-        if len(self.started_by_reset) >= MAX_LOGS:
-            del self.started_by_reset[next(iter(self.started_by_reset))]
-        self.started_by_reset[reset.log] = None
+        self.started_by_reset.put(reset.log, None)
         ended = [name for name in self._logs if name.log in reset.ended]
         for name in ended:
             del self._logs[name]
@@ -465,20 +464,17 @@ class SignedLogs:
         name = _LogName(checkpoint.node, fingerprint, checkpoint.log)
         if is_ephemeral:
             self._track_ephemeral(name)
-        if name not in self._logs and len(self._logs) >= MAX_LOGS:
-            self._logs.pop(next(iter(self._logs)))
-        signatures = self._logs.setdefault(name, [])
+        signatures = self._logs.get(name, [])
+        self._logs.put(name, signatures)
         signatures.append(_Countersignature(checkpoint, proof))
         if len(signatures) > MAX_SIGNED:
             del signatures[_least_useful(signatures)]
 
     def _track_ephemeral(self, name: _LogName) -> None:
         """Make this the most recently signed ephemeral log, and forget the oldest one beyond the limit."""
-        self._ephemeral.pop(name, None)
-        self._ephemeral[name] = None
-        if len(self._ephemeral) > MAX_EPHEMERAL_LOGS:
-            oldest = next(iter(self._ephemeral))
-            del self._ephemeral[oldest]
+        evicted = self._ephemeral.put(name, None, as_newest=True)
+        if evicted is not None:
+            oldest, _ = evicted
             self._logs.pop(oldest, None)
 
     def logs_of(self, machine: str) -> list[str]:

@@ -7,6 +7,7 @@ from typing import Final, cast
 
 from msgspec.structs import asdict
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.errors import NetworkError
 from zmesh.functions.backends.calls import LocalCalls
 from zmesh.functions.callee import Callee, CallOptions
@@ -30,7 +31,7 @@ class FunctionOperations:
     def __init__(self, network: AgentNetwork, reference: NodeReference) -> None:
         self._network = network
         self._functions = FunctionService.of(reference)
-        self._backends: dict[tuple[str, bool, Options], LocalCalls] = {}
+        self._backends: BoundedCache[tuple[str, bool, Options], LocalCalls] = BoundedCache(MAX_CACHED_BACKENDS)
 
     def perform(self, request: Request, on_progress: OnProgress | None) -> Awaitable[bytes]:
         if request.op is Op.CALL:
@@ -88,9 +89,7 @@ class FunctionOperations:
         callee = Callee(request.function, is_stream=request.is_stream, read=bytes)
         backend = LocalCalls(self._functions, callee, options)
         if on_progress is None:
-            if len(self._backends) >= MAX_CACHED_BACKENDS:
-                self._backends.clear()
-            self._backends[key] = backend
+            self._backends.put(key, backend)
         return backend
 
     def _may_call(self, info: FunctionInfo) -> bool:

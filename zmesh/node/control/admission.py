@@ -16,6 +16,7 @@ from typing import Final
 import zmq
 from msgspec import Struct
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.incidents import UNKNOWN, IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.records import Alive
@@ -254,7 +255,7 @@ class ZapHandler:
         self.strangers: dict[bytes, _Stranger] = {}
         self._held: list[_HeldRequest] = []
         # Clients were accepted from these addresses, the most recent last.
-        self._accepted_addresses: dict[str, None] = {}
+        self._accepted_addresses: BoundedTable[str, None] = BoundedTable(MAX_ADDRESSES)
         self._addresses_by_key: dict[bytes, set[str]] = {}
         self.accepted = 0
         self.refused = 0
@@ -339,10 +340,7 @@ class ZapHandler:
 
     def _accept(self, address: str, user_id: bytes) -> _Verdict:
         self.accepted += 1
-        self._accepted_addresses.pop(address, None)
-        self._accepted_addresses[address] = None
-        if len(self._accepted_addresses) > MAX_ADDRESSES:
-            del self._accepted_addresses[next(iter(self._accepted_addresses))]
+        self._accepted_addresses.put(address, None, as_newest=True)
         return OK, user_id
 
     def _retry_later(self) -> _Verdict:

@@ -17,6 +17,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import Contact, NodeRecord, RelayPart, relays_of
@@ -68,7 +69,7 @@ class DialBackService:
         # While the control thread is overloaded, ``defers(step)`` usually returns True, and that step is skipped.
         self._lateness = context.lateness
         # Each of these two tables holds at most ``MAX_SUSPECTS`` nodes.
-        self._failures: dict[str, _LastDialFailure] = {}
+        self._failures: BoundedTable[str, _LastDialFailure] = BoundedTable(MAX_SUSPECTS)
         self._busy_checks_in_a_row: dict[str, int] = {}
         # The offset of the relay port from this node's first port. It is 0 until that port is open.
         self._relay_port_offset = 0
@@ -132,10 +133,7 @@ class DialBackService:
         self._failures.pop(contact.node_id, None)
         if result.failure:
             self._membership.suspect_unreachable(contact)
-            self._failures[contact.node_id] = _LastDialFailure(contact.incarnation, result.failure)
-        if len(self._failures) > MAX_SUSPECTS:
-            oldest = next(iter(self._failures))
-            del self._failures[oldest]
+            self._failures.put(contact.node_id, _LastDialFailure(contact.incarnation, result.failure))
 
     def why_not_dialled(self, contact: Contact) -> str:
         """Explain why this node has no path to another one, and what to do about it.

@@ -15,6 +15,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.records import Contact
 from zmesh.node.control.admission import AllowList
 from zmesh.node.control.connections import ControlLinks
@@ -85,7 +86,7 @@ class PeerRoutes:
         # The time of the last frame to each node shows which connections are idle.
         self._sent_at: dict[str, float] = {}
         # This maps a machine and its hosts to the address at which one of its nodes answered last.
-        self._working_hosts: dict[tuple[str, tuple[str, ...]], str] = {}
+        self._working_hosts: BoundedCache[tuple[str, tuple[str, ...]], str] = BoundedCache(MAX_MACHINES)
         self._guessed: dict[str, Contact] = {}  # The routes to these nodes are guesses.
         self._rival_keys: set[str] = set()
         # Each route has a ``NetworkPath``, which says how to connect: directly or through a relay. Two of its fields
@@ -233,9 +234,7 @@ class PeerRoutes:
         # ``contact_of`` encodes relays and mapped ports as hosts that contain "..". Those apply to only one node.
         has_own_addresses = any(".." in listed for listed in contact.hosts)
         if contact.machine and not has_own_addresses:
-            if len(self._working_hosts) >= MAX_MACHINES:
-                self._working_hosts.clear()
-            self._working_hosts[contact.machine, contact.hosts] = host
+            self._working_hosts.put((contact.machine, contact.hosts), host)
 
     def _route_to_keep(self, key: str, new: ControlAddress) -> ControlAddress | None:
         """The present route, if it should stay in use instead of the new one."""

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from msgspec.structs import replace
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.config import MembershipSettings
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import AccusationReason, Alive, Contact, Departure, Left, Removal, Signer
@@ -844,13 +845,11 @@ class RateLimit:
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
-        self._sent_at: dict[str, float] = {}
+        self._sent_at: BoundedCache[str, float] = BoundedCache(MAX_TRACKED)
 
     def allows(self, node_id: str, now: float) -> bool:
         """Return whether a message may be sent to the node now, and if so, record it as sent."""
         if now - self._sent_at.get(node_id, -FOREVER) < self._interval_s:
             return False
-        if len(self._sent_at) >= MAX_TRACKED:
-            self._sent_at.clear()
-        self._sent_at[node_id] = now
+        self._sent_at.put(node_id, now)
         return True

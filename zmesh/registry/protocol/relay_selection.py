@@ -22,6 +22,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.records import MAX_RELAYS, Contact, RelayAddress
 from zmesh.registry.protocol.handshake import DialBack, RelayQuestion
 
@@ -139,7 +140,7 @@ class _QuestionBackoffs:
 
     def __init__(self, timeout_scale: float) -> None:
         self._timeout_scale = timeout_scale
-        self._next: dict[tuple[str, RelayQuestion], _NextAsk] = {}
+        self._next: BoundedTable[tuple[str, RelayQuestion], _NextAsk] = BoundedTable(MAX_REMEMBERED)
 
     def allows(self, now: float, node_id: str, question: RelayQuestion) -> bool:
         entry = self._next.get((node_id, question))
@@ -151,10 +152,8 @@ class _QuestionBackoffs:
         times_asked = 1
         if entry is not None and now <= entry.allowed_at + ASK_AGAIN.longest_s:
             times_asked = entry.times_asked + 1
-        if len(self._next) >= MAX_REMEMBERED:
-            del self._next[next(iter(self._next))]
         allowed_at = now + backoff.pause_s(times_asked) * self._timeout_scale
-        self._next[node_id, question] = _NextAsk(allowed_at, times_asked)
+        self._next.put((node_id, question), _NextAsk(allowed_at, times_asked))
 
     def clear(self) -> None:
         self._next.clear()

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import Departure, Removal
 from zmesh.registry.protocol.failure_detector import OUT_OF_SYNC, FailureDetector
@@ -78,9 +79,9 @@ class RulingExchange:
         self._detector = detector
         self._store = store
         # The digest of each neighbour that supports rulings.
-        self.digests: dict[str, int] = {}
+        self.digests: BoundedCache[str, int] = BoundedCache(MAX_TRACKED)
         # For each neighbour, the time of the last exchange, and the backoff after it.
-        self._exchanged: dict[str, tuple[float, float]] = {}
+        self._exchanged: BoundedCache[str, tuple[float, float]] = BoundedCache(MAX_TRACKED)
         self._has_reported_own = False
 
     @property
@@ -97,9 +98,7 @@ class RulingExchange:
         if not digest:
             self.digests.pop(sender, None)
             return
-        if len(self.digests) >= MAX_TRACKED and sender not in self.digests:
-            self.digests.clear()
-        self.digests[sender] = digest
+        self.digests.put(sender, digest)
         if digest == self._store.digest:
             self._exchanged.pop(sender, None)
         else:
@@ -110,9 +109,7 @@ class RulingExchange:
         exchanged_at, wait_s = self._exchanged.get(sender, (-EXCHANGE.longest_s, 0.0))
         if self.state.now - exchanged_at < wait_s:
             return
-        if len(self._exchanged) >= MAX_TRACKED:
-            self._exchanged.clear()
-        self._exchanged[sender] = self.state.now, EXCHANGE.longer(wait_s)
+        self._exchanged.put(sender, (self.state.now, EXCHANGE.longer(wait_s)))
         self.state.send(sender, RulingUpdate(self._store.digest, self._store.data(), wants_answer=True))
 
     def received(self, sender: str, update: RulingUpdate) -> None:

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.config import MembershipSettings
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import (
@@ -191,8 +192,7 @@ class ViewStore:
 
     def __init__(self, near_size: int, remembered: int = 16) -> None:
         self._near_size = near_size
-        self._remembered = remembered
-        self._views: dict[int, View] = {}
+        self._views: BoundedTable[int, View] = BoundedTable(remembered)
 
     def changed(self, view: View | None, put: Iterable[Alive], drop: Iterable[str]) -> View:
         """The view with some members added or replaced, and others dropped."""
@@ -213,9 +213,7 @@ class ViewStore:
         return known
 
     def _remember(self, view: View) -> View:
-        while len(self._views) >= self._remembered:
-            del self._views[next(iter(self._views))]
-        self._views[view.digest] = view
+        self._views.put(view.digest, view)
         return view
 
 
@@ -306,7 +304,7 @@ class MembershipState:
         self.views_installed = 0
         self.installed_at: deque[float] = deque(maxlen=HISTORY)
         # The earlier views are keyed by digest, oldest first. The present view is never among them.
-        self._history: dict[int, _PastView] = {}
+        self._history: BoundedTable[int, _PastView] = BoundedTable(HISTORY)
         # This caches the results of ``update_from`` until the view changes.
         self._updates: dict[int, ViewUpdate] = {}
 
@@ -319,7 +317,7 @@ class MembershipState:
         # Of the nodes in ``gone``, these were removed as dead. Their last statements are kept, since they may return.
         self.presumed_dead: dict[str, Alive] = {}
         # These nodes were not members when they were introduced.
-        self.strangers: dict[str, Contact] = {}
+        self.strangers: BoundedTable[str, Contact] = BoundedTable(MAX_STRANGERS)
         # This maps revoked nodes to their certificates. Nothing is sent to these nodes.
         self.revoked: dict[str, bytes] = {}
 
@@ -499,10 +497,7 @@ class MembershipState:
         return update
 
     def _remember(self, old: View) -> None:
-        self._history[old.digest] = _PastView(old, replaced_at=self.now)
-        if len(self._history) > HISTORY:
-            oldest = next(iter(self._history))
-            del self._history[oldest]
+        self._history.put(old.digest, _PastView(old, replaced_at=self.now))
 
     def _update_presumed_dead(self, old: View, put: list[Alive], drop: list[Departure]) -> None:
         for gone in drop:
@@ -548,10 +543,7 @@ class MembershipState:
 
     def meet(self, contact: Contact) -> None:
         """Remember the contact of a node that is not a member, so that it can be answered."""
-        self.strangers.pop(contact.node_id, None)
-        while len(self.strangers) >= MAX_STRANGERS:
-            del self.strangers[next(iter(self.strangers))]
-        self.strangers[contact.node_id] = contact
+        self.strangers.put(contact.node_id, contact, as_newest=True)
 
     def refuses(self, contact: Contact) -> str:
         """Return why a contact is refused: "self", "duplicate_name" or "superseded". Returns "" if it is accepted."""

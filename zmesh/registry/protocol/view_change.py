@@ -27,6 +27,7 @@ from typing import Final
 from msgspec import Struct, field
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import Accusation, AccusationReason, Alive, Departure, Left, Removal, Statement
 from zmesh.registry.protocol.messages import (
@@ -514,7 +515,7 @@ class IgnoredAccusers:
     def __init__(self) -> None:
         # Both have the same keys: the accuser and the accused.
         self._until: dict[tuple[str, str], float] = {}
-        self._backoff_s: dict[tuple[str, str], float] = {}
+        self._backoff_s: BoundedTable[tuple[str, str], float] = BoundedTable(MAX_IGNORED_ACCUSERS)
 
     def is_ignored(self, accuser: str, accused: str, now: float) -> bool:
         return now < self._until.get((accuser, accused), 0.0)
@@ -523,11 +524,10 @@ class IgnoredAccusers:
         # Reinserting the pair keeps the least recently refuted one first.
         backoff_s = ACCUSER_BACKOFF.longer(self._backoff_s.pop((accuser, accused), 0.0))
         self._until[accuser, accused] = now + backoff_s
-        self._backoff_s[accuser, accused] = backoff_s
-        if len(self._backoff_s) > MAX_IGNORED_ACCUSERS:
-            oldest = next(iter(self._backoff_s))
+        evicted = self._backoff_s.put((accuser, accused), backoff_s)
+        if evicted is not None:
+            oldest, _ = evicted
             del self._until[oldest]
-            del self._backoff_s[oldest]
 
 
 # -- proposing changes -------------------------------------------------------------------------------------------------

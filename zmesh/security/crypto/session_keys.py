@@ -20,6 +20,7 @@ import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.errors import Refused
 from zmesh.security.crypto.sealing import Sealer
 
@@ -87,7 +88,8 @@ class SessionKeyCache:
 
     def __init__(self, sealer: Sealer) -> None:
         self._sealer = sealer
-        self._ciphers: dict[tuple[str, str, bytes], ChaCha20Poly1305] = {}  # least recently used first
+        # The least recently used comes first.
+        self._ciphers: BoundedTable[tuple[str, str, bytes], ChaCha20Poly1305] = BoundedTable(MAX_CACHED_KEYS)
 
     def open(self, sender: str, payloads: Sequence[bytes], purpose: str) -> list[bytes]:
         """Decrypt payloads that came from the node ``sender``. Raises ``Refused``.
@@ -125,7 +127,5 @@ class SessionKeyCache:
             if len(key) != KEY_BYTES:
                 raise Refused(f"the session key of {sender} has {len(key)} bytes instead of {KEY_BYTES}")
             cipher = _cipher(key)
-            if len(self._ciphers) >= MAX_CACHED_KEYS:
-                del self._ciphers[next(iter(self._ciphers))]
-        self._ciphers[entry] = cipher
+        self._ciphers.put(entry, cipher)
         return cipher

@@ -27,6 +27,7 @@ from typing import Final, Protocol
 
 from msgspec import Struct
 
+from zmesh.base.bounded import BoundedCache
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord
@@ -194,9 +195,9 @@ class AccessControl:
 
         # ``mesh_changed`` clears these three caches. The first two hold only what is allowed: by sending node, sending
         # agent and local receiving agent, and by node, group and publishing agent.
-        self.admitted: dict[tuple[str, int, int], None] = {}
-        self._allowed_publishers: dict[tuple[str, str | None, int], None] = {}
-        self._actors: dict[tuple[Policy, str, int | None], Actor] = {}
+        self.admitted: BoundedCache[tuple[str, int, int], None] = BoundedCache(MAX_ADMITTED)
+        self._allowed_publishers: BoundedCache[tuple[str, str | None, int], None] = BoundedCache(MAX_ADMITTED)
+        self._actors: BoundedCache[tuple[Policy, str, int | None], Actor] = BoundedCache(MAX_ACTORS)
 
         # The keys are the fields ``node``, ``what`` and ``observed`` of a ``Refusal``.
         self._refusals: Counter[tuple[str, str, str]] = Counter()
@@ -379,9 +380,7 @@ class AccessControl:
                 )
                 if not verdict:
                     return verdict
-        if len(self.admitted) >= MAX_ADMITTED:
-            self.admitted.clear()
-        self.admitted[node_id, from_agent, to_agent] = None
+        self.admitted.put((node_id, from_agent, to_agent), None)
         for call in self.on_sender:
             call(node_id, from_agent)
         return True
@@ -408,9 +407,7 @@ class AccessControl:
         act, target = (Act.SEND, EVERYONE) if group is None else (Act.PUBLISH, group)
         verdict = self.may(node_id, act, target, agent_id)
         if verdict:
-            if len(self._allowed_publishers) >= MAX_ADMITTED:
-                self._allowed_publishers.clear()
-            self._allowed_publishers[key] = None
+            self._allowed_publishers.put(key, None)
             for call in self.on_sender:
                 call(node_id, agent_id)
         return verdict
@@ -708,9 +705,8 @@ class AccessControl:
             # An agent whose record has not arrived is left out, and so has no capabilities.
             chosen = agents.values() if agent_id is None else filter(None, [agents.get(agent_id)])
             claimed = dict.fromkeys(name for agent in chosen for name in _capabilities_of(agent))
-            if len(self._actors) >= MAX_ACTORS:
-                self._actors.clear()
-            actor = self._actors[policy, node_id, agent_id] = policy.actor(*self._name_and_roles(node_id), claimed)
+            actor = policy.actor(*self._name_and_roles(node_id), claimed)
+            self._actors.put((policy, node_id, agent_id), actor)
         return actor
 
     def _name_and_roles(self, node_id: str) -> tuple[str, tuple[str, ...]]:

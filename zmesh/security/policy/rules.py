@@ -315,6 +315,7 @@ class Policy:
         self._parties_by_selector = self._index_selectors()
 
         # These caches hold the results of ``_rights_of``, ``find`` and ``find_for_message``.
+        # They are plain dicts, because a policy that an earlier release has pickled has those.
         self._rights: dict[tuple[Actor, Act], list[Grants]] = {}
         self._decisions: dict[tuple[Actor, Act, str], Grant | None] = {}
         self._message_decisions: dict[tuple[Actor, Actor], Grant | None] = {}

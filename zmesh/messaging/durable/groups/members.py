@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
+from zmesh.base.bounded import BoundedCache, BoundedTable
 from zmesh.base.wildcards import matches
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.table import SEEN_MS
@@ -74,7 +75,7 @@ class KnownMembers:
         # The keys are (group or pattern, queue). The queue is "" for ordinary members.
         self.by_key: dict[tuple[str, str], dict[int, StoredGroupMember]] = {}
         # Caches the keys of ``by_key`` that match each group.
-        self._matching: dict[str, list[tuple[str, str]]] = {}
+        self._matching: BoundedCache[str, list[tuple[str, str]]] = BoundedCache(MAX_MEMBERS)
         self._unlisted = _UnlistedMembers(plane.runtime, registry)
         self.is_loaded = False
         self.version = 0  # It grows with each ``update``.
@@ -106,10 +107,8 @@ class KnownMembers:
         """Return the (pattern, queue) keys of ``by_key`` that match a group."""
         found = self._matching.get(group)
         if found is None:
-            if len(self._matching) >= MAX_MEMBERS:
-                self._matching.clear()
             found = [(pattern, queue) for pattern, queue in self.by_key if matches(pattern, group)]
-            self._matching[group] = found
+            self._matching.put(group, found)
         return found
 
     def current(self, key: tuple[str, str]) -> dict[int, StoredGroupMember]:
@@ -336,7 +335,7 @@ class MembershipReporter:
         self._durable_subscribers: dict[int, ReportedMember] = {}
         # Maps each open agent of this node to the groups that it has left, for publishers that missed the announcement.
         # A publisher cannot infer this from an omission, because a restarted agent may not have rejoined yet.
-        self._left_groups: dict[int, dict[str, ReportedMember]] = {}
+        self._left_groups: dict[int, BoundedTable[str, ReportedMember]] = {}
         self._listening_publishers: dict[Outbox, None] = {}  # These nodes are notified when the local members change.
 
         plane.dispatcher.register_control(AskMembers, self._receive_question)
@@ -386,7 +385,8 @@ class MembershipReporter:
                 # The program makes the agent leave its own group or join another, so it is no typed subscriber now.
                 del self.typed_subscribers[agent.agent_id]
 
-        self._left_groups.get(agent.agent_id, {}).pop(group, None)
+        if agent.agent_id in self._left_groups:
+            self._left_groups[agent.agent_id].pop(group, None)
         if not is_present and self._agents.get(agent.agent_id) is agent:
             self._remember_departure(member)
         if self._known_members.is_loaded:
@@ -395,10 +395,8 @@ class MembershipReporter:
 
     def _remember_departure(self, member: ReportedMember) -> None:
         """Keep the report that an agent has left a group, for the publishers that miss its announcement."""
-        left = self._left_groups.setdefault(member.agent_id, {})
-        left[member.group] = member
-        if len(left) > MAX_LEFT_GROUPS:
-            del left[next(iter(left))]
+        left = self._left_groups.setdefault(member.agent_id, BoundedTable(MAX_LEFT_GROUPS))
+        left.put(member.group, member)
 
     async def _notify_publishers(self, member: ReportedMember) -> None:
         publishers = [publisher for publisher in self._listening_publishers if publisher.closed is None]

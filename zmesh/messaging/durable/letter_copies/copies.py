@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import NamedTuple
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
@@ -240,17 +241,15 @@ class _ResolvedCopies:
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
-        self._node_of_original: dict[LetterKey, str] = {}
+        self._node_of_original: BoundedTable[LetterKey, str] = BoundedTable(MAX_DEAD_LETTERS)
         self._nodes_to_notify: dict[str, None] = {}
 
     def __contains__(self, key: LetterKey) -> bool:
         return key in self._node_of_original
 
     def add(self, key: LetterKey, node_id: str) -> None:
-        self._node_of_original[key] = node_id
+        self._node_of_original.put(key, node_id)
         self._nodes_to_notify[node_id] = None
-        if len(self._node_of_original) > MAX_DEAD_LETTERS:
-            del self._node_of_original[next(iter(self._node_of_original))]
 
     def pop_due_reports(self) -> Iterator[tuple[str, list[LetterReport]]]:
         """Yield (node, reports) for each node that can be notified now. The others wait, unless they are forgotten."""

@@ -7,6 +7,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from zmesh.base.bounded import BoundedTable
 from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.messaging.durable.storage.rows import StoredSpan
@@ -40,13 +41,11 @@ class StoppedSiblings:
     def __init__(self, locator: AgentLocator, clock: Callable[[], float]) -> None:
         self._locator = locator
         self._clock = clock
-        self._requested_until: dict[str, float] = {}
+        self._requested_until: BoundedTable[str, float] = BoundedTable(MAX_REQUESTED)
 
     def request(self, node_id: str) -> None:
         """Record that a peer must ask a node about work items, in order not to repeat them."""
-        self._requested_until[node_id] = self._clock() + REQUESTED_S
-        if len(self._requested_until) > MAX_REQUESTED:
-            del self._requested_until[next(iter(self._requested_until))]
+        self._requested_until.put(node_id, self._clock() + REQUESTED_S)
 
     def can_progress(self, node_id: str, summary: JournalSummary) -> bool:
         """Whether a node with this journal could pass on any message now, or is requested."""

@@ -17,6 +17,7 @@ from math import inf
 from typing import Final
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.bounded import BoundedTable
 from zmesh.base.pending_replies import PendingReplies
 from zmesh.base.wildcards import matches
 from zmesh.messaging.groups.local_members import group_of
@@ -58,7 +59,7 @@ class CatchUp:
         self._due: dict[PeerSubscription, None] = {}
         # This maps (node id, incarnation) to the time at which this node gave up that publisher. If the publisher
         # returns, subscriptions start no earlier, so that no message is delivered twice.
-        self._disconnected_at: dict[tuple[str, int], float] = {}
+        self._disconnected_at: BoundedTable[tuple[str, int], float] = BoundedTable(MAX_DISCONNECTED)
         unicast.register(CatchUpReply, self._receive_reply)
 
     def start(self, peer: PeerSubscription, *, is_new: bool = False) -> None:
@@ -74,9 +75,7 @@ class CatchUp:
     def disconnected(self, peer: PeerSubscription, *, may_return: bool) -> None:
         self._due.pop(peer, None)
         if may_return:
-            self._disconnected_at[peer.node_id, peer.incarnation] = self._runtime.clock()
-            if len(self._disconnected_at) > MAX_DISCONNECTED:
-                del self._disconnected_at[next(iter(self._disconnected_at))]
+            self._disconnected_at.put((peer.node_id, peer.incarnation), self._runtime.clock())
 
     async def _run(self, peer: PeerSubscription, is_new: bool) -> None:
         timeout_s = EXCHANGE_TIMEOUT.first_s

@@ -20,6 +20,7 @@ import zmq
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.bounded import BoundedCache, BoundedTable
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.records import Alive, Contact
 from zmesh.errors import InvitationError, KeystoreError, ProtocolViolation
@@ -110,16 +111,13 @@ class _EphemeralMachines:
         self._identity = identity
         self._ended_in = ended_in
         # Each name maps to its holder and the contact of its latest node. The most recent handshake is last.
-        self._by_name: dict[str, tuple[bytes, Contact]] = {}
+        self._by_name: BoundedTable[str, tuple[bytes, Contact]] = BoundedTable(MAX_EPHEMERAL)
 
     def add(self, request: HandshakeRequest) -> None:
         machine, certificate = machine_certificate((request.contact.node_id, request.certificate))
         # ``prove`` verifies a chain and lists its keys, here the machine's first.
         _, _, keys = prove(certificate, self._identity.mesh_id, self._identity.authority_public)
-        self._by_name.pop(machine, None)
-        self._by_name[machine] = keys.public_keys[0].holder, request.contact
-        if len(self._by_name) > MAX_EPHEMERAL:
-            del self._by_name[next(iter(self._by_name))]
+        self._by_name.put(machine, (keys.public_keys[0].holder, request.contact), as_newest=True)
 
     def forget(self, name: str) -> None:
         self._by_name.pop(name, None)
@@ -165,7 +163,7 @@ class HandshakeServer:
         self._rulings = rulings
         self._members = members
         self._waiting: list[_WaitingRequest] = []
-        self._renewed_at: dict[str, float] = {}
+        self._renewed_at: BoundedCache[str, float] = BoundedCache(MAX_RENEWED)
         # The recent answers are cached with their times, the oldest first.
         self._enrolled: dict[Enrol, _CachedEnrolment] = {}
         self._retry_at = 0.0
@@ -401,9 +399,7 @@ class HandshakeServer:
             reason = f"could not renew a certificate: {error}"
             self._incidents.report(IncidentKind.RENEWAL_REFUSED, source=source, reason=reason)
             return Rejection("authority_failed", str(error)[:MAX_DETAIL])
-        if len(self._renewed_at) >= MAX_RENEWED:
-            self._renewed_at.clear()
-        self._renewed_at[verified.name] = time.monotonic()
+        self._renewed_at.put(verified.name, time.monotonic())
         # The machine is starting again, so it must not count as departed.
         self._ephemeral_machines.forget(verified.name)
         return SealedEnrolment(sealed, self._missing_rulings(renew.rulings))
