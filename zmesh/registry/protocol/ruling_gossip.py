@@ -115,7 +115,7 @@ class RulingExchange:
     def received(self, sender: str, update: RulingUpdate) -> None:
         """Process rulings from a neighbour."""
         if update.digest:
-            self.digests[sender] = update.digest
+            self.digests.put(sender, update.digest)
         self.spread(self._store.merge(update.rulings), sender)
         if update.wants_answer and update.digest != self._store.digest:
             self.state.send(sender, RulingUpdate(self._store.digest, self._store.data()))

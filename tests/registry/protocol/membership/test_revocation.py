@@ -11,8 +11,8 @@ from tests.subjects.revocation import RevocationMesh, RevocationSubject, WideRev
 from zmesh.base.config import MembershipSettings
 from zmesh.registry.protocol.handshake import AdmissionDelay
 from zmesh.registry.protocol.membership import Membership
-from zmesh.registry.protocol.messages import MembershipEffect, MembershipMessage, ViewRequest
-from zmesh.registry.protocol.ruling_gossip import RulingExchange
+from zmesh.registry.protocol.messages import MembershipEffect, MembershipMessage, RulingUpdate, ViewRequest
+from zmesh.registry.protocol.ruling_gossip import MAX_TRACKED, RulingExchange
 from zmesh.testing.conditions import LAN, between
 from zmesh.testing.scenario import draw_scenario, run_trial
 from zmesh.testing.world import World
@@ -28,6 +28,14 @@ def test_every_member_learns_of_a_revocation_and_excludes_the_node(seed: int) ->
 @pytest.mark.parametrize("seed", range(4))
 def test_revocations_spread_in_wide_meshes_too(seed: int) -> None:
     assert run_trial(draw_scenario(WideRevocationSubject.settings, seed), WideRevocationSubject).failure == ""
+
+
+def test_digests_from_ruling_updates_stay_within_their_limit() -> None:
+    exchange = three().node("n0").machine._rulings
+    for number in range(3 * MAX_TRACKED):
+        exchange.received(f"visitor{number}", RulingUpdate(7, ()))
+        assert exchange.digests[f"visitor{number}"] == 7
+        assert len(exchange.digests) <= MAX_TRACKED
 
 
 # -- each rule switched off, so that its scenario fails ----------------------------------------------------------------
