@@ -772,7 +772,7 @@ class ReceivedWork:
         self._absent_senders: dict[str, None] = {}
         # Maps a sequence to the time when its sender last reclaimed it.
         self.reclaimed_at: dict[SequenceKey, float] = {}
-        self._finished: dict[SequenceKey, None] = {}
+        self._finished: BoundedTable[SequenceKey, None] = BoundedTable(MAX_FINISHED)
 
     def track(self, stored: StoredSpan) -> None:
         """Call this for each span that enters the inbox."""
@@ -791,17 +791,14 @@ class ReceivedWork:
                 else:
                     del sequences[sequence]
                     self.reclaimed_at.pop(sequence, None)
-                    self._finished.pop(sequence, None)
-                    self._finished[sequence] = None
-                    if len(self._finished) > MAX_FINISHED:
-                        del self._finished[next(iter(self._finished))]
+                    self._finished.put(sequence, None, as_newest=True)
             if not sequences:
                 del self._sequences[agent_id]
         return found
 
     def unreported_sequences(self) -> list[SequenceKey]:
         """The sequences whose senders are not up, and so may have missed the reports about their work items."""
-        sequences = self.prune_and_list_senders() | self._finished
+        sequences = dict.fromkeys([*self.prune_and_list_senders(), *self._finished])
         return [each for each in sequences if not self._locator.is_up(self._sender_of(each))][:MAX_DURABLE_BATCH]
 
     def _sender_of(self, sequence: SequenceKey) -> str:
