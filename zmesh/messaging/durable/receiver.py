@@ -945,7 +945,7 @@ class PathOrder:
 
     An ephemeral sender has a permanent node forward its messages. If it switches from node A to node B, they arrive
     here in two sequences. A span from B is then *held back* until the earlier ones from A have ended. The same applies
-    to a sender that had the generated name A before this node started, and has B now.
+    to a sender that had the generated name A, and has B now.
     """
 
     def __init__(self, spans: InboxSpans, machine: DurableReceiver) -> None:

@@ -18,7 +18,7 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from heapq import heappop, heappush
-from typing import Final
+from typing import Any, Final
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import wait_for_callback
@@ -31,6 +31,7 @@ from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.durable.tables import InboxTable, OutboxTable, SpanTable
 from zmesh.messaging.protocol.durable.effects import ENDED, OutboxKey, ReceivedSpan, SentSpan
 from zmesh.messaging.protocol.durable.receiver import SUSPECTED_AT_START, DurableReceiver
+from zmesh.security.policy.enforcer import NOBODY
 
 CACHED_BYTES: Final = 16 * 1024 * 1024
 # A failing disk is retried at this interval.
@@ -204,6 +205,11 @@ class InboxSpans:
         # *Leftovers* are messages that an earlier process has received. Their sender may have another generated name
         # by now. This maps (agent, priority) to each sender's journal id, and then to a heap of rows.
         self._leftovers: dict[tuple[int, int], dict[bytes, list[int]]] = {}
+        # A sending agent may also get another generated name while this process runs. This maps (sending agent,
+        # receiving agent, priority) to each journal id, and then to spans by row.
+        self._by_sender: dict[tuple[int, int, int], dict[bytes, dict[int, StoredSpan]]] = {}
+        # The keys of each row in ``_by_sender``. A span itself forgets the senders of its ended messages.
+        self._sender_keys: dict[int, list[tuple[int, int, int]]] = {}
         self._cached_bytes = 0
 
     def add(self, stored: StoredSpan) -> None:
@@ -211,6 +217,12 @@ class InboxSpans:
         self.by_row[stored.row] = stored
         paths = self._paths.setdefault((stored.origin or stored.from_node, stored.to_agent, stored.priority), {})
         paths.setdefault(stored.journal_id, {})[stored.row] = stored
+        if not stored.target:
+            senders = dict.fromkeys(stored.senders)
+            keys = [(sender, stored.to_agent, stored.priority) for sender in senders if sender != NOBODY]
+            self._sender_keys[stored.row] = keys
+            for key in keys:
+                self._by_sender.setdefault(key, {}).setdefault(stored.journal_id, {})[stored.row] = stored
         if stored.payloads is not None and self._cached_bytes + stored.payload_bytes <= CACHED_BYTES:
             self._cached_bytes += stored.payload_bytes
         else:
@@ -245,23 +257,23 @@ class InboxSpans:
             self._prune_leftovers(stored)
         if stored.payloads is not None:
             self._cached_bytes -= stored.payload_bytes
-        key = stored.origin or stored.from_node, stored.to_agent, stored.priority
-        paths = self._paths[key]
-        del paths[stored.journal_id][stored.row]
-        if not paths[stored.journal_id]:
-            del paths[stored.journal_id]
-            if not paths:
-                del self._paths[key]
+        _remove_from_path(self._paths, (stored.origin or stored.from_node, stored.to_agent, stored.priority), stored)
+        for key in self._sender_keys.pop(stored.row, ()):
+            _remove_from_path(self._by_sender, key, stored)
 
     def earlier_on_other_paths(self, stored: StoredSpan) -> list[StoredSpan]:
         """The oldest span on each other path from the same sender, if it was sent before this span."""
         if self._leftovers and not stored.target and (leftovers := self._earlier_leftovers(stored)):
             return leftovers
+        for key in self._sender_keys.get(stored.row, ()):
+            if len(self._by_sender[key]) > 1:
+                earlier = _earlier_among(self._by_sender[key], stored)
+                if found := [other for other in earlier if are_interchangeable(other.sender_node, stored.sender_node)]:
+                    return found
         paths = self._paths.get((stored.origin or stored.from_node, stored.to_agent, stored.priority), {})
         if len(paths) < 2:
             return []
-        oldest = (next(iter(rows.values())) for journal_id, rows in paths.items() if journal_id != stored.journal_id)
-        earlier = (other for other in oldest if other.timestamp_ms < stored.timestamp_ms)
+        earlier = _earlier_among(paths, stored)
         # One of the two spans must have been forwarded. Only such a span carries a proof of its original sender.
         return [other for other in earlier if has_proof(other) or has_proof(stored)]
 
@@ -321,6 +333,20 @@ class InboxSpans:
         if stored.payloads is None or span.first < stored.first:
             return None
         return stored.part(span.first, span.last, stored.payloads)
+
+
+def _earlier_among(paths: dict[bytes, dict[int, StoredSpan]], stored: StoredSpan) -> list[StoredSpan]:
+    oldest = (next(iter(rows.values())) for journal_id, rows in paths.items() if journal_id != stored.journal_id)
+    return [other for other in oldest if other.timestamp_ms < stored.timestamp_ms]
+
+
+def _remove_from_path(index: dict[Any, dict[bytes, dict[int, StoredSpan]]], key: object, stored: StoredSpan) -> None:
+    paths = index[key]
+    del paths[stored.journal_id][stored.row]
+    if not paths[stored.journal_id]:
+        del paths[stored.journal_id]
+        if not paths:
+            del index[key]
 
 
 class EndedMessages:

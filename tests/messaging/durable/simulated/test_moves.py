@@ -145,6 +145,31 @@ async def test_order_holds_when_sender_and_receiver_swap_names_twice(mesh):
     assert packer.done == list(range(30))
 
 
+@pytest.mark.parametrize("end", ["stop", "kill"])
+@unhurried
+async def test_stored_messages_stay_ahead_of_their_restarted_senders_new_ones_and_delay_no_others(mesh, end):
+    lamp = machine(mesh, "lamp")
+    packer = Packer()
+    await packer.register(await machine(mesh, "desk")(), work_s=5)
+    programs = [await lamp(), await lamp()]
+    for run in range(3):
+        shop = programs[run % 2]
+        sender = await shop.agent(1)
+        for number in range(3 * run, 3 * run + 3):
+            await shop.call(sender.send, PACKER, b"%d" % number, durable=True)
+        await asyncio.sleep(1)
+        if end == "stop":
+            await shop.stop()
+        shop.host.kill()
+        programs[run % 2] = await lamp()
+        await asyncio.sleep(1)
+    other = await lamp()
+    await other.call((await other.agent(3)).send, PACKER, b"99", durable=True)
+    await mesh.until(lambda: 99 in packer.done, 7.0)
+    packer.done.remove(99)
+    await packer.expect(mesh, range(9), 60.0)
+
+
 @pytest.mark.parametrize("former_node_runs", [False, True])
 @unhurried
 async def test_unacknowledged_messages_are_not_repeated_under_another_name(mesh, former_node_runs):
