@@ -8,6 +8,7 @@ import pytest
 
 from tests.subjects import revocation
 from tests.subjects.revocation import RevocationMesh, RevocationSubject, WideRevocationSubject
+from tests.support.census import components_of
 from zmesh.base.config import MembershipSettings
 from zmesh.registry.protocol.handshake import AdmissionDelay
 from zmesh.registry.protocol.membership import Membership
@@ -31,7 +32,7 @@ def test_revocations_spread_in_wide_meshes_too(seed: int) -> None:
 
 
 def test_digests_from_ruling_updates_stay_within_their_limit() -> None:
-    exchange = three().node("n0").machine._rulings
+    (exchange,) = [each for each in components_of(three().node("n0").machine) if isinstance(each, RulingExchange)]
     for number in range(3 * MAX_TRACKED):
         exchange.received(f"visitor{number}", RulingUpdate(7, ()))
         assert exchange.digests[f"visitor{number}"] == 7
