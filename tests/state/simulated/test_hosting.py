@@ -423,3 +423,39 @@ async def test_no_acknowledged_write_is_lost_while_replicas_change_their_hosts(m
     assert set(acknowledged) <= set(await writer.call(writer.network.state.strong_items, "key/"))
     assert await members(writer) == (["a", "b", "c"], [])
     assert [reason for node in nodes for reason in node.incidents("strong_damaged")] == []
+
+
+@pytest.mark.parametrize(("names", "leaver"), [("ab", 0), ("abc", 0), ("abc", 2)])
+@directed
+async def test_watches_continue_while_their_member_is_slow_to_shut_down(mesh, names, leaver):
+    nodes = [await mesh.node(name) for name in names]
+    await put(nodes[0], b"old")
+    await asyncio.sleep(15)
+    client = await mesh.node("b/cli-00000001", client=True)
+    seen = []
+    is_cleaning_up = asyncio.Event()
+
+    async def watch():
+        async for value in client.network.state.strong("plan").watch():
+            if value == b"new":
+                return seen.append(value)
+
+    async def clean_up_slowly(_message):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            is_cleaning_up.set()
+            await asyncio.sleep(4)
+
+    # The client spreads its watches over all members.
+    for _ in names:
+        client.call(watch)
+    await nodes[leaver].agent(7, handler=clean_up_slowly)
+    await client.call(client.network.send, 7, b"", wait_for_ready=True)
+    await asyncio.sleep(1)
+    leaving = nodes[leaver].leave()
+    await mesh.until(is_cleaning_up.is_set, 10)
+    await put(nodes[1], b"new")
+    await mesh.until(lambda: len(seen) == len(names), 1)
+    assert not leaving.done()
+    await leaving

@@ -580,14 +580,13 @@ class ReplicaHost:
         """Stop a replica. A leader first transfers leadership, so that the others need not wait for a timeout."""
         hosted.lifecycle.refuse_work()
         replica = hosted.lifecycle.replica
-        if replica is not None and replica.is_leader:
-            is_sole_voter = replica.status().configuration.voters == (hosted.name,)
-            if not is_sole_voter:
-                replica.perform(replica.machine.transfer(self._clock()))
-                await hosted.server.wait_until_led_by_another(self._clock() + HAND_OVER_S)
+        has_other_voters = replica is not None and replica.status().configuration.voters != (hosted.name,)
+        if replica is not None and replica.is_leader and has_other_voters:
+            replica.perform(replica.machine.transfer(self._clock()))
+            await hosted.server.wait_until_led_by_another(self._clock() + HAND_OVER_S)
         await hosted.lifecycle.leave()
-        if replica is not None and (not self.is_leaving or self.rules.other_hosts(hosted.name)):
-            # Stop serving clients, so that they reopen their watches on the node that runs the replica next.
+        if replica is not None and (has_other_voters or not self.is_leaving or self.rules.other_hosts(hosted.name)):
+            # The store continues elsewhere, so clients must reopen their watches before this node has left.
             hosted.server.stop()
 
     async def leave(self) -> None:
