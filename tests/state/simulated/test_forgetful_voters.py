@@ -190,3 +190,19 @@ async def test_founder_that_was_rolled_back_to_when_it_was_alone_asks_the_member
     a.host.restore_disk(files)
     await a.start()
     assert await _get_soon(a) == b"new"
+
+
+@directed
+async def test_a_member_that_stopped_before_it_got_its_first_file_reports_no_loss(mesh):
+    a, b = [await mesh.node(name) for name in "ab"]
+    await asyncio.sleep(10)
+    b.host.pause()
+    await _put(a, b"old")
+    await asyncio.sleep(1.5)
+    assert [each.node_id for each in (await a.call(a.network.state.strong_status)).learners] == ["b"]
+    mesh.power_off(*"ab")
+    await b.start()
+    await a.start()
+    assert await _get_soon(b) == b"old"
+    await asyncio.sleep(3)
+    assert b.incidents("strong_damaged") == []

@@ -375,9 +375,7 @@ class ReplicaLifecycle:
         if table is not None:
             self._histories.detector.merge(node_id, table)
 
-        # ``_encode_history_request`` disguises such a request as a vote request for term 0.
-        is_history_request = isinstance(message, VoteRequest) and not message.term
-        if is_history_request:
+        if _is_history_request(message):
             self._send(node_id, _encode_history_answer(group_id), is_election=True)
         elif self._start_check is not None:
             self._start_check.heard[node_id] = message
@@ -418,8 +416,10 @@ class ReplicaLifecycle:
             # The file could not be opened before, so this is another attempt.
             self.open_in_background(self._resume())
         elif isinstance(message, VoteRequest | TimeoutNow) and not self._has_file_task:
-            # The group counts this node as a voter, so the node must have lost its file.
-            self._lost_log.extend(self._clock())
+            # A voter must have had a file. Histories are also requested from learners that have never run.
+            has_had_file = self._own in table or not _is_history_request(message)
+            if has_had_file:
+                self._lost_log.extend(self._clock())
 
     def _send(self, node_id: str, data: bytes, *, is_election: bool, is_ordered: bool = False) -> None:
         if self.replica is not None:
@@ -719,6 +719,10 @@ def _encode_history_request(group_id: bytes) -> bytes:
     its histories to each answer to a vote request.
     """
     return encode_raft(VoteRequest(group_id, term=0, last_index=0, last_term=0, is_pre_vote=True, is_transfer=False))
+
+
+def _is_history_request(message: RaftMessage) -> bool:
+    return isinstance(message, VoteRequest) and not message.term
 
 
 def _encode_history_answer(group_id: bytes) -> bytes:
