@@ -186,6 +186,21 @@ async def test_first_read_waits_three_seconds_for_a_sibling_that_never_joins(mes
     assert 2.9 < asyncio.get_running_loop().time() - began_at < 6
 
 
+@directed
+async def test_program_that_has_not_met_the_mesh_stops_within_seconds_and_keeps_its_state(mesh):
+    desk = SimulatedMachine(mesh, "desk")
+    await strand(mesh, desk)
+    suspended = await start(mesh, SimulatedMachine(mesh, "lamp"))
+    suspended.host.pause()
+    program = await start(mesh, desk, "desk/2")
+    assert node_of(program.network).state_host.weak.is_opening
+    began = mesh.now
+    await program.stop()
+    assert mesh.now - began < 4
+    suspended.host.kill()
+    assert await (await start(mesh, desk)).get("plan") == b"done"
+
+
 @pytest.mark.parametrize("delay_s", [0, 0.002, 0.01, 0.05, 0.2])
 @directed
 async def test_program_that_starts_while_the_other_stops_reads_its_writes(mesh, delay_s):

@@ -438,7 +438,8 @@ async def test_watches_continue_while_their_member_is_slow_to_shut_down(mesh, na
     async def watch():
         async for value in client.network.state.strong("plan").watch():
             if value == b"new":
-                return seen.append(value)
+                seen.append(value)
+                return
 
     async def clean_up_slowly(_message):
         try:
