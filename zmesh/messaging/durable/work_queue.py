@@ -290,10 +290,15 @@ class WorkQueue:
             is_lost = self._absences.must_reassign(now, agent_id, reachability)
             if reachability is Reachability.PRESENT:
                 continue
-            if reachability is Reachability.ABSENT and self._awaits_holder(now, next(iter(spans))):
+            target = decode_target(encoded)
+            oldest = next(iter(spans))
+            if reachability is Reachability.ABSENT and self._awaits_holder(now, oldest):
+                if is_lost and isinstance(target, GroupQueue):
+                    # These events are due, so newer ones must not overtake them during the wait.
+                    self._claim_substitute_in(target, self._spans.stored[oldest])
                 is_lost = False
             # ``end_state`` is None unless the target is a queue group that was deleted or replaced.
-            end_state = self._locator.end_state_of(decode_target(encoded))
+            end_state = self._locator.end_state_of(target)
             if end_state is None:
                 moves += self._reserve_substitutes(agent_id, spans, is_lost=is_lost)
             else:
