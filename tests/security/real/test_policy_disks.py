@@ -84,7 +84,7 @@ async def test_a_running_node_cleans_the_files_of_a_stopped_one_and_no_value_is_
 
 @pytest.mark.slow
 @in_loop
-async def test_the_only_copy_stays_in_a_stopped_node_and_is_a_problem_until_that_has_run(tmp_path):
+async def test_the_only_copy_stays_in_a_stopped_node_and_is_a_problem_until_it_is_handed_over(tmp_path):
     home = tmp_path / "phone"
     async with machines(tmp_path, "hub", "phone") as mesh:
         await mesh["hub"].apply_policy(GUEST)
@@ -93,11 +93,11 @@ async def test_the_only_copy_stays_in_a_stopped_node_and_is_a_problem_until_that
         await program.state.put("drop/box", b"SECRET dropped")
         await mesh.stop("phone/2")
         await mesh.stop("phone")
-        hub, phone = await mesh.start("hub"), await mesh.start("phone")
+        phone = await mesh.start("phone")
         await until(lambda: kept(phone), "it is reported")
         assert "'zmesh-node --name phone/2'" in kept(phone)["phone/2"]
         assert stored(home, "phone+2", b"SECRET")
-        await second_program(mesh)
+        hub = await mesh.start("hub")
         await until(lambda: not kept(phone) and not stored(home, "phone+2", b"SECRET"), "it is handed over")
         assert (await hub.state.get("drop/box")).data == b"SECRET dropped"
 
