@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 
 import zmesh
-from tests.support.real_meshes import PATIENCE_S, Ear, Mesh, config, in_loop, until
+from tests.support.real_meshes import PATIENCE_S, Ear, Mesh, config, in_loop, node_of, until
 
 WORK = zmesh.Capability("work")
 AGENT = 9
@@ -63,9 +64,13 @@ async def test_the_first_call_waits_for_the_initial_sync(home: Path) -> None:
         await worker.register_agent(AGENT, ["work"], handler=lambda message: b"done")
         await worker.state.strong("key").put(b"")
         for name, call in (CALLS | ABOUT_NODES).items():
+            # The worker answers no handshake until the call begins.
+            may_answer = threading.Event()
+            node_of(worker).control.call(lambda _loop, event=may_answer: event.wait(PATIENCE_S))
             async with zmesh.AgentNetwork(config(home, name.replace(" ", "-").replace("'", ""))) as newcomer:
                 agent = await newcomer.register_agent(7)
                 assert [node.node_id for node in newcomer.registry.nodes()] == [newcomer.node_id], "it knows nobody yet"
+                may_answer.set()
                 await call(newcomer, agent)
 
 
