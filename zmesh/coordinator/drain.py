@@ -281,13 +281,13 @@ async def _wait_for_connections(plane: DataPlane, registry: Registry) -> None:
 
 
 async def _wait_for_acks(plane: DataPlane, registry: Registry, links: Iterable[Link]) -> None:
-    """Wait until each reachable peer has acknowledged all records, including the answers that were deferred."""
+    """Wait until each reachable peer has acknowledged all required records, including deferred answers."""
     for link in links:
         if link.unacknowledged and link.is_reachable and not registry.table.is_gone(link.node_id):
             # If one peer is lost, the others are still waited for.
             with suppress(NetworkError):
                 await plane.requests.unless_dead(link, link.answers.wait_until_sent())
-                await plane.requests.unless_dead(link, link.acknowledged(link.next_record - 1))
+                await plane.requests.unless_dead(link, link.acknowledged(link.last_required_record))
 
 
 async def _send_last_acks(plane: DataPlane, registry: Registry, links: Iterable[Link], timeout_s: float) -> None:

@@ -66,6 +66,11 @@ class OutgoingMessage(Struct, eq=False):
     number: int = 0
     is_withdrawn: bool = False
 
+    def mark_optional(self) -> None:
+        """Let this node leave without the peer's acknowledgement, unless the message is queued behind others."""
+        if self.number:
+            self.queue.link.mark_optional(self.number)
+
     def withdraw(self) -> bool:
         """Keep the message from being sent, or sent again. A copy that is in transit may still arrive.
 

@@ -460,3 +460,65 @@ async def test_watches_continue_while_their_member_is_slow_to_shut_down(mesh, na
     await mesh.until(lambda: len(seen) == len(names), 1)
     assert not leaving.done()
     await leaving
+
+
+async def frozen_watcher(mesh, watches):
+    """Start three voters, and a node with agent 7 that freezes while each voter serves this many of its watches."""
+    nodes = [await mesh.node(name) for name in "abc"]
+    await put(nodes[0], b"old")
+    await asyncio.sleep(15)
+    watcher = await mesh.node("b/cli-00000001", client=True)
+    await watcher.agent(7)
+
+    async def watch():
+        async for value in watcher.network.state.strong("plan").watch():
+            if value == b"new":
+                return
+
+    watching = [watcher.call(watch) for _ in range(watches * len(nodes))]
+    await asyncio.sleep(2)
+    watcher.host.pause()
+    return nodes, watcher, watching
+
+
+@pytest.mark.parametrize("watches", [1, 5])
+@pytest.mark.parametrize("leaver", [0, 2])
+@directed
+async def test_a_frozen_watcher_does_not_delay_the_shutdown_of_its_member(mesh, leaver, watches):
+    nodes, watcher, watching = await frozen_watcher(mesh, watches)
+    # The watcher has yet to hear of this agent and this write, and does not need to.
+    await nodes[leaver].agent(8)
+    state = zmesh.DistributedState(state_id="note", agent_id=8, consistency_level=zmesh.ConsistencyLevel.CAUSAL)
+    await nodes[leaver].call(nodes[leaver].network.sync_state, state)
+    await mesh.until(nodes[leaver].leave().done, 1)
+    await put(nodes[1], b"new")
+    watcher.host.resume()
+    await asyncio.wait_for(asyncio.gather(*watching), 2)
+
+
+@pytest.mark.parametrize("moment", ["before", "after"])
+@directed
+async def test_a_shutdown_waits_for_a_message_to_a_frozen_watcher(mesh, moment):
+    """The message is sent before or after the notice that the watches have ended."""
+    (leaver, *_), watcher, _ = await frozen_watcher(mesh, 2)
+
+    async def send_at(now):
+        if now == moment:
+            await sender.send(7, b"last")
+
+    async def send_and_wait(_message):
+        await send_at("before")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await send_at("after")
+
+    sender = await leaver.agent(8, handler=send_and_wait)
+    await leaver.call(leaver.network.send, 8, b"")
+    await asyncio.sleep(0.1)
+    leaving = leaver.leave()
+    await asyncio.sleep(2)
+    assert not leaving.done()
+    watcher.host.resume()
+    await mesh.until(leaving.done, 1)
+    watcher.host.kill()

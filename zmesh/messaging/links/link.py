@@ -150,6 +150,7 @@ class Link(FrameOutbox):
         "_large_sender",
         "_next_record_at_release",
         "_normal_frame_bytes",
+        "_optional_records",
         "_queued_repair_bytes",
         "_received_below_at_release",
         "_reserve",
@@ -227,6 +228,8 @@ class Link(FrameOutbox):
         # This counts the bytes of resent publish/subscribe frames that congestion control has not been told about yet.
         self._uncounted_repair_bytes = 0
         self.sent_below = 1
+        # The latest consecutive records whose acknowledgement a leaving node does not wait for.
+        self._optional_records = range(0)
         # These unsent messages outlive the link, and their receipts follow them (see ``held_messages.py``).
         self.moved: dict[int, DeliveryProgress] = {}
         self._agents_version = 0  # This session has named the node's agents up to this version.
@@ -907,6 +910,17 @@ class Link(FrameOutbox):
     @property
     def unacknowledged(self) -> int:
         return self.next_record - self.sending.acked + self.answers.deferred
+
+    def mark_optional(self, number: int) -> None:
+        """Let this node leave without an acknowledgement of the record that it has just appended."""
+        first = self._optional_records.start if self._optional_records.stop == number else number
+        self._optional_records = range(first, number + 1)
+
+    @property
+    def last_required_record(self) -> int:
+        """The number of the last record that the peer should acknowledge before this node leaves."""
+        last = self.next_record - 1
+        return self._optional_records.start - 1 if last in self._optional_records else last
 
     def credit_wanted(self) -> None:
         """Ask the peer for credit, unless an expected acknowledgement will bring credit anyway."""
