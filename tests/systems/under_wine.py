@@ -152,7 +152,8 @@ def test_a_reader_of_the_readme_pairs_with_linux_and_runs_its_programs() -> None
             for host, guest in ((linux, windows), (windows, linux)):
                 with host.terminal("zmesh-node --agent house") as house:
                     house.expect("zmesh>")
-                    assert guest.run("zmesh call greet name=Grace") == "Hello, Grace!\n"
+                    # The prompt can appear before the other machine has heard of the new node.
+                    assert guest.run("zmesh call --wait-for-ready greet name=Grace") == "Hello, Grace!\n"
                     assert guest.run("python visit.py").startswith("Hello, Ada!\nvisits: ")
                     house.expect("too.+hot")
                     house.type(CTRL_C)
