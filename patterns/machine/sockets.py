@@ -58,7 +58,7 @@ _DEFAULT_OPTIONS: Final[Options] = {
 # With ``zmq.TCP_MAXRT`` set to this value, the kernel closes a connection that accepts no data for so long. That drops
 # the queue of a slow peer too, so it suits only sockets whose messages are sent again. See connections/stalls.py.
 STALL_TIMEOUT_MS: Final = 5000
-# An Ironhouse server uses CURVE, and has an authenticator check its clients' keys. Without one, its handshakes stall.
+# An Ironhouse server uses CURVE, and has an authenticator check its clients' keys. Without one, handshakes can stall.
 # Its clients must time out first, because a handshake that the server closes looks like a wrong server key.
 IRONHOUSE_HANDSHAKE_MS: Final = 5000
 

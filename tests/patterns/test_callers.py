@@ -89,7 +89,24 @@ async def test_both_sides_name_a_forgotten_context(tmp_path, caplog):
         options = {**CLIENTS["ann"].client_options(OWN.public), zmq.LINGER: 0, zmq.HANDSHAKE_IVL: 50}
         await stage.open("LazyPirateClient", server.endpoint(), options=options)
         await until(lambda: "needs its door's context=" in caplog.text, "the client logs the cause")
-        assert "public key" not in caplog.text
+
+
+@pytest.mark.parametrize("symptom", ["the peer closed the connection", "the handshake timed out"])
+@on_event_loop
+async def test_a_client_names_the_door_however_the_handshake_ends(tmp_path, caplog, symptom):
+    with (
+        zmq.Context() as context,
+        context.socket(zmq.ROUTER) as silent_door,
+        SocketConfig(zmq.ROUTER, options=OWN.ironhouse_options()).open(context) as server,
+    ):
+        if "timed out" in symptom:
+            silent_door.bind("inproc://zeromq.zap.01")
+        server.bind(ANYWHERE)
+        async with staged(True, tmp_path) as stage:
+            options = {**CLIENTS["ann"].client_options(OWN.public), zmq.LINGER: 0, zmq.HANDSHAKE_IVL: 200}
+            await stage.open("LazyPirateClient", server.last_endpoint.decode(), options=options)
+            await until(lambda: symptom in caplog.text, "the client logs the symptom")
+    assert "needs its door's context=" in next(line for line in caplog.messages if symptom in line)
 
 
 def test_a_client_gives_up_a_stalled_handshake_before_an_ironhouse_server_does():

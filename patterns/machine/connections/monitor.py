@@ -41,8 +41,10 @@ class ConnectionFault(enum.Enum):
     HANDSHAKE_CLOSED = (
         "the handshake failed: the peer closed the connection (it may require a key, or use another protocol)"
     )
+    # Without a door, libzmq either stalls the handshake or closes the connection, depending on its timing.
     SERVER_KEY = (
-        "the CURVE handshake failed: the peer closed the connection (check the server's public key, and its pattern)"
+        "the CURVE handshake failed: the peer closed the connection (check the server's public key, and its pattern); "
+        "an Ironhouse server also needs its door's context="
     )
     MECHANISM = "the handshake failed: the security mechanisms differ (use CURVE keys on both sides, or on neither)"
     REJECTED = "the handshake failed: the server rejected the client's key or credentials (authorize them there)"
