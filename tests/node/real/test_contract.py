@@ -226,8 +226,9 @@ def a_checked_write_refuses_to_lose_an_update(desk, left, right):
 
 def all_three_machines_store_the_state(desk, left, right):
     eventually(3, lambda: len(desk.network.state.strong_status().voters))
+    # A node learns of new replicas by gossip, which can take longer than their promotion to voters.
     for level in ConsistencyLevel:
-        assert sorted(desk.write("copies", b"", level).replicas) == ["desk", "left", "right"]
+        eventually(["desk", "left", "right"], lambda level: sorted(desk.write("copies", b"", level).replicas), level)
 
 
 # -- leave_network, a restart, a kill and a partition ------------------------------------------------------------------
