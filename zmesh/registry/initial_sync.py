@@ -126,7 +126,7 @@ class InitialSync:
         return self._is_meeting_over
 
     def give_up(self) -> None:
-        """End both stages, because the node must leave at once."""
+        """End both stages, because the node must leave at once, or knows that no other peer will answer."""
         self._deadline = self._clock()
 
     def _recount(self, now: float) -> None:
@@ -198,9 +198,9 @@ class InitialSync:
     async def wait_until_complete(self) -> bool:
         """Wait until the expected nodes have named all others, too. Returns False if time ran out before that."""
         await self._wait(self.is_complete, inf)
-        return self._ended_without_timeout()
+        return self.ended_without_timeout()
 
-    def _ended_without_timeout(self) -> bool:
+    def ended_without_timeout(self) -> bool:
         """Whether the sync has ended because all expected nodes are listed, and not because of a timeout."""
         # The meeting has timed out if expected nodes are absent, and no gossip stage has followed it.
         if self._gossip_earliest_end is None and not self._are_expected_listed():

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from zmesh.base.model import now_ms
+from zmesh.errors import KeystoreError
 from zmesh.node.files.backup import back_up_machine
 from zmesh.node.revival.machine_home import Revival
 from zmesh.security import Keystore
@@ -210,3 +211,35 @@ async def test_clients_without_a_local_node_read_the_state_of_their_machine(home
         for reader in readers:
             await reader.join_network(desk.info().addresses)
         assert await asyncio.gather(*map(read, readers)) == [b"done"] * clients
+
+
+@pytest.mark.parametrize("fault", ["damaged", "of an earlier process", "not writable"])
+@in_loop
+async def test_siblings_use_an_inbox_index_only_while_it_is_current(home, monkeypatch, fault):
+    async def deliver_to(agent_id):
+        agent = await second.register_agent(agent_id, handler=lambda message: None)
+        await (await agent.send(agent_id, b"order", durable=True)).handled()
+
+    def fail(path, data):
+        raise KeystoreError("the disk is full")
+
+    async with Mesh(home) as mesh:
+        machine = node_of(await mesh.node(None)).home.machine
+        second = await mesh.node(None)
+        name = second.node_id
+        path = directory(home, name) / "inbox.json"
+        await deliver_to(9)
+        assert machine.inbox_index_of(name) == {9: None}
+        earlier = path.read_bytes()
+
+        await second.leave_network()
+        second = await mesh.node(None)
+        (sequence,) = machine.inbox_index_of(name)[9]
+        assert sequence.last > 0
+
+        if fault == "not writable":
+            monkeypatch.setattr("zmesh.node.revival.real_machine.write_private", fail)
+            await deliver_to(10)
+        else:
+            path.write_bytes(b"\xff{" if fault == "damaged" else earlier)
+        assert machine.inbox_index_of(name) is None

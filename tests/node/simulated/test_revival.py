@@ -9,6 +9,7 @@ import zmesh
 from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel, NodeStatus, RegistryEventKind
+from zmesh.registry.initial_sync import SLOW_PEER_TIMEOUT_S
 from zmesh.testing.environment.machine import SimulatedMachine
 
 QUORUM = ConsistencyLevel.QUORUM
@@ -427,6 +428,21 @@ async def test_durable_group_of_a_stopped_program_gets_the_first_event(mesh):
     billing = await start(mesh, desk, "desk/billing")
     orders = await subscribe(billing)
     assert (await billing.call(orders.receive, 10)).value == "tea"
+
+
+@directed
+async def test_suspended_peer_delays_a_start_by_three_seconds_and_the_first_read_only_once(mesh, caplog):
+    desk = SimulatedMachine(mesh, "desk")
+    await strand(mesh, desk)
+    suspended = await start(mesh, SimulatedMachine(mesh, "lamp"))
+    suspended.host.pause()
+    began = mesh.now
+    program = await start(mesh, desk)
+    assert 3 <= mesh.now - began < 3.5
+    assert await program.get("plan") == b"done"
+    assert mesh.now - began < SLOW_PEER_TIMEOUT_S + 2
+    assert "has not handed over" not in caplog.text
+    suspended.host.kill()
 
 
 @directed

@@ -199,16 +199,22 @@ class DurableInbox:
     # -- storing batches -----------------------------------------------------------------------------------------------
 
     def receive(
-        self, node_id: str, batch: DurableBatch, release: Callable[[], None], refused: Container[int] = ()
+        self,
+        node_id: str,
+        batch: DurableBatch,
+        release: Callable[[], None],
+        refused: Container[int] = (),
+        waited_s: float = 0.0,
     ) -> None:
         """Store a batch, then acknowledge it. ``release`` is called when it is stored, or will not be.
 
-        The messages for the agents in ``refused`` go back to their sender.
+        The messages for the agents in ``refused`` go back to their sender. ``waited_s`` counts towards their TTLs.
         """
         self._acks.senders[batch.journal_id] = node_id
         first_new_numbers, new_spans = self._deduplicator.check(node_id, batch, refused)
         for stored in new_spans:
             if stored.expires_ms:
+                stored.expires_ms -= round(1000 * waited_s)
                 start_ttl(stored, self._runtime)
             is_forwarded = stored.origin and node_id != self._runtime.node_id
             if is_forwarded and has_proof(stored):

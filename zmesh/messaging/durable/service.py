@@ -231,6 +231,9 @@ class DurableMessages:
                 reason = f"{error}; durable messages are on hold until the journal can be opened"
                 self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
                 self._runtime.tasks.supervise("opening the journal", self.keep_opening)
+        if self._moves is not None:
+            # The program may block its event loop as soon as it has joined.
+            await self._moves.save_index()
 
     async def keep_opening(self) -> None:
         """Try to open the journal until that succeeds, because another process may hold the file for now.
@@ -303,6 +306,7 @@ class DurableMessages:
                 self._ready_agents,
                 self._resume_after_move,
             )
+            self._runtime.tasks.spawn(self._moves.save_index())
             self._moves.offer_soon()
         for agent_id in self._ready_agents:
             self.serve(agent_id, is_present=True)
@@ -376,6 +380,8 @@ class DurableMessages:
         return await wait_for_callback(partial(self._journal.submit, summarize))
 
     def _await_move(self, arrived: PendingBatch) -> None:
+        if arrived.held_since is None:
+            arrived = arrived._replace(held_since=self._runtime.clock())
         self._awaiting_bytes += size_of(arrived.batch)
         if self._awaiting_bytes <= MAX_UNCREDITED_BYTES:
             arrived.release()
@@ -465,7 +471,8 @@ class DurableMessages:
         if refused is None:
             self._await_move(arrived)
         else:
-            inbox.receive(arrived.node_id, batch, arrived.release, refused)
+            waited_s = 0.0 if arrived.held_since is None else self._runtime.clock() - arrived.held_since
+            inbox.receive(arrived.node_id, batch, arrived.release, refused, waited_s)
 
     def has_room(self, batch: DurableBatch) -> bool:
         """Whether the inbox has room for a batch. An empty one accepts any batch, whatever the limit is."""
@@ -930,6 +937,7 @@ class PendingBatch(NamedTuple):
     batch: DurableBatch
     release: Callable[[], None]  # Calling this returns the batch's credit to its sender.
     session: object  # The batch arrived over this session.
+    held_since: float | None = None  # At this time, it began to wait for a move of its agent's inbox.
 
 
 class PendingBatches:

@@ -45,7 +45,7 @@ TRANSIENT: Final = (
     *SOCKET_FILES,
     "*.address",
     # These belong to a running process.
-    *("lock", "*.lock", "running.json", "gateway.json"),
+    *("lock", "*.lock", "running.json", "gateway.json", "inbox.json"),
     # This describes the files of other machines, which may be restored from older backups.
     "holders.json",
     # These only reserve disk space.

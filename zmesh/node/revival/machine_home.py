@@ -10,6 +10,7 @@ from msgspec import Struct, field
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.incidents import Incident
+from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.security.crypto.certificates import Identity
 from zmesh.security.node_identities import NameUse
@@ -38,6 +39,8 @@ class Revival(Struct, eq=False):
     config: NetworkConfig
     # Without its journal, the node neither loads nor delivers its durable messages.
     has_journal: bool
+    # If the reviving node has waited in vain for some peers, these are the others. The wait is then not repeated.
+    responsive_peers: tuple[str, ...] = ()
 
     # The reviving node writes these fields.
     must_move_shards: bool = False
@@ -67,6 +70,12 @@ class MachineHome(Protocol):
 
     def summarize_journal(self, name: str) -> JournalSummary | None:
         """Read a stopped node's journal, or return None if its name is in use. Blocks. Raises ``JournalError``."""
+
+    def inbox_index_of(self, name: str) -> IndexedAgents | None:
+        """Read the ``InboxIndex`` of a sibling's latest process. Returns None if that fails. Blocks."""
+
+    def save_inbox_index(self, agents: IndexedAgents) -> None:
+        """Replace this node's index, or remove it if that fails. Blocks."""
 
     def identity_of(self, name: str) -> Identity | None:
         """Read a sibling's keys, if it has any. Blocks."""

@@ -7,7 +7,7 @@ import contextvars
 from collections.abc import Callable, Container, Coroutine, Hashable
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
@@ -17,22 +17,34 @@ from zmesh.base.process.loop import loop_factory
 from zmesh.base.process.threads import new_runner, start_thread, use_daemon_threads
 from zmesh.base.sqlite.files import with_suffix_added
 from zmesh.errors import KeystoreError
+from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary, summarize_file
 from zmesh.node.revival.machine_home import NodeDirectory, Revival
 from zmesh.security import IdentityLock, Keystore, StateFiles
 from zmesh.security.crypto.certificates import Identity
-from zmesh.security.crypto.keys import explained, is_there, read_private, write_private
+from zmesh.security.crypto.keys import explained, is_there, read_private, remove, write_private
 from zmesh.security.node_identities import INCARNATION, JOURNAL, NameUse
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.storage import Holders
 
 HOLDERS_FILE: Final = "holders.json"
+INBOX_INDEX_FILE: Final = "inbox.json"
 
 
-class _HoldersFile(Struct):
+class _FileOfOneRun(Struct):
     # Every version of zmesh stores a new incarnation at each start, which makes this record invalid.
     incarnation: int
+
+
+class _HoldersFile(_FileOfOneRun):
     holders: Holders
+
+
+class _InboxIndexFile(_FileOfOneRun):
+    agents: IndexedAgents
+
+
+F = TypeVar("F", bound=_FileOfOneRun)
 
 
 class KeystoreMachine:
@@ -93,6 +105,17 @@ class KeystoreMachine:
         with self._nodes.borrowed(name) as is_borrowed:
             return summarize_file(self._nodes.path(name) / JOURNAL) if is_borrowed else None
 
+    def inbox_index_of(self, name: str) -> IndexedAgents | None:
+        stored = _read_if_current(self._nodes.path(name) / INBOX_INDEX_FILE, _InboxIndexFile)
+        return None if stored is None else stored.agents
+
+    def save_inbox_index(self, agents: IndexedAgents) -> None:
+        path = self._nodes.path(self._own) / INBOX_INDEX_FILE
+        try:
+            write_private(path, json.encode(_InboxIndexFile(self._claim.incarnation, agents)))
+        except KeystoreError:
+            remove(path)
+
     def identity_of(self, name: str) -> Identity | None:
         stored = self._nodes.load(name)
         if stored is None:
@@ -139,10 +162,15 @@ class KeystoreMachine:
 
 def _read_holders(directory: Path) -> Holders | None:
     # A missing or damaged record only costs a revival, which writes a new one.
+    stored = _read_if_current(directory / HOLDERS_FILE, _HoldersFile)
+    return None if stored is None else stored.holders
+
+
+def _read_if_current(path: Path, kind: type[F]) -> F | None:
     with suppress(DecodeError, UnicodeDecodeError, KeystoreError):
-        stored = json.decode(read_private(directory / HOLDERS_FILE) or b"", type=_HoldersFile)
-        if read_private(directory / INCARNATION) == b"%d" % stored.incarnation:
-            return stored.holders
+        stored = json.decode(read_private(path) or b"", type=kind)
+        if read_private(path.with_name(INCARNATION)) == b"%d" % stored.incarnation:
+            return stored
     return None
 
 

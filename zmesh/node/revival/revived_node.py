@@ -63,7 +63,7 @@ async def run_revived(revival: Revival, environment: Environment, home: NodeHome
 
 async def _hand_over(node: Node, revival: Revival, machine: MachineHome) -> None:
     weak = node.state_host.weak
-    await node.initial_sync.wait_until_complete()
+    await _meet_peers(node, revival.responsive_peers)
     if weak.is_stored or revival.must_move_shards:
         await weak.open()
         _check_files(node)
@@ -76,6 +76,14 @@ async def _hand_over(node: Node, revival: Revival, machine: MachineHome) -> None
         await asyncio.sleep(POLL_S)
     await weak.open()
     await weak.epochs.replace_stopped_nodes()
+
+
+async def _meet_peers(node: Node, responsive_peers: tuple[str, ...]) -> None:
+    while responsive_peers and not node.initial_sync.is_complete():
+        if {record.node_id for record in node.registry.records_up()}.issuperset(responsive_peers):
+            node.initial_sync.give_up()
+        await asyncio.sleep(POLL_S)
+    await node.initial_sync.wait_until_complete()
 
 
 async def _watch_journal(node: Node, revival: Revival) -> None:

@@ -41,6 +41,8 @@ IDLE_INTERVALS: Final = 2
 IDLE_INTERVALS_ALONE: Final = 5
 # A start, and the first read of a shard, wait at most this long for the state of stopped nodes.
 RECOVERY_S: Final = 30.0
+# A start stops waiting if silent peers keep the revivals from beginning for this long. First reads continue to wait.
+SILENT_PEERS_S: Final = 3.0
 # First reads wait this long for a sibling that is starting or ending. It may be blocked, or suspended.
 SIBLING_WAIT_S: Final = 3.0
 # A killed node stays this long, so that its peers can remind it of CAUSAL writes that it has announced and lost.
@@ -88,6 +90,7 @@ class Reviver:
         self._own_record = own_record
         self._runtime = runtime
         self._clock = runtime.clock
+        self._registry = registry
         self._table = registry.table
         self._initial_sync = initial_sync
         self._weak = weak
@@ -101,8 +104,10 @@ class Reviver:
         self._recovery_ends_at = inf
         self._sibling_wait_ends_at = 0.0
         self._must_refresh = False
-        # This event is set once the mesh has the state of the nodes that had stopped before this one started.
-        self.has_recovered = asyncio.Event()
+        # Whether the mesh has the state of the nodes that had stopped before this one started.
+        self._has_recovered = False
+        self.program_may_start = asyncio.Event()
+        self._peers_due_at = runtime.clock() + runtime.with_min_wait(SILENT_PEERS_S)
         # A supervisor sets this, to tell whether one of its workers is about to take a name.
         self.is_reserved: Callable[[str], bool] = lambda _name: False
         if not config.client:
@@ -205,6 +210,8 @@ class Reviver:
                     self._revive_if_needed(sibling, is_stranded=name in stranded)
         elif absent:
             self._scan_at = min(self._scan_at, self._clock() + REVIVAL_POLL_S)
+            if self._clock() >= self._peers_due_at:
+                self.program_may_start.set()
         self._problems.update(self._clock(), absent, self.is_reserved)
         if self._recovery_ends_at < inf:
             await self._end_recovery_if_done([name for name in stranded if self._is_worth_waiting_for(absent[name])])
@@ -257,6 +264,8 @@ class Reviver:
         if now < sibling.revivals.retry_at or not (is_urgent or self._may_hand_over()):
             return
         revival = Revival(directory.name, self._config_for(directory.name), has_messages, must_move_shards=has_shards)
+        if not self._initial_sync.ended_without_timeout():
+            revival.responsive_peers = tuple(each.node_id for each in self._registry.records_up() if not each.client)
         task = self._runtime.tasks.spawn(self._revive(sibling, revival), "revived node")
         was_killed = directory.has_state and directory.holders is None
         self._runs[directory.name] = _Run(revival, task, now + AFTER_KILL_S if was_killed else now)
@@ -334,7 +343,7 @@ class Reviver:
     def _hold_reads(self) -> None:
         self._recovery_ends_at = min(self._recovery_ends_at, self._clock() + self._runtime.with_min_wait(RECOVERY_S))
         self._sibling_wait_ends_at = self._clock() + SIBLING_WAIT_S
-        self._weak.hold_first_reads(also_of_clients=not self.has_recovered.is_set())
+        self._weak.hold_first_reads(also_of_clients=not self._has_recovered)
 
     def _is_worth_waiting_for(self, stranded: Sibling) -> bool:
         has_receiver = not self._initial_sync.is_complete() or bool(self._weak.shard_map.nodes.find_candidates())
@@ -379,7 +388,8 @@ class Reviver:
 
     def _end_start(self) -> None:
         self._siblings.includes_whole_home = False
-        self.has_recovered.set()
+        self._has_recovered = True
+        self.program_may_start.set()
 
     def _release_reads(self) -> None:
         self._end_start()

@@ -11,9 +11,11 @@ from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.model import has_generated_name
+from zmesh.base.process.loop import finished
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.durable.groups.directory import GroupDirectory
+from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.node.revival.machine_home import MachineHome, NodeDirectory
 from zmesh.security.crypto.certificates import Identity
@@ -108,6 +110,14 @@ class Siblings:
         if sibling is None or sibling.summary is None:
             return JournalSummary([], [], {})
         return sibling.summary
+
+    async def inbox_index_of(self, name: str) -> IndexedAgents | None:
+        return await in_thread(self._machine.inbox_index_of, name)
+
+    async def save_inbox_index(self, agents: IndexedAgents) -> None:
+        # The write must not outlast this node's claim of its directory. The journal reports a disk that fails.
+        with suppress(KeystoreError):
+            await finished(in_thread(self._machine.save_inbox_index, agents))
 
     async def identity_of(self, name: str) -> Identity | None:
         with suppress(KeystoreError):

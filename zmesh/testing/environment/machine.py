@@ -13,6 +13,7 @@ from typing import Final
 
 from zmesh.base.model import has_generated_name, is_worker_node
 from zmesh.errors import NetworkError, UsageError
+from zmesh.messaging.durable.siblings.stopped import IndexedAgents
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.node.revival.machine_home import NodeDirectory, Revival
 from zmesh.node.revival.revived_node import run_revived
@@ -36,8 +37,9 @@ class SimulatedMachine:
         # The name of each revived node maps to the host whose process runs it.
         self.revived_by: dict[str, Host] = {}
         self.recalled: set[str] = set()
-        # The holders of each name's state, with the incarnation that has recorded them.
+        # The holders of each name's state, and the index of its inbox, with the incarnation that has recorded them.
         self.holders: dict[str, tuple[int, Holders]] = {}
+        self.inbox_indexes: dict[str, tuple[int, IndexedAgents]] = {}
         # All revivals so far.
         self.revivals: list[Revival] = []
         self._world = simulation.world
@@ -136,6 +138,13 @@ class SimulatedMachineHome:
         if self._machine.use_of(name) is not NameUse.FREE:
             return None
         return SimulatedMessages(self._machine.hosts[name]).summary()
+
+    def inbox_index_of(self, name: str) -> IndexedAgents | None:
+        incarnation, agents = self._machine.inbox_indexes.get(name, (0, None))
+        return agents if incarnation == self._machine.hosts[name].incarnation else None
+
+    def save_inbox_index(self, agents: IndexedAgents) -> None:
+        self._machine.inbox_indexes[self._host.name] = self._host.incarnation, agents
 
     def identity_of(self, name: str) -> None:
         """Return nothing, because simulated nodes have no keys."""

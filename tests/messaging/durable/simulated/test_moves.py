@@ -11,7 +11,9 @@ import zmesh
 from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.siblings.moves import MOVE_TIMEOUT_S
+from zmesh.messaging.durable.storage.message_table import SequenceEnd
 from zmesh.messaging.protocol.durable.codec import BookmarkAction, BookmarkMessage
+from zmesh.messaging.protocol.durable.effects import SequenceKey
 from zmesh.testing.environment.machine import SimulatedMachine
 
 PACKER = 2
@@ -170,9 +172,9 @@ async def test_stored_messages_stay_ahead_of_their_restarted_senders_new_ones_an
     await packer.expect(mesh, range(9), 60.0)
 
 
-@pytest.mark.parametrize("former_node_runs", [False, True])
+@pytest.mark.parametrize("former_node", ["stopped", "running", "suspended"])
 @unhurried
-async def test_unacknowledged_messages_are_not_repeated_under_another_name(mesh, former_node_runs):
+async def test_unacknowledged_messages_are_not_repeated_under_another_name(mesh, former_node):
     desk = machine(mesh, "desk")
     lamp = machine(mesh, "lamp")
     first = await desk()
@@ -185,12 +187,15 @@ async def test_unacknowledged_messages_are_not_repeated_under_another_name(mesh,
     await shop.stop()
     await mesh.until(lambda: len(packer.done) == 5, 5.0)
     await second.stop()
-    if former_node_runs:
-        await desk()
+    if former_node != "stopped":
+        second = await desk()
+    if former_node == "suspended":
+        second.host.pause()
     await packer.register(first)
     await (await lamp()).send([5])
     await packer.expect(mesh, range(6))
     assert first.statistics.durable_duplicates == 5
+    second.host.kill()
 
 
 @pytest.mark.parametrize("after_s", [0, 0.03, 0.06, 0.1])
@@ -310,6 +315,60 @@ async def test_suspended_sibling_without_a_journal_delays_nothing(mesh):
     await packer.register(program)
     await program.send([0])
     await packer.expect(mesh, [0], 1.0)
+
+
+@pytest.mark.parametrize("history", ["has sent", "has another agent", "has handed the agent over"])
+@unhurried
+async def test_suspended_sibling_without_messages_for_the_agent_delays_nothing(mesh, history):
+    desk = machine(mesh, "desk")
+    first = await desk()
+    other = await desk()
+    if history == "has sent":
+        await other.send([0], to=7)
+    else:
+        agent_id = 7 if history == "has another agent" else PACKER
+        earlier = Packer()
+        await earlier.register(other, limit=1, agent_id=agent_id)
+        await first.send(range(3), to=agent_id)
+        await earlier.expect(mesh, [0])
+    if history == "has handed the agent over":
+        await other.stop()
+        other = await desk()
+        agent = await earlier.register(first)
+        await earlier.expect(mesh, range(3))
+        await first.call(agent.close)
+    other.host.pause()
+    packer = Packer()
+    await packer.register(first)
+    await first.send([3])
+    await packer.expect(mesh, [3], 0.5)
+    other.host.kill()
+
+
+@pytest.mark.parametrize(("sequences", "is_indexed"), [(4096, True), (4097, False)])
+@unhurried
+async def test_inbox_with_too_many_sequences_has_no_index(mesh, sequences, is_indexed):
+    desk = SimulatedMachine(mesh, "desk")
+    program = await Program(mesh, "").start_on(desk)
+    await program.send([0])
+    ends = {SequenceKey(number.to_bytes(16), 7, 1): SequenceEnd(1, [(1, 0)]) for number in range(sequences)}
+    await program.call(node_of(program.network).durable.inbox.adopt, 7, [], ends)
+    await program.stop()
+    desk.inbox_indexes.clear()
+    await Program(mesh, "").start_on(desk)
+    assert ("desk" in desk.inbox_indexes) == is_indexed
+
+
+@unhurried
+async def test_ttl_runs_while_a_message_waits_for_a_move(mesh):
+    shop, _, first, second, packer = await stuck_packer(mesh, 4)
+    await second.leave()  # Its process keeps the name.
+    await packer.register(first)
+    await shop.send([99], ttl_ms=4000)
+    await shop.send([4], ttl_ms=9000)
+    await asyncio.sleep(6)
+    second.host.kill()
+    await packer.expect(mesh, range(5))
 
 
 @unhurried

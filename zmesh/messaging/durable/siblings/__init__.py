@@ -5,5 +5,6 @@ A journal belongs to a node's name, but a program without a fixed name may get a
 - ``summary``: what waits in a journal, in a form whose size does not depend on the backlog
 - ``stopped``: decides when a stopped sibling must run briefly
 - ``moves``: an agent's received messages follow it to its new node
+- ``index``: a file that spares the siblings most questions to this node
 - ``keys``: opens the messages that were sealed for an agent's former node
 """

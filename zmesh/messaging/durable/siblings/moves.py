@@ -28,13 +28,13 @@ from zmesh.messaging.durable.batches import stored_span
 from zmesh.messaging.durable.expiry import ttl_ms_of
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.receiver import DurableInbox
+from zmesh.messaging.durable.siblings.index import InboxIndex, end_of
 from zmesh.messaging.durable.siblings.stopped import MachineJournals
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.messaging.durable.spans import READ_AHEAD, read_payloads
 from zmesh.messaging.durable.storage.message_table import SequenceEnd
 from zmesh.messaging.durable.storage.rows import StoredSpan
 from zmesh.messaging.protocol.durable.codec import (
-    MAX_DURABLE_BATCH,
     DurableBatch,
     DurableBatchOptions,
     DurableSpan,
@@ -77,6 +77,7 @@ class InboxMoves:
         self._inbox = inbox
         self._acks = acks
         self._machine = machine
+        self._index = None if machine is None else InboxIndex(inbox, machine)
         self._ready_agents = ready_agents
         self._on_moved = on_moved
         self._ids = count(runtime.incarnation)
@@ -89,6 +90,10 @@ class InboxMoves:
         self.complete: set[int] = set()
         # For other agents, this says whether to store the batches that have waited. Later batches need a new fetch.
         self.may_store_once: dict[int, bool] = {}
+
+    async def save_index(self) -> None:
+        if self._index is not None:
+            await self._index.save()
 
     def close(self) -> None:
         self._is_closed = True
@@ -162,12 +167,12 @@ class InboxMoves:
     def _start_fetch(self, agent_id: int) -> None:
         if agent_id in self._moves:
             return
-        if self._machine is not None and not self._locator.has_random_id(agent_id):
-            self._start(agent_id, self._fetch(agent_id, self._machine), is_fetch=True)
+        if self._machine is not None and self._index is not None and not self._locator.has_random_id(agent_id):
+            self._start(agent_id, self._fetch(agent_id, self._machine, self._index), is_fetch=True)
         elif self._is_here(agent_id):
             self.complete.add(agent_id)
 
-    async def _fetch(self, agent_id: int, machine: MachineJournals) -> None:
+    async def _fetch(self, agent_id: int, machine: MachineJournals, index: InboxIndex) -> None:
         request = InboxMove(MoveStep.FETCH, agent_id, next(self._ids))
         answers: dict[str, MoveStep] = {}
         timeout_s = self._runtime.with_min_wait(MOVE_TIMEOUT_S)
@@ -180,6 +185,7 @@ class InboxMoves:
             if self._runtime.clock() >= deadline:
                 self._report_timeout(agent_id, missing)
                 break
+            await index.claim(agent_id)
             try:
                 for name, summary in missing.items():
                     if await self._ask(name, summary, request, machine):
@@ -190,6 +196,7 @@ class InboxMoves:
                 reason = f"cannot store the durable messages that agent {agent_id} has on another node: {error}"
                 self._runtime.incidents.report(IncidentKind.JOURNAL_FAILED, source="moved messages", reason=reason)
                 await asyncio.sleep(OFFER_S)
+        await index.claim(agent_id)
         if self._is_here(agent_id) and MoveStep.IN_USE not in answers.values():
             self.complete.add(agent_id)
         else:
@@ -204,6 +211,11 @@ class InboxMoves:
                 machine.check_soon()
                 return False
             await self._inbox.adopt(request.to_agent, [], summary.ends_of(request.to_agent))
+            return True
+        indexed = await machine.inbox_index_of(name)
+        ends = None if indexed is None else indexed.get(request.to_agent, [])
+        if ends is not None:
+            await self._store(InboxMove(MoveStep.DONE, request.to_agent, sequences=ends))
             return True
         if not self._locator.is_up(name):
             return False  # The sibling is starting or stopping.
@@ -301,6 +313,8 @@ class InboxMoves:
                     await self._send_page(node_id, request, ends)
                     ends = []
             self._acks.send_move(node_id, InboxMove(MoveStep.DONE, agent_id, request.request_id, sequences=ends))
+            if self._index is not None:
+                await self._index.release(agent_id)
 
     async def _send_page(self, node_id: str, request: InboxMove, sequences: list[MovedSequence]) -> None:
         """Return when the agent's node has committed a page. Raises ``TimeoutError``, also if the agent has left."""
@@ -330,8 +344,7 @@ class OutgoingSequence:
         self._inbox = inbox
         self._key = key
         self.spans = sorted(inbox.machine.waiting_spans(key), key=lambda span: span.first)
-        producers = inbox.table.history_of(*key).starts[-MAX_DURABLE_BATCH:]
-        self.end = MovedSequence(key.journal_id, key.priority, inbox.machine.last(key), producers)
+        self.end = end_of(inbox, key)
         # The sequence ends at this number here, once the messages have moved.
         self.remaining_last = self.end.last
 

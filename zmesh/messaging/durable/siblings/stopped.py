@@ -11,12 +11,16 @@ from zmesh.base.bounded import BoundedTable
 from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
 from zmesh.messaging.durable.siblings.summary import JournalSummary
 from zmesh.messaging.durable.storage.rows import StoredSpan
+from zmesh.messaging.protocol.durable.codec import MovedSequence
 from zmesh.messaging.protocol.durable.work_queue import Reachability
 from zmesh.security.crypto.certificates import Identity
 
 # A node that a peer has asked for is needed for this long after the last request, to answer that peer's questions.
 REQUESTED_S: Final = 4.0
 MAX_REQUESTED: Final = 1000
+
+# Each agent of an inbox maps to the ends of its sequences, or to None if the inbox's node must be asked about it.
+IndexedAgents = dict[int, list[MovedSequence] | None]
 
 
 class MachineJournals(Protocol):
@@ -27,6 +31,12 @@ class MachineJournals(Protocol):
 
     async def summary_of(self, name: str) -> JournalSummary | None:
         """Summarize a node's journal, or return None while it runs. A missing or damaged one counts as empty."""
+
+    async def inbox_index_of(self, name: str) -> IndexedAgents | None:
+        """The ``InboxIndex`` of a running node, or None if its process has written none."""
+
+    async def save_inbox_index(self, agents: IndexedAgents) -> None:
+        """Replace this node's index, or remove it if that fails."""
 
     def check_soon(self) -> None:
         """Ask ``DurableMessages.can_progress`` about the stopped nodes again, and run those that are needed."""
