@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import time
 from contextlib import asynccontextmanager
 
 import pytest
@@ -12,6 +13,7 @@ from zmesh.errors import KeystoreError
 from zmesh.node.files.backup import back_up_machine
 from zmesh.node.revival.machine_home import Revival
 from zmesh.security import Keystore
+from zmesh.security.crypto.keys import write_private
 from zmesh.security.node_identities import NameUse
 
 
@@ -220,6 +222,10 @@ async def test_siblings_use_an_inbox_index_only_while_it_is_current(home, monkey
         agent = await second.register_agent(agent_id, handler=lambda message: None)
         await (await agent.send(agent_id, b"order", durable=True)).handled()
 
+    def write_slowly(path, data):
+        time.sleep(0.5)
+        write_private(path, data)
+
     def fail(path, data):
         raise KeystoreError("the disk is full")
 
@@ -233,7 +239,9 @@ async def test_siblings_use_an_inbox_index_only_while_it_is_current(home, monkey
         earlier = path.read_bytes()
 
         await second.leave_network()
-        second = await mesh.node(None)
+        monkeypatch.setattr("zmesh.node.revival.real_machine.write_private", write_slowly)
+        second = mesh.network(None)
+        await second.join_network()
         (sequence,) = machine.inbox_index_of(name)[9]
         assert sequence.last > 0
 

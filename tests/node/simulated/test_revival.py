@@ -433,9 +433,12 @@ async def test_durable_group_of_a_stopped_program_gets_the_first_event(mesh):
 @directed
 async def test_suspended_peer_delays_a_start_by_three_seconds_and_the_first_read_only_once(mesh, caplog):
     desk = SimulatedMachine(mesh, "desk")
-    await strand(mesh, desk)
-    suspended = await start(mesh, SimulatedMachine(mesh, "lamp"))
+    writer = await start(mesh, desk, "desk/writer")
+    suspended = await start(mesh, desk, "desk/busy")
+    await asyncio.sleep(1)
     suspended.host.pause()
+    await writer.put("plan", b"done")
+    await writer.stop()
     began = mesh.now
     program = await start(mesh, desk)
     assert 3 <= mesh.now - began < 3.5

@@ -360,6 +360,17 @@ async def test_inbox_with_too_many_sequences_has_no_index(mesh, sequences, is_in
 
 
 @unhurried
+async def test_index_names_an_agent_before_its_first_page_is_stored(mesh):
+    _, desk, first, second, packer = await stuck_packer(mesh, 20, 200_000)
+    await second.stop()
+    home = node_of((await desk()).network).home.machine
+    await packer.register(first)
+    while not first.statistics.durable_inbox_bytes:  # noqa: ASYNC110  # no event marks the first page
+        await asyncio.sleep(0.001)
+    assert home.inbox_index_of("desk") == {PACKER: None}
+
+
+@unhurried
 async def test_ttl_runs_while_a_message_waits_for_a_move(mesh):
     shop, _, first, second, packer = await stuck_packer(mesh, 4)
     await second.leave()  # Its process keeps the name.
