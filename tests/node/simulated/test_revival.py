@@ -430,6 +430,36 @@ async def test_durable_group_of_a_stopped_program_gets_the_first_event(mesh):
     assert (await billing.call(orders.receive, 10)).value == "tea"
 
 
+@pytest.mark.parametrize("recall_ms", range(0, 300, 40))
+@pytest.mark.parametrize("programs", [2, 3])
+@directed
+async def test_first_reads_wait_for_a_program_that_interrupts_the_revival_of_its_name(mesh, programs, recall_ms):
+    desk = SimulatedMachine(mesh, "desk")
+    *others, last = [await start(mesh, desk) for _ in range(programs)]
+    await last.put("plan", b"open")
+    await asyncio.sleep(2)
+    for program in others:
+        await program.stop()
+    await last.put("plan", b"done")
+    await last.stop()
+
+    async def start_and_read():
+        return await (await start(mesh, desk)).get("plan")
+
+    async def take_name_slowly():
+        await asyncio.sleep(recall_ms / 1000)
+        desk.recalled.add(last.name)
+        # A node that is recalled while it joins says no goodbye, and has no holders.
+        last.host.kill()
+        desk.holders[last.name] = last.host.incarnation, ((),)
+        await asyncio.sleep(0.5)
+        desk.recalled.remove(last.name)
+        return await start_and_read()
+
+    reads = [start_and_read() for _ in others]
+    assert await asyncio.gather(*reads, take_name_slowly()) == [b"done"] * programs
+
+
 @directed
 async def test_suspended_peer_delays_a_start_by_three_seconds_and_the_first_read_only_once(mesh, caplog):
     desk = SimulatedMachine(mesh, "desk")

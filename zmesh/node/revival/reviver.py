@@ -381,10 +381,16 @@ class Reviver:
         for name, sibling in self._siblings.absent.items():
             node = self._table.nodes.get(name)
             use = sibling.directory.use
-            is_unlisted = node is None or node.has_left or (node.record.is_revived and use is NameUse.RUNNING)
+            is_unlisted = node is None or node.has_left or (node.record.is_revived and self._is_recalled(sibling))
             if is_unlisted and use is not NameUse.FREE and sibling.directory.has_state:
                 return True
         return False
+
+    def _is_recalled(self, revived: Sibling) -> bool:
+        """Whether a program has taken a revived node's name, or may be taking it before the state is handed over."""
+        directory = revived.directory
+        has_holders = directory.holders is not None and all(directory.holders)
+        return directory.use is NameUse.RUNNING or not (has_holders or directory.name in self._runs)
 
     def _end_start(self) -> None:
         self._siblings.includes_whole_home = False
