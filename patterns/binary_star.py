@@ -25,7 +25,7 @@ from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient, 
 from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler, accepts_errors
-from zmesh.patterns.machine.handles import AsyncHandle, DirectServer, Handle, PollableHandle
+from zmesh.patterns.machine.handles import AsyncHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.mismatches import ClientProtocol, has_req_envelope, reject
 from zmesh.patterns.machine.protocol import (
     DeliverItem,
@@ -58,7 +58,9 @@ class BinaryStarRequest(NamedTuple):
     body: Frames
 
 
-class _BinaryStarServer(DirectServer[BinaryStarRequest]):
+class _BinaryStarServer(Listener[BinaryStarRequest], DirectServer[BinaryStarRequest]):
+    _listening_socket = CLIENTS
+
     def __init__(
         self,
         clients: str,

@@ -101,9 +101,9 @@ class QueueHandle(NamedListener):
 
     _machine: QueueMachine
 
-    def endpoint(self, name: str = WORKERS) -> str:
+    def endpoint(self, name: str = WORKERS, *, host: str | None = None) -> str:
         """Return a socket's address, with its actual port. A queue's sockets are "clients" and "workers"."""
-        return super().endpoint(name)
+        return super().endpoint(name, host=host)
 
     def statistics(self) -> QueueStatistics:
         """Return the current numbers of workers and queued requests, and the totals since the queue started."""

@@ -25,13 +25,13 @@ from zmesh.patterns.machine.codec import codec_of
 from zmesh.patterns.machine.connections.backlog import held_bytes
 from zmesh.patterns.machine.driver import LOG_AGAIN_S, logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
-from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
+from zmesh.patterns.machine.handles import AsyncHandle, Listener, PollableHandle
 from zmesh.patterns.machine.protocol import BACKLOG_BYTES, DeliverItem, Effect, Frames, PatternMachine
 from zmesh.patterns.machine.settings import endpoints_of, topics_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig, prefers_ipv4
 
 
-class _PlainSubscriber(Handle[bool]):
+class _PlainSubscriber(Listener[bool]):
     """What the blocking subscriber and the asyncio subscriber have in common."""
 
     def __init__(
@@ -77,11 +77,17 @@ class _PlainSubscriber(Handle[bool]):
         configs = {address: self._config_for(address) for address in endpoints_of(endpoint)}
         if not configs:
             raise ConfigurationError("a subscriber needs the endpoint of at least one publisher")
+        # Each socket is named after its endpoint. The method ``endpoint`` describes the one that was added last.
+        self._listening_socket = list(configs)[-1]
         self._drive(self._machine, configs, context)
 
     def _config_for(self, endpoint: str) -> SocketConfig:
         config = replace(self._config, subscriptions=self._machine.topics)
         return replace(config, bind=endpoint) if self._binds else replace(config, connect=endpoint)
+
+    def _add_endpoint(self, endpoint: str) -> None:
+        self._driver.add_socket(endpoint, self._config_for(endpoint))
+        self._listening_socket = endpoint
 
     def _subscribe(self, topics: bytes | Sequence[bytes]) -> None:
         for topic in topics_of(topics):
@@ -149,7 +155,7 @@ class PlainSubscriber(_PlainSubscriber, PollableHandle[bool]):
         """Connect to a further publisher or, with ``bind=True``, listen at a further address."""
         with self._driver.socket_lock():
             for address in endpoints_of(endpoint):
-                self._driver.add_socket(address, self._config_for(address))
+                self._add_endpoint(address)
 
     def __iter__(self) -> Iterator[list[Any]]:
         """Yield every message, until ``stop`` is called."""
@@ -177,7 +183,7 @@ class AsyncPlainSubscriber(_PlainSubscriber, AsyncHandle[bool]):
         for address in endpoints_of(endpoint):
             # This caches the result of the DNS lookup, which would otherwise block the event loop.
             await in_thread(prefers_ipv4, address)
-            self._driver.add_socket(address, self._config_for(address))
+            self._add_endpoint(address)
 
     def __aiter__(self) -> AsyncPlainSubscriber:
         return self

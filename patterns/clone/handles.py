@@ -38,7 +38,7 @@ from zmesh.patterns.clone.messages import (
 from zmesh.patterns.clone.server_machine import MAX_KEYS, ClonePairMachine, CloneServerMachine
 from zmesh.patterns.machine.codec import codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
-from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, PollableHandle
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.settings import Pulse, check_times, endpoints_of, setting
 from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Options, SocketConfig
 
@@ -201,7 +201,9 @@ class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
             await self._driver.ask(self._machine.wait_until_complete)
 
 
-class _CloneServer(Handle[Any]):
+class _CloneServer(Listener[Any]):
+    _listening_socket = SNAPSHOTS
+
     def __init__(
         self,
         endpoint: str,

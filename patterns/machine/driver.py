@@ -31,7 +31,7 @@ from zmesh.patterns.machine.protocol import (
     ReportError,
     SendMessage,
 )
-from zmesh.patterns.machine.settings import endpoints_of
+from zmesh.patterns.machine.settings import endpoints_of, with_host
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfig, SocketConfigs
 
 logger = logging.getLogger("zmesh.patterns")
@@ -125,12 +125,14 @@ class Driver(ABC, Generic[Item]):
         """The open ZeroMQ sockets, by name."""
         return {name: pattern_socket.socket for name, pattern_socket in self._sockets.items()}
 
-    def endpoint(self, name: str) -> str:
-        """Return a bound socket's address, including the port that was chosen for ``tcp://...:*``."""
+    def endpoint(self, name: str, host: str | None = None) -> str:
+        """Return a bound socket's address, with its actual port. If given, ``host`` replaces its host."""
         self._check_open()
         if name not in self._configs:
             raise UsageError(f"unknown socket {name!r}: the sockets are {', '.join(map(repr, self._configs))}")
         address = self.sockets[name].getsockopt_string(zmq.LAST_ENDPOINT)
+        if host is not None:
+            return with_host(str(address), host)
         # A dual-stack socket reports an IPv4 address in its IPv6-mapped form.
         return re.sub(r"\[::ffff:([\d.]+)\]", r"\1", str(address))
 

@@ -10,7 +10,7 @@ a private class with its constructor, such as ``_LazyPirateClient``. Its two pub
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import ClassVar, Generic, Self
+from typing import Generic, Self
 
 from zmesh.errors import UsageError
 from zmesh.patterns.machine.asynchronous import AsyncDriver
@@ -110,11 +110,16 @@ class AsyncHandle(Handle[Item]):
 class Listener(Handle[Item]):
     """A pattern object with one listening socket."""
 
-    _listening_socket: ClassVar[str]
+    _listening_socket: str
 
-    def endpoint(self) -> str:
-        """Return the listening address, including the port that was chosen for ``tcp://...:*``."""
-        return self._driver.endpoint(self._listening_socket)
+    def endpoint(self, *, host: str | None = None) -> str:
+        """Return the listening address, including the port that was chosen for ``tcp://...:*``.
+
+        Args:
+            host: The name or IP address by which peers reach this machine, such as ``"127.0.0.1"``. Without it, the
+                host of ``tcp://*:...`` is ``[::]``, to which a default pyzmq socket cannot connect.
+        """
+        return self._driver.endpoint(self._listening_socket, host)
 
 
 class DirectServer(Handle[Item]):
@@ -135,6 +140,9 @@ class DirectServer(Handle[Item]):
 class NamedListener(Handle[None]):
     """A pattern object with several listening sockets."""
 
-    def endpoint(self, name: str) -> str:
-        """Return the address of the socket ``name``, including the port that was chosen for ``tcp://...:*``."""
-        return self._driver.endpoint(name)
+    def endpoint(self, name: str, *, host: str | None = None) -> str:
+        """Return the address of the socket ``name``, including the port that was chosen for ``tcp://...:*``.
+
+        If given, ``host`` replaces the address's host, such as the wildcard of ``tcp://*:...``.
+        """
+        return self._driver.endpoint(name, host)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -76,6 +77,20 @@ def endpoints_of(given: object) -> list[str]:
                 f"invalid endpoint {endpoint!r}: it must be a string, such as 'tcp://127.0.0.1:5555'"
             )
     return endpoints
+
+
+def with_host(endpoint: str, host: object) -> str:
+    """Replace the host of a TCP endpoint. Raises ``UsageError`` for another transport, or for an invalid host."""
+    if not endpoint.startswith("tcp://"):
+        raise UsageError(f"{endpoint} has no host: omit host=")
+    port = endpoint.rpartition(":")[2]
+    if isinstance(host, str):
+        if re.fullmatch(r"[\w.-]+", host):
+            return f"tcp://{host}:{port}"
+        is_ipv6 = host.count(":") > 1 and "/" not in host
+        if is_ipv6:
+            return f"tcp://[{host.strip('[]')}]:{port}"
+    raise UsageError(f"host={host!r} must be a host name or an IP address without a port, such as '127.0.0.1'")
 
 
 def topics_of(given: object) -> list[bytes]:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from socket import AF_INET, getaddrinfo, if_nameindex
-from typing import Final
+from typing import Any, Final
 
 import zmq
 
@@ -28,7 +28,8 @@ from zmesh.patterns.machine.listeners import claiming, register_listener
 from zmesh.patterns.machine.settings import endpoints_of, topics_of
 
 Socket = zmq.Socket[bytes]
-Context = zmq.Context[Socket]
+# Any context will do, also one of ``zmq.asyncio``, because the patterns choose the class of their sockets.
+Context = zmq.Context[Any]
 
 # These constants set the frame size above which ZeroMQ disconnects a peer, to protect memory. That size is
 # ``max_frame_bytes * CUT_OFF_FACTOR``, but at most ``max_frame_bytes + MAX_EXCESS_BYTES``. ZeroMQ never reports why it
@@ -36,8 +37,9 @@ Context = zmq.Context[Socket]
 CUT_OFF_FACTOR: Final = 64
 MAX_EXCESS_BYTES: Final = 64 * 1024 * 1024
 
-# This maps ZeroMQ socket options, such as ``zmq.SNDHWM``, to their values.
-Options = Mapping[int, int | bytes]
+# This maps ZeroMQ socket options, such as ``zmq.SNDHWM``, to integers or bytes. Type checkers would reject ordinary
+# dictionaries for a narrower type: a mapping's keys are invariant, and mypy infers ``object`` for mixed values.
+Options = Mapping[Any, Any]
 
 # A peer can crash the process if a socket has both a bounded receive queue and ZMTP heartbeats (libzmq #3937). These
 # defaults therefore use neither. The code in connections/backlog.py limits the memory of unread messages.
@@ -176,13 +178,14 @@ SocketConfigs = Mapping[str, SocketConfig]  # The keys are the machine's socket 
 
 def _new_socket(context: Context, kind: int) -> Socket:
     try:
-        return context.socket(kind)
+        socket: Socket = context.socket(kind, socket_class=zmq.Socket)
     except zmq.ZMQError as error:
         if error.errno != errno.EMFILE:
             raise
         advice = file_limit_advice("close some, start the process with a higher `ulimit -n`")
         advice += ", or set zmq.MAX_SOCKETS on your context"
         raise UsageError(f"there are too many open sockets or files: {advice}") from None
+    return socket
 
 
 def _set_option(socket: Socket, option: int, value: int | bytes) -> None:
