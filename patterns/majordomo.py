@@ -235,11 +235,11 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
 
     def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
         # Holding this reentrant lock for the whole reply makes other threads wait. ``_stream`` holds it only to send.
-        with self._driver.socket_lock():
+        with self._driver.request_lock:
             return list(self._stream(name, frames))
 
     def _stream(self, name: bytes, frames: Frames) -> Generator[list[bytes], None, None]:
-        with self._driver.socket_lock():
+        with self._driver.request_lock, self._driver.socket_lock():
             if self._requesting_pid == os.getpid():
                 raise UsageError(ONE_AT_A_TIME)
             self._driver.act(self._machine.ask, name, frames)

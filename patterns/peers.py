@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import math
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -22,6 +21,7 @@ import zmq.asyncio
 from zmq.utils.monitor import recv_monitor_message
 
 from zmesh.base.public import exported_from
+from zmesh.base.system import wait_readable
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.machine.connections.monitor import handshake_fault
 from zmesh.patterns.machine.settings import check_counts, check_times, topics_of
@@ -87,7 +87,8 @@ class _PeerCounter(ABC):
             left_s = until - time.monotonic()
             if left_s <= 0:
                 raise self._timeout_error(present, count, timeout_s, what)
-            self._source.poll(math.ceil(min(left_s, MAX_POLL_S) * 1000))
+            # The socket was just found empty, so its edge-triggered descriptor will signal the next message.
+            wait_readable([self._source.fileno()], min(left_s, MAX_POLL_S))
 
     async def _wait_async(self, current_count: Callable[[], int], count: int, timeout_s: float, what: str) -> None:
         until = _check_and_compute_deadline(count, timeout_s)

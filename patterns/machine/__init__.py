@@ -19,6 +19,7 @@ Users hold a ``Handle``, which wraps a driver.
     connections/     messages in transit, faults of connections, and bounded backlogs
     driver.py        what both drivers share
     blocking.py      ``BlockingDriver``
+    socket_lock.py   how the threads that call a ``BlockingDriver`` take turns and sleep
     wakeup.py        the descriptor by which other event loops wait for a ``BlockingDriver``
     asynchronous.py  ``AsyncDriver``
     handles.py       the base classes of the objects that users hold

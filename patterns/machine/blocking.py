@@ -1,8 +1,9 @@
 """``BlockingDriver``: runs a pattern's state machine in a program that has no event loop.
 
 Three kinds of threads may want the sockets: one that waits for a message, others that call the same object meanwhile,
-and the background ``DrainThread``, which empties ZeroMQ's queues between calls. ``_SocketLock`` lets them take turns. A
-waiting thread holds that lock, so it waits in short slices, and can give way between them.
+and the background ``DrainThread``, which empties ZeroMQ's queues between calls. ``SocketLock`` lets them take turns. A
+waiting thread sleeps without that lock, and in Python's ``select`` module instead of libzmq, so that gevent can run
+other greenlets.
 
 The state machine's results reach the user in two ways. ``ask`` starts an operation, such as a request, under a new
 call id, and waits for the result with that id. ``next`` returns the items that belong to no operation,
@@ -21,7 +22,6 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from typing import Concatenate, Final, Generic
 
 import zmq
@@ -41,103 +41,15 @@ from zmesh.patterns.machine.protocol import (
     ReportError,
     SendMessage,
 )
+from zmesh.patterns.machine.socket_lock import Condition, SocketLock
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
 from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
-# A thread that waits for a message wakes up this often, to check whether another thread needs the sockets.
-MAX_WAIT_S: Final = 0.1
-# This replaces ``MAX_WAIT_S`` in a *two-way* pattern such as the hub, where either side may send at any time. There,
-# one thread usually receives while another sends.
-TWO_WAY_WAIT_S: Final = 0.01
-# When threads compete for the sockets, a waiting thread wakes up at this shorter interval instead. It returns to
-# ``MAX_WAIT_S`` after ``CONTENTION_PERIOD_S``.
-CONTENDED_WAIT_S: Final = 0.001
-CONTENTION_PERIOD_S: Final = 1.0
 # ``catch_up`` processes waiting messages at most this often. That is enough to keep heartbeats on time.
 CATCH_UP_S: Final = 0.05
 # The driver may read small messages in batches, before the user asks for them. A batch ends at a message whose last
 # frame is larger than this, because batching large messages saves no time.
 MAX_READ_AHEAD_BYTES: Final = 4096
-
-
-class _SocketLock:
-    """A lock for the sockets. ZeroMQ aborts the process if two threads use a socket at the same time.
-
-    A call that waits for messages holds the lock in a ``with`` block, and may call ``give_way`` to let other threads
-    in. A short call uses ``try_acquire`` and ``release``, and falls back to ``acquire`` if the lock is taken.
-
-    For example, thread A waits for a message when thread B wants to send. B's ``acquire`` lists B as waiting, and
-    blocks. At the end of its slice, A calls ``give_way``, which releases the lock for a moment, so B sends. For the
-    next ``CONTENTION_PERIOD_S``, A uses shorter slices, so that B's further calls get the lock sooner.
-    """
-
-    def __init__(self, max_wait_s: float) -> None:
-        self._lock = threading.RLock()
-        self._max_wait_s = max_wait_s
-        # This is the id of the thread that is inside a ``with`` block of this lock. It is 0 if no thread is.
-        self._owner = 0
-        self._nesting_depth = 0
-        self._waiting_threads: set[int] = set()
-        self._contended_until = 0.0
-        # ``try_acquire`` and ``release`` are six times faster than a ``with`` block, but do not set ``_owner``. Use
-        # them only for short critical sections that never call ``give_way``.
-        self.try_acquire = partial(self._lock.acquire, False)
-        self.release: Callable[[], None] = self._lock.release
-
-    def __enter__(self) -> None:
-        if not self.try_acquire():
-            self.acquire()
-        self._owner = threading.get_ident()
-        self._nesting_depth += 1
-
-    def __exit__(self, *error: object) -> None:
-        if self._owner != threading.get_ident():
-            # There is nothing to release: ``give_way`` released the lock, and Ctrl-C kept it from reacquiring the lock.
-            return
-        self._nesting_depth -= 1
-        if not self._nesting_depth:
-            self._owner = 0
-        self.release()
-
-    def call_before_release(self, method: Callable[[], None]) -> None:
-        """Register a bound method to be called just before each release of the lock. The method is held weakly."""
-        reference = weakref.WeakMethod(method)
-
-        def release() -> None:
-            try:
-                callback = reference()
-                if callback is not None:
-                    callback()
-            finally:
-                self._lock.release()
-
-        self.release = release
-
-    def acquire(self) -> None:
-        """Ask the thread that holds the lock to release it, and wait for the lock."""
-        thread = threading.get_ident()
-        self._waiting_threads.add(thread)
-        if self._owner:
-            self._contended_until = time.monotonic() + CONTENTION_PERIOD_S
-        try:
-            self._lock.acquire()
-        finally:
-            self._waiting_threads.discard(thread)
-
-    @property
-    def is_held_by_another_thread(self) -> bool:
-        return self._owner not in (0, threading.get_ident())
-
-    def give_way(self) -> None:
-        """Briefly release the lock if another thread is waiting. This does nothing inside nested ``with`` blocks."""
-        if self._waiting_threads and self._nesting_depth == 1:
-            self.__exit__()
-            time.sleep(CONTENDED_WAIT_S)
-            self.__enter__()
-
-    def longest_wait_s(self, now: float) -> float:
-        """Return how long the holder of the lock may block before it should call ``give_way``."""
-        return CONTENDED_WAIT_S if now < self._contended_until else self._max_wait_s
 
 
 class _IdleSockets:
@@ -149,7 +61,7 @@ class _IdleSockets:
 
     def __init__(
         self,
-        lock: _SocketLock,
+        lock: SocketLock,
         sockets: dict[str, PatternSocket],
         more_to_read: dict[str, None],
         run_machine: Callable[[], None] | None,
@@ -160,7 +72,7 @@ class _IdleSockets:
         self._run_machine = None if run_machine is None else weakref.WeakMethod(run_machine)
 
     def drain(self) -> None:
-        """Empty ZeroMQ's queues, unless another thread is using the sockets.
+        """Empty ZeroMQ's queues, unless another thread is using the sockets or waiting for messages.
 
         The messages go to the state machine if ``run_machine`` is set, and otherwise to the sockets' bounded backlogs.
         """
@@ -168,6 +80,8 @@ class _IdleSockets:
         if not has_lock:
             return
         try:
+            if self._lock.has_sleepers:
+                return
             if self._run_machine is None:
                 for name, socket in list(self._sockets.items()):
                     has_backlog = socket.drain()
@@ -184,6 +98,7 @@ class _IdleSockets:
         drain_thread.remove(self.drain, waits=False)
         with self._lock:
             close_sockets(self._sockets)
+            self._lock.close()
 
 
 class BlockingDriver(Driver[Item], Generic[Item]):
@@ -191,7 +106,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     The exception is a machine with ``is_two_way``, such as a hub's, which the ``DrainThread`` runs between the calls.
 
-    Calls from several threads are serialized. Ctrl-C interrupts every method. Signal handlers may call only ``stop``.
+    Several threads may call the driver, and one that waits does not delay the others. Only calls of ``ask`` run one at
+    a time. Ctrl-C interrupts every method. Signal handlers may call only ``stop``.
 
     The constructor opens the sockets. A forked child reopens them on its first call. A driver that binds a socket
     cannot be used in a forked child.
@@ -218,18 +134,23 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     # -- opening and closing -------------------------------------------------------------------------------------------
 
     def _create_process_state(self) -> None:
-        """Create the poller, the locks and the other state that a forked child cannot share with its parent."""
-        self._poller = zmq.Poller()
+        """Create the locks and the other state that a forked child cannot share with its parent."""
         self._wakeup: WakeupDescriptor | None = None
+        # These three describe the sockets that can receive.
         self._name_by_socket: dict[Socket, str] = {}
-        self._socket_lock = _SocketLock(TWO_WAY_WAIT_S if self._machine.is_two_way else MAX_WAIT_S)
+        self._name_by_descriptor: dict[int, str] = {}
+        self._poll_items: list[tuple[Socket, int]] = []
+        self._socket_lock = SocketLock()
+        # The thread that polls the descriptors wakes up at this time. Opening or closing a socket sets it to infinity.
+        self._polls_until = math.inf
+        # ``ask`` holds this lock, as does a pattern whose request takes several calls of the driver.
+        self.request_lock = threading.RLock()
         # The driver itself never takes this lock. A pattern uses it if only one thread at a time may wait for an item.
         self.caller_lock = threading.Lock()
         # These are the ids of the ``ask`` calls in progress.
         self._pending_call_ids: dict[int, None] = {}
-        # These sockets may have more messages waiting, and are read before the next poll.
+        # These sockets may have more messages waiting, and are read before the next sleep.
         self._more_to_read: dict[str, None] = {}
-        self._receive_timeout: tuple[Socket | None, int] = (None, 0)  # Caches the last RCVTIMEO, in ms.
         run_machine = self._run_between_calls if self._machine.is_two_way else None
         self._idle_sockets = _IdleSockets(self._socket_lock, self._sockets, self._more_to_read, run_machine)
 
@@ -251,8 +172,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         return self._idle_sockets.close
 
     def stop(self) -> None:
-        """Make ``run`` and ``next`` return within ``MAX_WAIT_S``. From then on, both methods return immediately."""
+        """Make ``run`` and ``next`` return. From then on, both methods return immediately."""
         self.is_stopped = True
+        self._socket_lock.interrupt()
 
     def close(self, farewell: Callable[[float], Iterable[Effect[Item]]] | None = None) -> None:
         """Interrupt other threads' calls, and close the sockets.
@@ -264,9 +186,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             # This forked child has not opened sockets of its own. Keep it from doing so at a later call.
             self._is_inherited = False
             return
-        self.is_stopped = True
         self._is_closing = True
+        self.stop()
         with self._socket_lock:
+            self._socket_lock.close()
             if self.is_open:
                 if farewell is not None:
                     self.act(farewell)
@@ -280,11 +203,12 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Discard the parent's sockets in a forked child, and abandon the calls of the parent's other threads."""
         super().forget_after_fork()
         self._abandoned_call_ids += self._pending_call_ids
-        if self._socket_lock.is_held_by_another_thread:
+        if self._socket_lock.is_used_by_another_thread:
             # That thread may have been waiting in ``next``, which has no call id of its own.
             self._abandoned_call_ids.append(NO_CALL_ID)
         if self._wakeup is not None:
             self._wakeup.close()
+        self._socket_lock.close_after_fork()
         self._create_process_state()
 
     # -- calls that wait -----------------------------------------------------------------------------------------------
@@ -299,7 +223,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         If the wait is interrupted, the operation is cancelled.
         """
-        with self._socket_lock:
+        with self.request_lock, self._socket_lock:
             self._check_open()
             call_id = self._new_call_id()
             try:
@@ -308,11 +232,13 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 while call_id not in self._outcome_by_call_id:
                     if self._is_closing:
                         raise UsageError(CLOSED)
-                    self._wait(math.inf)
+                    self._wait(math.inf, lambda: self._is_closing or call_id in self._outcome_by_call_id)
             except BaseException:
-                has_finished = self._outcome_by_call_id.pop(call_id, None) is not None
-                if not has_finished and self.is_open:
-                    self.perform(self._machine.cancel(self._now(), call_id))
+                # Ctrl-C may have kept ``_wait`` from reacquiring the lock.
+                with self._socket_lock:
+                    has_finished = self._outcome_by_call_id.pop(call_id, None) is not None
+                    if not has_finished and self.is_open:
+                        self.perform(self._machine.cancel(self._now(), call_id))
                 raise
             finally:
                 self._pending_call_ids.pop(call_id, None)
@@ -348,9 +274,11 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                     return self._take_next(take)
                 if self._now() >= until:
                     return None
-                self._wait(until)
-                lock.give_way()
+                self._wait(until, self._has_item)
             return None
+
+    def _has_item(self) -> bool:
+        return self.is_stopped or bool(self._arrived)
 
     def _take_next(self, take: Callable[[Item], object] | None) -> Item:
         outcome = self._arrived.popleft()
@@ -385,31 +313,33 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         with self._socket_lock:
             while not self.is_stopped:
                 if self._now() < until:
-                    self._wait(until)
+                    self._wait(until, self._must_end_run)
                 else:
                     self._advance_machine()
-                has_error = self._arrived and isinstance(self._arrived[0], ReportError)
-                if has_error:
+                if self._arrived and self._has_error():
                     _item_or_raise(self._arrived.popleft())
                 if self._now() >= until:
                     return
-                self._socket_lock.give_way()
+
+    def _has_error(self) -> bool:
+        return bool(self._arrived) and isinstance(self._arrived[0], ReportError)
+
+    def _must_end_run(self) -> bool:
+        return self.is_stopped or self._has_error()
 
     def wait_until(self, condition: Callable[[], bool], until: float) -> bool:
         """Run the state machine until ``condition()`` is true. Returns False at ``until``, or after ``stop``.
 
-        Other threads can use the driver meanwhile.
+        Other threads can use the driver meanwhile. They call ``condition`` too, so it must not change anything.
         """
-        lock = self.socket_lock()
-        with lock:
+        with self.socket_lock():
             while not self.is_stopped:
                 if condition():
                     return True
                 if self._now() >= until:
                     self._advance_machine()
                     return condition()
-                self._wait(until)
-                lock.give_way()
+                self._wait(until, lambda: self.is_stopped or condition())
             return False
 
     def wait_error(self, timeout_s: float | None, reason: str) -> NetworkError:
@@ -422,17 +352,21 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def flush(
         self, begin: Callable[[float], Iterable[Effect[Item]]], is_done: Callable[[], bool], timeout_s: float
     ) -> None:
-        """Call ``begin(now)``, and run the state machine until ``is_done()``, even after ``stop``."""
+        """Call ``begin(now)``, and run the state machine until ``is_done()``, even after ``stop``.
+
+        Other threads' calls wait meanwhile, so that they cannot add messages to those that are being flushed.
+        """
         until = self.deadline_after(timeout_s)
-        with self._socket_lock:
+        # A thread that has entered the lock twice keeps it while it sleeps.
+        with self._socket_lock, self._socket_lock:
             if self.is_open and not is_done():
                 self.act(begin)
                 while not is_done() and self._now() < until:
-                    self._wait(until)
+                    self._wait(until, is_done)
 
     # -- calls that do not wait ----------------------------------------------------------------------------------------
 
-    def socket_lock(self) -> _SocketLock:
+    def socket_lock(self) -> SocketLock:
         """Return the lock that gives a ``with`` block exclusive use of the driver."""
         self._check_open()
         return self._socket_lock
@@ -490,63 +424,88 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     # -- reading the sockets -------------------------------------------------------------------------------------------
 
-    def _wait(self, until: float) -> None:
-        """Wait up to ``MAX_WAIT_S`` for a message or a timeout, and pass that event to the state machine."""
-        now = self._caught_up_at = self._now()
+    def _wait(self, until: float, is_done: Condition) -> None:
+        """Wait for a message or a timeout, and pass that event to the state machine. Call this in a loop.
+
+        The lock is released meanwhile. The wait ends early if another thread makes ``is_done()`` true.
+        """
+        lock = self._socket_lock
+        now = self._caught_up_at = time.monotonic()
         if now >= self._sampled_at + SAMPLE_INTERVAL_S:
             self._sample_connections(now)
         deadline = self._machine.next_deadline()
         if deadline is not None and now >= deadline:
             self._advance_machine()
+            lock.give_way()
+            return
+        if self._wakeup is not None:
+            # This must not come after the sockets were found empty, because it can consume a descriptor's signal.
+            self._update_wakeup()
+        has_read = self._read_single_socket() if len(self._poll_items) == 1 else self._read_all_sockets()
+        if has_read:
+            lock.give_way()
             return
 
-        # Wait until the caller's limit or the machine's deadline, but only for one slice, since this holds the lock.
-        wake_at = deadline if deadline is not None and deadline < until else until
-        slice_s = self._socket_lock.longest_wait_s(now)
-        wait_s = wake_at - now if wake_at - now < slice_s else slice_s
-        wait_ms = math.ceil(wait_s * 1000) if wait_s > 0 else 0
-        if len(self._name_by_socket) == 1:
-            self._wait_in_socket(wait_ms)
-        elif self._more_to_read:
-            self._read_remaining()
-        else:
-            self._poll(wait_ms)
+        # The periodic check also lets Python handle Ctrl-C on Windows, where no signal interrupts a poll.
+        wake_at = self._sampled_at + SAMPLE_INTERVAL_S
+        if deadline is not None and deadline < wake_at:
+            wake_at = deadline
+        if until < wake_at:
+            wake_at = until
+        if not lock.has_leader:
+            self._polls_until = wake_at
+        timeout_s = wake_at - now if wake_at > now else 0.0
+        for descriptor in lock.sleep(self._name_by_descriptor, timeout_s, is_done, self._has_work):
+            # Another thread or the previous message may have closed the socket.
+            name = self._name_by_descriptor.get(descriptor)
+            # Further messages are left for the next call, so that a user who waits for the first gets it sooner.
+            if name is not None:
+                self._receive(self._sockets[name], NOBLOCK)
 
-    def _wait_in_socket(self, wait_ms: int) -> None:
-        """Block in ``recv`` on the only socket. This takes one or two system calls, whereas polling takes six."""
-        ((socket, name),) = self._name_by_socket.items()
-        if self._receive_timeout != (socket, wait_ms):
-            socket.setsockopt(zmq.RCVTIMEO, wait_ms)
-            self._receive_timeout = (socket, wait_ms)
+    def _read_single_socket(self) -> bool:
+        """Receive what is waiting on the driver's one socket. After a False result, it is safe to sleep."""
+        (name,) = self._name_by_socket.values()
         source = self._sockets[name]
-        message = self._receive(source, flags=0)
-        if self._machine.read_ahead == 1:
-            return
-        # The machine wants small messages in batches, so also read those that are already waiting.
-        for _ in range(1, self._machine.read_ahead):
+        # Asking the socket is cheaper than a receive that fails, but is wasted in a stream of messages.
+        if not self._more_to_read:
+            if not source.is_readable():
+                return False
+            self._more_to_read[name] = None
+        for count in range(self._machine.read_ahead):
+            message = self._receive(source, NOBLOCK)
+            if message is None:
+                self._more_to_read.clear()
+                return count > 0
             if not message or len(message[-1]) > MAX_READ_AHEAD_BYTES:
                 break
-            message = self._receive(source, NOBLOCK)
+        return True
 
-    def _poll(self, wait_ms: int) -> None:
-        """Poll the sockets, and receive one message from each that is readable.
-
-        Further messages are left for ``_read_remaining``, so that a user who waits for the first one gets it sooner.
-        """
-        for socket, _ in self._poller.poll(wait_ms):
-            name = self._name_by_socket.get(socket)  # The previous message may have caused this socket to be replaced.
-            if name is None:
-                continue
-            has_received = self._receive_one(name)
-            if has_received:
-                self._more_to_read[name] = None
-
-    def _read_remaining(self) -> None:
-        """Read a batch from each socket that may have more messages, without blocking."""
+    def _read_all_sockets(self) -> bool:
+        """Receive a batch from each socket that has messages. After a False result, it is safe to sleep."""
+        for socket, _ in zmq.zmq_poll(self._poll_items, 0):
+            self._more_to_read[self._name_by_socket[socket]] = None
+        if not self._more_to_read:
+            return False
         for name in list(self._more_to_read):
             may_have_more = self._receive_batch(name)
             if not may_have_more:
                 self._more_to_read.pop(name, None)
+        return True
+
+    def _has_work(self) -> bool:
+        """Whether the thread that polls the descriptors would miss a message, a deadline or a new socket."""
+        if self._polls_until == math.inf:
+            return True
+        deadline = self._machine.next_deadline()
+        if deadline is not None and deadline < self._polls_until:
+            return True
+        try:
+            return self._is_readable()
+        except zmq.ZMQError:  # The context was terminated. The polling thread raises that error itself.
+            return True
+
+    def _is_readable(self) -> bool:
+        return any(self._sockets[name].is_readable() for name in self._name_by_socket.values())
 
     def _advance_machine(self) -> None:
         """Pass the waiting messages and then the expired deadlines to the state machine, without blocking."""
@@ -587,10 +546,10 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             # Wake up in time for the periodic check of the connections (see ``_wait``).
             deadline = min(deadline, self._sampled_at + SAMPLE_INTERVAL_S)
         has_work = self._arrived or self._machine.has_unread() or self._now() >= deadline
-        if has_work or any(self._sockets[name].is_readable() for name in self._name_by_socket.values()):
+        if has_work or self._is_readable():
             self._wakeup.set()
         else:
-            self._wakeup.clear_until(tuple(socket.fileno() for socket in self._name_by_socket), deadline)
+            self._wakeup.clear_until(tuple(self._name_by_descriptor), deadline)
 
     # -- hooks of the base class ---------------------------------------------------------------------------------------
 
@@ -598,11 +557,16 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def _watch(self, name: str, socket: Socket) -> None:
         self._name_by_socket[socket] = name
-        self._poller.register(socket, POLLIN)
+        self._name_by_descriptor[socket.fileno()] = name
+        self._poll_items.append((socket, POLLIN))
+        self._polls_until = math.inf
 
     def _unwatch(self, name: str, socket: Socket) -> None:
         del self._name_by_socket[socket]
-        self._poller.unregister(socket)
+        # The socket cannot be asked for its descriptor once its context has been terminated.
+        self._name_by_descriptor = {key: other for key, other in self._name_by_descriptor.items() if other != name}
+        self._poll_items.remove((socket, POLLIN))
+        self._polls_until = math.inf
 
     def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:
         """Keep a result of the state machine for the ``ask`` with its call id, or else for ``next``."""

@@ -34,7 +34,7 @@ class Handle(ABC, Generic[Item]):
 class BlockingHandle(Handle[Item]):
     """The base class of blocking pattern objects.
 
-    The constructor opens the sockets. Calls from several threads run one at a time.
+    The constructor opens the sockets. Any thread may call the object. Requests run one at a time.
     """
 
     _driver: BlockingDriver[Item]

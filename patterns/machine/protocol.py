@@ -107,8 +107,8 @@ class PatternMachine(Generic[Item]):
     skips_messages = False
     # If true, the driver calls ``update_health`` for each socket before it calls ``handle_timeout``.
     wants_health = False
-    # If true, a blocking driver also runs the machine between the user's calls, and lets other threads send promptly.
-    # Such a machine limits its unread messages itself.
+    # If true, a blocking driver also runs the machine between the user's calls. Such a machine limits its unread
+    # messages itself.
     is_two_way = False
 
     def start(self, now: float) -> Iterable[Effect[Item]]:

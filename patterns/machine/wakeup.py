@@ -9,9 +9,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
-import zmq
-
-from zmesh.patterns.machine.frames import POLLIN
+from zmesh.base.system import wait_readable
 
 # The poll timeout is capped, because it must fit into a C integer.
 MAX_POLL_S: Final = 3600.0
@@ -75,11 +73,9 @@ class WakeupDescriptor:
         while not self._is_closed:
             descriptors, deadline = self._watched
             wait_s = min(max(deadline - time.monotonic(), 0.0), MAX_POLL_S)
-            # Polling fails if another thread has just closed a socket. The resulting spurious wakeup is harmless.
-            with suppress(OSError, zmq.ZMQError):
-                polled = [(descriptor, POLLIN) for descriptor in (own, *descriptors)]
-                ready = zmq.zmq_poll(polled, math.ceil(wait_s * 1000))
-                if own in dict(ready):
+            # If another thread has just closed a socket, the resulting spurious wakeup is harmless.
+            with suppress(OSError):
+                if own in wait_readable((own, *descriptors), wait_s):
                     # The descriptors or the deadline have changed, or ``close`` was called.
                     self._thread_end.recv(_DRAIN_BYTES)
                     continue

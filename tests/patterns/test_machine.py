@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import re
 import signal
 import threading
-import time
 import warnings
 import weakref
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -153,26 +153,35 @@ def test_ctrl_c_ends_a_wait(kind: str) -> None:
         end(process)
 
 
-def test_ctrl_c_ends_a_service_while_another_thread_has_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    is_over = threading.Event()
+def test_ctrl_c_ends_a_service_while_another_thread_has_its_turn() -> None:
+    is_interrupted = threading.Event()
+    turns: list[Future[None]] = []
 
-    def interrupt(_: float) -> None:
+    def interrupt(*_: object) -> None:
+        is_interrupted.set()
         raise KeyboardInterrupt
 
-    with NumberedPublisher("tcp://127.0.0.1:*") as publisher, ThreadPoolExecutor(1) as threads:
+    def take_turn(now: float) -> list[Effect[bytes]]:
+        driver.stop()  # The service wakes up, and waits for the lock.
+        signal.setitimer(signal.ITIMER_REAL, 0.05)
+        assert is_interrupted.wait(20)
+        return []
 
-        def publish() -> None:
-            while not is_over.is_set():
-                publisher.publish(b"a", b"")
+    def start_turn() -> bool:
+        if not turns:
+            turns.append(threads.submit(driver.act, take_turn))
+        return False
 
-        monkeypatch.setattr(time, "sleep", interrupt)  # as the service does to let others have their turn
-        publishing = threads.submit(publish)
-        try:
+    driver = BlockingDriver(Echo(), PLANS)
+    before = signal.signal(signal.SIGALRM, interrupt)
+    try:
+        with ThreadPoolExecutor(1) as threads:
             with pytest.raises(KeyboardInterrupt):
-                publisher.run(20)
-        finally:
-            is_over.set()
-        publishing.result()
+                driver.wait_until(start_turn, math.inf)
+            turns[0].result()
+            threads.submit(driver.close).result(20)
+    finally:
+        signal.signal(signal.SIGALRM, before)
 
 
 def test_waiting_messages_are_read_before_a_deadline_counts() -> None:

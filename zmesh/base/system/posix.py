@@ -22,7 +22,7 @@ import struct
 import sys
 import time
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
@@ -68,6 +68,20 @@ def is_any_readable(descriptors: Iterable[int]) -> bool:
         for descriptor in descriptors:
             selector.register(descriptor, selectors.EVENT_READ)
         return bool(selector.select(0))
+
+
+def wait_readable(descriptors: Collection[int], timeout_s: float) -> list[int]:
+    """Wait until some of the sockets are readable, and return these. Under gevent, other greenlets run meanwhile.
+
+    If another thread closes one of the sockets, the call may return early.
+    """
+    try:
+        poll = select.poll()
+    except AttributeError:  # eventlet removes it
+        return select.select(descriptors, (), (), timeout_s)[0]
+    for descriptor in descriptors:
+        poll.register(descriptor, select.POLLIN)
+    return [descriptor for descriptor, _ in poll.poll(timeout_s * 1000)]
 
 
 def wait_for_input(descriptors: Sequence[int]) -> list[int]:

@@ -13,9 +13,11 @@ import ctypes
 import errno
 import math
 import os
+import select
 import selectors
 import socket
 import struct
+import time
 from array import array
 from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack, suppress
@@ -37,6 +39,8 @@ if TYPE_CHECKING:
 
 _POINTER_TYPECODE: Final = "Q" if struct.calcsize("P") == 8 else "I"
 _MAX_WAIT_S: Final = 86_400
+_MAX_SELECT_SOCKETS: Final = 512
+_WSAENOTSOCK: Final = 10038
 # The fields are the socket, the requested events and the returned events. "0P" pads to the alignment of a pointer.
 _WSAPOLLFD: Final = struct.Struct("Phh0P")
 _POLLRDNORM: Final = 0x100
@@ -93,6 +97,21 @@ def is_any_readable(descriptors: Iterable[int]) -> bool:
         return False
     readable, _ = _select(readers, (), 0)
     return bool(readable)
+
+
+def wait_readable(descriptors: Collection[int], timeout_s: float) -> list[int]:
+    if not descriptors:
+        time.sleep(timeout_s)
+        return []
+    try:
+        # Only Python's own function is patched by gevent.
+        if len(descriptors) <= _MAX_SELECT_SOCKETS:
+            return select.select(list(descriptors), (), (), timeout_s)[0]
+        return _select(descriptors, (), timeout_s)[0]
+    except OSError as error:
+        if error.winerror != _WSAENOTSOCK:
+            raise
+        return []
 
 
 def has_hung_up(descriptor: int) -> bool:
