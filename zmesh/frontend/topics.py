@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any, Final
@@ -25,8 +24,6 @@ from zmesh.node.network import node_of
 from zmesh.security import Unreached
 from zmesh.topics import local
 from zmesh.topics.backend import PLAIN, PackedEvent, PublishBatch, PublishOptions, SubscribeOptions
-
-logger = logging.getLogger("zmesh.gateway")
 
 PUBLISH: Final = "publish to"
 # A ``ClientFeed`` remembers at most this many unconfirmed events. Recording more as lost would evict most other entries
@@ -306,12 +303,9 @@ class ClientFeed:
         if ids:
             detail = f"the gateway's client {self._rights.name!r} disconnected, and may not have read this event"
             losses = node_of(self._rights.network).plane.runtime.losses
-            losses.record(LossCause.AGENT_CLOSED, "", 0, len(ids), detail=detail, to_agent=agent.agent_id, ids=ids)
-            logger.warning(
-                "the client %r disconnected, and may not have read its last %d durable events: 'zmesh losses' lists "
-                'them. To lose none, subscribe over the WebSocket, or over ZeroMQ with "ack": true',
-                self._rights.name,
-                len(ids),
+            remedy = 'to lose none, subscribe over the WebSocket, or over ZeroMQ with "ack": true'
+            losses.record(
+                LossCause.AGENT_CLOSED, "", 0, len(ids), detail=detail, to_agent=agent.agent_id, ids=ids, remedy=remedy
             )
 
 

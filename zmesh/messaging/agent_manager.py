@@ -611,6 +611,7 @@ class AgentManager:
             from_agent=route.from_agent,
             to_agent=route.to_agent,
             ids=[message_id],
+            warns=False,
         )
         return MessageFailed(message_id or "(no id assigned yet)", LossCause.EXPIRED, text)
 

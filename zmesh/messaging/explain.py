@@ -25,38 +25,12 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.links.status_reports import UNKNOWN, is_durable_id, parse_message_id
 from zmesh.messaging.protocol.control_codec import AskMessageReport, MessageReport
-from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.loss_log import ADVICE, LossCause
 from zmesh.messaging.validation import is_text
 from zmesh.registry.registry import Registry
 
 # Each node has this long to answer.
 ANSWER_S: Final = 5.0
-
-_ADVICE: Final[dict[str, str]] = {
-    LossCause.PEER_LOST: (
-        "the message may have been handled: resend it if the handler is idempotent, or send with durable=True"
-    ),
-    LossCause.UNKNOWN_AGENT: "check 'zmesh agents'; with durable=True, a message waits until its agent is running",
-    LossCause.EXPIRED: "use a longer TTL, or find out what delayed the message",
-    LossCause.AGENT_CLOSED: "the agent was closed with messages in its mailbox: drain a node before you stop it",
-    LossCause.OVERFLOW: "the agent cannot keep up with its messages: raise its mailbox_limit, or use Overflow.BLOCK",
-    LossCause.HANDLER_ERROR: "the handler raised an exception: see the traceback in its node's log",
-    LossCause.DEAD_LETTER: (
-        "the handler failed on every attempt: 'zmesh dead-letters list' shows the error, and "
-        "'zmesh dead-letters replay N' retries the message. On another machine, add --everywhere --node NAME"
-    ),
-    LossCause.DAMAGED: "the stored message is corrupt: check the disk",
-    LossCause.TOPIC_GAP: (
-        "the subscriber was too slow, was disconnected for too long, or was denied access to the group by the policy"
-    ),
-    LossCause.LAGGING_SUBSCRIBER: "the subscriber was too slow, or disconnected for too long",
-    LossCause.SUPERSEDED: (
-        "this is expected for a subscriber with join_group(newest=True), which skips superseded messages; other "
-        "subscribers were not affected"
-    ),
-    LossCause.TOO_LARGE: "upgrade the node, or give all nodes the same max_message_bytes",
-    LossCause.REFUSED: "run 'zmesh policy explain' to see which rule would allow the message",
-}
 
 
 @exported_from("zmesh")
@@ -95,7 +69,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def advice(self) -> str:
         """What to do about a failure; empty if there is nothing to do."""
-        return _ADVICE.get(self.cause, "")
+        return ADVICE.get(self.cause, "")
 
     def __str__(self) -> str:
         parts = [f"{self.state} ({self.cause})" if self.cause else self.state]

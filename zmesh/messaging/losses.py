@@ -1,7 +1,7 @@
 """Messages that this node has lost, and messages whose outcome is awaited.
 
-``Losses`` counts and records each message that was lost here. ``AwaitedOutcomes`` calls back once a message has been
-handled or lost. ``Undeliverable`` drops messages that do not reach an agent here.
+``Losses`` counts and records each message that was lost here, and ``LossWarnings`` logs them. ``AwaitedOutcomes`` calls
+back once a message has been handled or lost. ``Undeliverable`` drops messages that do not reach an agent here.
 
 Messages are numbered within their *session*, the stream from one node to another. A generated message id is the
 session's *prefix*, followed by the message's number in hexadecimal.
@@ -9,40 +9,53 @@ session's *prefix*, followed by the message's number in hexadecimal.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextvars import Context
 from typing import Final, NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.model import clean
 from zmesh.base.statistics import Counters
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
 from zmesh.messaging.pending_requests import UNKNOWN_AGENT
 from zmesh.messaging.protocol.control_codec import RefusalReport
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, encode_failure, record_count, split_interleaved
-from zmesh.messaging.protocol.loss_log import Loss, LossCause, LossLog, shortened
+from zmesh.messaging.protocol.loss_log import ADVICE, Loss, LossCause, LossLog, shortened
 
 logger = logging.getLogger("zmesh.data")
 HANDLED: Final = "handled"
-# Only this many unknown agents are logged, because a peer may name as many as it likes.
-MAX_LOGGED: Final = 1024
+# Each cause gets at most one warning in this time, so that a flood of losses does not fill the log.
+WARNING_INTERVAL_S: Final = 60.0
+# These causes need no warning. The user has chosen the first two, and the others are logged with a traceback.
+QUIET_CAUSES: Final = frozenset(
+    (LossCause.SUPERSEDED, LossCause.CANCELLED, LossCause.HANDLER_ERROR, LossCause.DEAD_LETTER)
+)
 # The arguments are the outcome and an explanatory detail.
 OnOutcome = Callable[[str, str], None]
 # Only records of these kinds count as lost. Others are internal, or are durable messages, which are sent again.
 USERS_KINDS: Final = frozenset(
     (Kind.MESSAGE, Kind.REQUEST, Kind.REPLY, Kind.FAILURE, Kind.STREAM, Kind.ITEM, Kind.QUEUED)
 )
+# If a record of these kinds is lost, its caller gets an exception.
+REQUEST_KINDS: Final = frozenset((Kind.REQUEST, Kind.STREAM))
 
 
 class Losses:
-    """Counts every loss of this node, and enters it in the loss log.
+    """Counts every loss of this node, enters it in the loss log, and warns of it.
 
     No message is dropped silently: all code that drops one calls this class, with the cause. The counters, the log,
     receipts and ``AgentNetwork.why`` therefore agree.
     """
 
-    def __init__(self, node_id: str, statistics: Counters, wall_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, node_id: str, statistics: Counters, wall_ms: Callable[[], int]
+    ) -> None:
         self.log = LossLog()
+        self.warnings = LossWarnings(loop, node_id)
         # A message is *watched* if its sender awaits its outcome.
         self.watched = AwaitedOutcomes()
         self._node_id = node_id
@@ -62,10 +75,17 @@ class Losses:
         from_agent: int | None = None,
         to_agent: int | None = None,
         ids: Sequence[str] = (),
+        group: str | None = None,
+        remedy: str = "",
+        warns: bool = True,
     ) -> None:
         """Record the loss of ``count`` messages, from number ``first`` on, of the session with this id ``prefix``.
 
         ``from_node`` and ``to_node`` are this node unless given. ``ids`` are message ids that users chose.
+
+        The warning names the topic ``group``, and gives the ``remedy``, or else the cause's usual advice. With
+        ``warns=False``, the loss is only counted and listed. That is for a drop that the user has chosen, and for a
+        failure that the user learns of anyway, such as by an exception.
         """
         counter = f"lost_{cause}"
         # Newer causes have no counter, because ``Statistics`` reads them from the loss log.
@@ -84,6 +104,8 @@ class Losses:
             to_agent,
             shortened(detail),
         )
+        if warns and cause not in QUIET_CAUSES:
+            self.warnings.add(loss, group, remedy or ADVICE[cause])
         # Usually no ids are given, and one entry covers the whole range.
         if len(ids) != count:
             self.log.add(loss, prefix, first, ids)
@@ -93,17 +115,26 @@ class Losses:
             self.log.add(replace(loss, message_id=given or f"{prefix}{number:x}", count=1), prefix, number, [given])
 
     def record_received(
-        self, cause: LossCause, messages: Sequence[ReceivedMessage], to_agent: int, detail: str = ""
+        self,
+        cause: LossCause,
+        messages: Sequence[ReceivedMessage],
+        to_agent: int,
+        detail: str = "",
+        *,
+        warns: bool = True,
     ) -> None:
         """Record the loss of consecutive messages of one record group, for an agent of this node."""
         first = messages[0]
         if first.retained and len(messages) > 1:  # Retained messages can be of any topics and publishers.
             for message in messages:
-                self.record_received(cause, [message], to_agent, detail)
+                self.record_received(cause, [message], to_agent, detail, warns=warns)
             return
-        if self.watched:
-            self.watched.lost(messages, cause, shortened(detail))
         origin = first._origin
+        if self.watched:
+            # A sender that awaits the outcome gets an exception, or gives a queued message to another member.
+            if cause is LossCause.AGENT_CLOSED and self.watched.are_awaited(messages):
+                warns = False
+            self.watched.lost(messages, cause, shortened(detail))
         # Generated ids follow from the prefix and the numbers. Only ids that a user chose must be listed.
         has_generated_id = origin is not None and first.message_id == f"{origin.id_prefix}{first._number:x}"
         self.record(
@@ -116,6 +147,8 @@ class Losses:
             from_agent=first.from_agent,
             to_agent=to_agent,
             ids=() if has_generated_id else [message.message_id for message in messages],
+            group=first.group,
+            warns=warns,
         )
 
     def record_durable(
@@ -133,6 +166,72 @@ class Losses:
         self.record(
             cause, "", 0, detail=detail, from_node=from_node, from_agent=from_agent, to_agent=to_agent, ids=[message_id]
         )
+
+
+class UnloggedLosses(Struct):
+    """The losses of one cause since its last warning, and the timer of the next warning."""
+
+    timer: asyncio.TimerHandle
+    count: int = 0
+    # The latest loss, with its topic and its remedy.
+    latest: tuple[Loss, str | None, str] | None = None
+
+
+class LossWarnings:
+    """Logs the first loss of each cause at once, and then their number once per ``WARNING_INTERVAL_S``.
+
+    After an interval without a loss, the next loss of that cause counts as the first again.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, node_id: str) -> None:
+        self._loop = loop
+        self._node_id = node_id
+        self._unlogged: dict[LossCause, UnloggedLosses] = {}
+        self._is_closed = False
+
+    def add(self, loss: Loss, group: str | None, remedy: str) -> None:
+        unlogged = self._unlogged.get(loss.cause)
+        if unlogged is not None:
+            unlogged.count += loss.count
+            unlogged.latest = loss, group, remedy
+            return
+        self._begin_interval(loss.cause)
+        logger.warning("lost %d message(s)%s", loss.count, self._describe(loss, group, remedy))
+
+    def close(self) -> None:
+        """Log the losses that no warning has counted yet. Later losses are logged at once."""
+        self._is_closed = True
+        for cause in list(self._unlogged):
+            self._end_interval(cause)
+
+    def _begin_interval(self, cause: LossCause) -> None:
+        if not self._is_closed:
+            # The warning does not belong to the handler or the job that happens to be running now.
+            timer = self._loop.call_later(WARNING_INTERVAL_S, self._end_interval, cause, context=Context())
+            self._unlogged[cause] = UnloggedLosses(timer)
+
+    def _end_interval(self, cause: LossCause) -> None:
+        unlogged = self._unlogged.pop(cause)
+        unlogged.timer.cancel()
+        if unlogged.latest is not None:
+            self._begin_interval(cause)
+            logger.warning("lost %d more message(s), most recently%s", unlogged.count, self._describe(*unlogged.latest))
+
+    def _describe(self, loss: Loss, group: str | None, remedy: str) -> str:
+        text = ""
+        if loss.from_node != self._node_id:
+            text += f" from node {loss.from_node}"
+        if group is not None:
+            text += f" in group {group!r}"
+        if loss.to_agent is not None:
+            text += f" for agent {loss.to_agent}"
+        if loss.to_node != self._node_id:
+            text += f" to node {loss.to_node}"
+        text += f" ({loss.cause})"
+        if loss.detail:
+            text += f": {loss.detail}"
+        # Names and details can come from peers.
+        return clean(f"{text}; {remedy}")
 
 
 def without_interleaving(records: Iterable[tuple[int, RecordGroup]]) -> Iterator[tuple[int, RecordGroup]]:
@@ -195,6 +294,13 @@ class AwaitedOutcomes:
         """Call ``on_outcome`` with the outcome once this message has been handled, or was lost."""
         self.callbacks.setdefault((origin, number), []).append(on_outcome)
 
+    def are_awaited(self, messages: Sequence[ReceivedMessage]) -> bool:
+        """Whether the sender of these messages is still connected, and awaits the outcome of each."""
+        origin = messages[0]._origin
+        if origin is None or origin.outbox is None or origin.outbox.closed is not None:
+            return False
+        return all((origin, message._number) in self.callbacks for message in messages)
+
     def ended(self, message: ReceivedMessage) -> None:
         """Report that a message has been handled."""
         self._report(message._origin, message._number, HANDLED, "")
@@ -225,16 +331,9 @@ class Undeliverable:
     def __init__(self, node_id: str, losses: Losses) -> None:
         self._node_id = node_id
         self._losses = losses
-        self._logged: dict[int, None] = {}
 
     def drop_for_unknown_agent(self, outbox: Outbox, record_group: RecordGroup, first: int) -> None:
         """Drop a record group whose first record is numbered ``first``, because its agent is not here."""
-        if record_group.to_agent not in self._logged and len(self._logged) < MAX_LOGGED:
-            self._logged[record_group.to_agent] = None
-            logger.warning(
-                "dropped messages for agent %d, which is not on this node; further drops are counted but not logged",
-                record_group.to_agent,
-            )
         text = f"agent {record_group.to_agent} is not on node {self._node_id}"
         self.refuse(outbox, record_group, first, LossCause.UNKNOWN_AGENT, UNKNOWN_AGENT, text)
 
@@ -242,6 +341,8 @@ class Undeliverable:
         self, outbox: Outbox, record_group: RecordGroup, first: int, cause: LossCause, error_type: str, text: str
     ) -> None:
         """Drop a record group, and answer its requests with this error."""
+        is_request = record_group.kind in REQUEST_KINDS
+        is_redelivered = record_group.kind is Kind.QUEUED and cause is LossCause.UNKNOWN_AGENT
         self._losses.record(
             cause,
             outbox.origin.id_prefix,
@@ -252,8 +353,9 @@ class Undeliverable:
             from_agent=record_group.from_agent,
             to_agent=record_group.to_agent,
             ids=record_group.ids or (),
+            warns=not (is_request or is_redelivered),
         )
-        if record_group.kind in (Kind.REQUEST, Kind.STREAM):
+        if is_request:
             route = answer_route(outbox, Kind.FAILURE, record_group.from_agent, record_group.to_agent)
             for number in range(first, first + len(record_group.payloads)):
                 outbox.append_reply(route, number, encode_failure(error_type, text))

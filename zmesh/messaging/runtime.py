@@ -77,7 +77,7 @@ class NodeRuntime:
         self.ended_jobs = {"done": 0, "failed": 0}
         self.history = HistoryRecorder(self.clock, self.wall_ms)
         self.loop_delays = DurationCounter()
-        self.losses = Losses(node_id, self.statistics, self.wall_ms)
+        self.losses = Losses(loop, node_id, self.statistics, self.wall_ms)
         self.registrations = OwnRegistrations()
         # This gets the sender, incarnation, agents version and newest agents of a frame: see ``ExpectedRecords.heard``.
         self.on_agents_version: Callable[[str, int, int, RecentAgents | None], None] = lambda *_: None

@@ -133,7 +133,7 @@ async def test_a_busy_member_without_acknowledgements_gets_few_events_whose_loss
     healthy.close()
     await asyncio.sleep(1)
     assert possibly_lost(desk) == [receipts[lost].message_id]
-    assert "'lab' disconnected, and may not have read its last 1 durable events" in caplog.text
+    assert "'lab' disconnected, and may not have read this event; to lose none" in caplog.text
 
 
 @pytest.mark.slow

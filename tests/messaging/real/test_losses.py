@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import subprocess
+import sys
 from pathlib import Path
 
 import zmesh
@@ -133,3 +135,25 @@ def test_every_cause_has_a_counter_and_nobody_counts_beside_the_loss_log() -> No
         if isinstance(node, ast.AugAssign) and ".lost_" in ast.unparse(node.target)
     ]
     assert counted == []
+
+
+SCRIPT_WITHOUT_LOGGING = """
+import asyncio, pathlib, sys, zmesh
+from tests.support.real_meshes import config
+
+async def main():
+    async with zmesh.AgentNetwork(config(pathlib.Path(sys.argv[1]), "a")) as network:
+        for agent_id in (2, 3):
+            reader = await network.register_agent(agent_id)
+            await (await network.send_message(zmesh.AgentMessage(1, agent_id, b"task"))).delivered()
+            await reader.close()
+
+asyncio.run(main())
+"""
+
+
+def test_a_script_without_logging_shows_its_losses(home: Path) -> None:
+    command = [sys.executable, "-c", SCRIPT_WITHOUT_LOGGING, str(home)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=4 * PATIENCE_S, check=True)
+    assert "lost 1 message(s) for agent 2 (agent_closed)" in done.stderr
+    assert "lost 1 more message(s), most recently for agent 3 (agent_closed)" in done.stderr

@@ -211,7 +211,7 @@ async def test_messages_are_reported_if_the_agent_stays_away_for_the_resume_wind
     with pytest.raises(PeerLost, match="agent 2 was not registered again"):
         await receipt.delivered()
     assert mesh.now - began == pytest.approx(RESUME_WINDOW_S, abs=1)
-    assert "its messages are dropped" in caplog.text
+    assert "agent 2 was not registered again" in caplog.text
     assert scene.network.statistics().lost_peer_lost == 1
     await asyncio.sleep(10)
     assert scene.received == []

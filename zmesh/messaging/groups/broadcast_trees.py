@@ -321,15 +321,11 @@ class BroadcastTrees:
 
     def _report_lost(self, lost: LostBroadcasts) -> None:
         origin = self._origin_of(lost.origin, lost.incarnation)
+        detail = "no peer still has the broadcasts buffered for retransmission"
         self._runtime.losses.record(
-            LossCause.TOPIC_GAP, origin.id_prefix, lost.first, lost.count, from_node=lost.origin
+            LossCause.TOPIC_GAP, origin.id_prefix, lost.first, lost.count, detail=detail, from_node=lost.origin
         )
         self._local_agents.report_missed(BROADCAST_TOPIC, origin, lost.first, lost.count)
-        logger.warning(
-            "lost %d broadcast(s) from node %s: no peer still has them buffered for retransmission",
-            lost.count,
-            lost.origin,
-        )
 
     def _origin_of(self, node_id: str, incarnation: int) -> Origin:
         if node_id in self._origins:
@@ -549,7 +545,9 @@ class BroadcastTrees:
             "broadcasts that it misses"
         )
         position = self.machine.own.expected
-        self._runtime.losses.record(LossCause.LAGGING_SUBSCRIBER, prefix, position, detail=detail, to_node=node_id)
+        self._runtime.losses.record(
+            LossCause.LAGGING_SUBSCRIBER, prefix, position, detail=detail, to_node=node_id, warns=False
+        )
         logger.warning("node %s is not accepting broadcasts; continuing without waiting for it", node_id)
 
 

@@ -384,8 +384,17 @@ class ConflatingPublisher:
     def _record_loss(self, buffer: ConflationBuffer, message: LatestMessage, cause: LossCause, detail: str) -> None:
         prefix = self._prefix_of(message)
         sender = message.from_agent
+        # A subscriber with ``newest=True`` has chosen to skip messages, but not to miss a subject.
+        warns = cause is LossCause.OVERFLOW
         self._runtime.losses.record(
-            cause, prefix, message.number, detail=detail, to_node=buffer.node_id, from_agent=sender
+            cause,
+            prefix,
+            message.number,
+            detail=detail,
+            to_node=buffer.node_id,
+            from_agent=sender,
+            group=message.group,
+            warns=warns,
         )
 
     # -- rounds --------------------------------------------------------------------------------------------------------

@@ -271,6 +271,8 @@ class ConflatingSubscriber:
             from_node=feed.node_id,
             from_agent=message.from_agent,
             to_agent=self.agent_id,
+            group=message.group,
+            warns=cause is LossCause.OVERFLOW,
         )
 
     # -- to the agent --------------------------------------------------------------------------------------------------

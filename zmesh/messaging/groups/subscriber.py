@@ -16,7 +16,6 @@ the latest message (``newest=True``).
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import Final
@@ -63,9 +62,6 @@ from zmesh.messaging.protocol.topics import (
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import PeerAddress
-
-logger = logging.getLogger("zmesh.publish")
-
 
 # Below this size, copying a frame is faster than creating a memoryview.
 COPIED_BYTES: Final = 2048
@@ -388,17 +384,20 @@ class Subscriptions:
                 number += effect.count
 
     def _record_loss(self, feed: TopicFeed, first: int, count: int, known_detail: str) -> None:
-        """Record the loss of ``count`` messages from number ``first`` on, tell their subscribers, and log a warning."""
+        """Record the loss of ``count`` messages from number ``first`` on, and tell their subscribers."""
         node_id = feed.node_id
-        where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
         detail = "the policy did not allow this node to receive them" if feed.was_forbidden else known_detail
-        logged_detail = detail or _likely_reason_for_gap(feed, first)
-
-        id_prefix = feed.origin.id_prefix
-        self._runtime.losses.record(LossCause.TOPIC_GAP, id_prefix, first, count, detail=detail, from_node=node_id)
+        self._runtime.losses.record(
+            LossCause.TOPIC_GAP,
+            feed.origin.id_prefix,
+            first,
+            count,
+            detail=detail or _likely_reason_for_gap(feed, first),
+            from_node=node_id,
+            group=feed.origin.group,
+        )
         for members in self._member_tables(node_id):
             members.report_missed(feed.topic, feed.origin, first, count, feed.was_forbidden)
-        logger.warning("lost %d message(s) from node %s in %s: %s", count, node_id, where, logged_detail)
 
     def _replay_missed(self, feed: TopicFeed, missed: range) -> None:
         """Request the retained messages among those that agents have missed, in an outage or because of the policy."""

@@ -676,6 +676,7 @@ class PublishedTopic(SendQueue):
             self.machine.acked,
             detail="the publisher stopped waiting for this slow node, which counts the messages that it misses",
             to_node=node_id,
+            warns=False,
         )
         subscriber = self._parts.throttles.refused_subscriber(node_id, group)
         if subscriber is None:

@@ -96,6 +96,7 @@ class DataPlane:
         await self.runtime.close()
         self.links.leave()
         self._inbound.close()
+        self.runtime.losses.warnings.close()
 
     def set_incarnation(self, incarnation: int) -> None:
         """Continue as if this node had been restarted: every session with a peer restarts."""

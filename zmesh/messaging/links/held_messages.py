@@ -7,7 +7,6 @@ message that was never transmitted, so such a message is safe to send to the age
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Iterator
 from math import ceil, inf
@@ -29,8 +28,6 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import UnacknowledgedFrame
 from zmesh.messaging.routes.router import has_room
 from zmesh.registry.registry import Registry
-
-logger = logging.getLogger("zmesh.data")
 
 # While messages are held, their deadlines are checked at this interval.
 CHECK_INTERVAL_S: Final = 0.25
@@ -136,7 +133,6 @@ class HeldQueue:
         self.open_until = 0.0  # Until then, the queue takes messages although the agent is not listed.
         self.added_bytes = 0  # Senders have added this much behind the messages of the closed link.
         self.forwarding: asyncio.Task[None] | None = None  # This task waits for room for the first message.
-        self.has_warned = False
         self.is_empty = asyncio.Event()
 
 
@@ -337,9 +333,6 @@ class HeldMessages:
                 self._expire(batch)
             elif self._is_overdue(batch):
                 self._fail(batch, LossCause.PEER_LOST, reason)
-                if not queue.has_warned:
-                    queue.has_warned = True
-                    logger.warning("%s, so its messages are dropped: send them with durable=True to keep them", reason)
         queue.batches = deque(batch for batch in queue.batches if batch.payloads)
 
     def _expire(self, batch: HeldBatch) -> None:

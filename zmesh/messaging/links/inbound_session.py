@@ -24,6 +24,7 @@ from zmesh.base.limits import FRAME_BYTES
 from zmesh.base.model import MessagePriority
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.links.dispatcher import ANSWER_KINDS, RecordDispatcher
+from zmesh.messaging.losses import REQUEST_KINDS
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import (
     SEALED,
@@ -231,6 +232,7 @@ class InboundSession:
             from_agent=record_group.from_agent,
             to_agent=record_group.to_agent,
             ids=record_group.ids or (),
+            warns=record_group.kind not in REQUEST_KINDS,
         )
         return False
 

@@ -26,7 +26,7 @@ from zmesh.messaging.links.receipts import check_refused
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 from zmesh.messaging.outbox import Label, Origin, Outbox, Route
 from zmesh.messaging.protocol.control_codec import ControlMessage, OutcomeReport
-from zmesh.messaging.protocol.frames import RecordGroup
+from zmesh.messaging.protocol.frames import Kind, RecordGroup
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.waiters import AckWaiters
@@ -305,11 +305,15 @@ class LocalOutbox(Outbox):
     def close(self, error: NetworkError) -> None:
         """Drop and count what is not delivered, because the node leaves."""
         super().close(error)
-        if lost := self.unacknowledged:
+        lost = self.unacknowledged
+        first = self._first_undelivered
+        kinds = {record_group.kind for record_group in self.take_record_groups()}
+        if lost:
+            # The caller of a request gets an exception.
+            warns = Kind.MESSAGE in kinds or Kind.QUEUED in kinds
             self._runtime.losses.record(
-                LossCause.AGENT_CLOSED, self.receipt_prefix, self._first_undelivered, lost, detail=str(error)
+                LossCause.AGENT_CLOSED, self.receipt_prefix, first, lost, detail=str(error), warns=warns
             )
-        self.take_record_groups()
         self._receipts.fail(error)
         self._dispatcher.end_session(self, error)
 

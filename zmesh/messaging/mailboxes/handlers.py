@@ -714,7 +714,8 @@ class FailureReporter:
         """
         self._statistics.handlers_cancelled += 1
         if batch.reply_to is None:
-            self._record_loss(LossCause.AGENT_CLOSED, [message], "the node shut down while the handler was running")
+            text = "the node shut down while the handler was running"
+            self._record_loss(LossCause.AGENT_CLOSED, [message], text, warns=not batch.is_durable)
         self._failures.count_abandoned(message._deadline)
         self._refuse_request(message, batch.reply_to, REFUSED if call.is_refused else CANCELLED, call.reason)
 
@@ -755,7 +756,8 @@ class FailureReporter:
             messages = list(batch.messages)
             if batch.reply_to is not None:
                 self._failures.count_abandoned(batch.deadline, sum(map(batch.is_wanted, messages)))
-            self._record_loss(LossCause.EXPIRED, messages, "the message's TTL expired in the agent's mailbox")
+            text = "the message's TTL expired in the agent's mailbox"
+            self._record_loss(LossCause.EXPIRED, messages, text, warns=batch.reply_to is None)
         return left
 
     def skip_expired(
@@ -764,9 +766,8 @@ class FailureReporter:
         """Yield the messages, checking the deadline just before each. Expired messages are recorded as lost."""
         for message in messages:
             if clock() > deadline:
-                self._record_loss(
-                    LossCause.EXPIRED, [message], "the message's TTL expired before it reached the handler"
-                )
+                text = "the message's TTL expired before it reached the handler"
+                self._record_loss(LossCause.EXPIRED, [message], text, warns=True)
             else:
                 yield message
 
@@ -787,9 +788,13 @@ class FailureReporter:
         messages = list(batch.messages)
         reply_to = batch.reply_to
         if messages and not batch.is_durable:
-            self._record_loss(
-                LossCause.AGENT_CLOSED, messages, "the agent was closed while the message was in its mailbox"
-            )
+            # A reader that ends its subscription has chosen not to read the remaining events. That does not apply to
+            # the events of a queue group, whose origin is a link and so has no group.
+            first = messages[0]
+            is_from_topic = first._origin is not None and first._origin.group == first.group
+            is_unsubscribed = self._handler is None and first.message_type is MessageType.BROADCAST and is_from_topic
+            text = "the agent was closed while the message was in its mailbox"
+            self._record_loss(LossCause.AGENT_CLOSED, messages, text, warns=reply_to is None and not is_unsubscribed)
         for message in messages:
             self.report_closed(message, reply_to)
         return len(messages)
@@ -805,7 +810,7 @@ class FailureReporter:
             else explain_refused_message(sender_node, self._agent_id)
         )
         if not batch.is_durable:  # A durable message returns to the journal, and is authorized again.
-            self._record_loss(LossCause.REFUSED, messages, text)
+            self._record_loss(LossCause.REFUSED, messages, text, warns=batch.reply_to is None)
         for message in messages:
             self._refuse_request(message, batch.reply_to, REFUSED, text)
         return len(messages)
@@ -819,5 +824,8 @@ class FailureReporter:
         if reply_to is not None and text:
             self._answers.failure(reply_to, message, error_type, text)
 
-    def _record_loss(self, cause: LossCause, messages: list[ReceivedMessage], detail: str) -> None:
-        self._losses.record_received(cause, messages, self._agent_id, detail)
+    def _record_loss(
+        self, cause: LossCause, messages: list[ReceivedMessage], detail: str, *, warns: bool = False
+    ) -> None:
+        """Record a loss. Only one-way messages need a warning, because the caller of a request gets an exception."""
+        self._losses.record_received(cause, messages, self._agent_id, detail, warns=warns)

@@ -66,6 +66,37 @@ class LossCause(enum.StrEnum):
     """A published message was larger than a node's settings or version allow."""
 
 
+# What a user can do about each cause. The warnings in the log and ``AgentNetwork.why`` show it.
+ADVICE: Final[dict[str, str]] = {
+    LossCause.PEER_LOST: (
+        "the message may have been handled: resend it if the handler is idempotent, or send with durable=True"
+    ),
+    LossCause.UNKNOWN_AGENT: "check 'zmesh agents'; with durable=True, a message waits until its agent is running",
+    LossCause.EXPIRED: (
+        "use a longer TTL, or find out what delayed the message. Note that ttl is in milliseconds, and ttl_s in seconds"
+    ),
+    LossCause.AGENT_CLOSED: "drain a node before you stop it, or send with durable=True",
+    LossCause.OVERFLOW: "the agent cannot keep up with its messages: raise its mailbox_limit, or use Overflow.BLOCK",
+    LossCause.HANDLER_ERROR: "the handler raised an exception: see the traceback in its node's log",
+    LossCause.DEAD_LETTER: (
+        "the handler failed on every attempt: 'zmesh dead-letters list' shows the error, and "
+        "'zmesh dead-letters replay N' retries the message. On another machine, add --everywhere --node NAME"
+    ),
+    LossCause.DAMAGED: "the stored message is corrupt: check the disk",
+    LossCause.TOPIC_GAP: (
+        "the subscriber was too slow, was disconnected for too long, or was denied access to the group by the policy. "
+        "If it needs every event, give it a queue= of its own, and publish with durable=True"
+    ),
+    LossCause.LAGGING_SUBSCRIBER: "the subscriber was too slow, or disconnected for too long",
+    LossCause.SUPERSEDED: (
+        "this is expected for a subscriber with join_group(newest=True), which skips superseded messages; other "
+        "subscribers were not affected"
+    ),
+    LossCause.TOO_LARGE: "upgrade the node, or give all nodes the same max_message_bytes",
+    LossCause.REFUSED: "run 'zmesh policy explain' to see which rule would allow the message",
+}
+
+
 @exported_from("zmesh")
 class Loss(Struct, frozen=True):
     """``count`` lost messages, from ``message_id`` on. Nodes and agents are None if unknown or if there is none.

@@ -144,7 +144,7 @@ async def test_a_slow_queue_member_that_stays_away_is_given_up_with_a_warning(me
     await asyncio.sleep(5)
     mesh.power_off("b")
     await asyncio.wait_for(writer.done, 23)
-    assert caplog.text.count("are being dropped") == 1
+    assert caplog.text.count("publish with durable=True") == 1
 
 
 @pytest.mark.parametrize("queue", [None, "savers"])

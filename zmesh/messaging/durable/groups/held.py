@@ -102,7 +102,16 @@ class HeldEvents:
         for (sender, topic, served), (count, last_ms) in self._not_held.items():
             for queue in self._directory.table.missed(topic, served, last_ms + CLOCK_SKEW_MS):
                 detail = f"the durable queue group {queue.name!r} of {queue.pattern!r} was unknown during a partition"
-                self._runtime.losses.record(LossCause.OVERFLOW, f"{topic}:", 0, count, detail=detail, from_agent=sender)
+                self._runtime.losses.record(
+                    LossCause.OVERFLOW,
+                    f"{topic}:",
+                    0,
+                    count,
+                    detail=detail,
+                    from_agent=sender,
+                    group=topic,
+                    remedy="publish these events again",
+                )
         self._not_held = {}
 
     def _missed_targets(self, held: StoredSpan) -> list[str]:

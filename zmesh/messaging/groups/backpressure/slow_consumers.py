@@ -321,6 +321,7 @@ class SlowConsumers:
             detail=detail,
             from_node=origin.node_id,
             to_agent=agent_id,
+            group=origin.group,
         )
         gaps = self._consumers[agent_id].gaps
         if origin in gaps or len(gaps) < MAX_GAPS:

@@ -8,7 +8,6 @@ members not to choose again.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter, deque
 from collections.abc import Sequence
 from contextlib import suppress
@@ -30,9 +29,6 @@ from zmesh.messaging.protocol.topic_codec import AgentLocation
 from zmesh.messaging.routes.router import Router
 from zmesh.registry.registry import Registry
 
-logger = logging.getLogger("zmesh.messages")
-
-
 QueueAndPriority = tuple[tuple[str, str], int]
 
 
@@ -44,7 +40,6 @@ class DeferredQueue(Struct):
     size: int = 0
     # Publishers wait for an unreachable member until this time.
     wait_until: float | None = None
-    has_overflowed: bool = False
 
     def append(self, message: QueuedMessage) -> None:
         self.messages.append(message)
@@ -167,14 +162,6 @@ class DeferredMessages:
             self._append_deferred(message)
             return
 
-        deferred = self._deferred.get((message.queue, message.options.priority))
-        if deferred is not None and not deferred.has_overflowed:
-            deferred.has_overflowed = True
-            logger.warning(
-                "events of %r are being dropped, because no member of its queue group is reachable: publish with "
-                "durable=True to keep them",
-                message.group,
-            )
         node = f"node {message.tried[-1].node_id}" if message.tried else "the node of each member"
         self._lose_unsent(message, PeerLost(f"{node} was lost, and the buffer for redelivery is full"))
 

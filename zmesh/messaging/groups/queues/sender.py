@@ -41,6 +41,7 @@ from zmesh.registry.registry import Registry
 MAX_UNHANDLED: Final = 4096
 # A member counts as stalled if its oldest message is the same at two checks, which are this far apart.
 STALL_CHECK_S: Final = 1.0
+REMEDY: Final = "publish with durable=True to keep events until a member has handled them"
 # After these outcomes, the message goes to another member.
 REDELIVERED_AFTER: Final = frozenset(
     (LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST)
@@ -631,7 +632,7 @@ class QueueSender:
         text = f"the queue group {queue!r} of group {group!r} has no subscriber left to handle the message ({error})"
         prefix = message.outbox.receipt_prefix if message.outbox is not None else ""
         self._runtime.losses.record(
-            LossCause.UNKNOWN_AGENT, prefix, message.number, detail=text, from_agent=message.from_agent
+            LossCause.UNKNOWN_AGENT, prefix, message.number, detail=text, from_agent=message.from_agent, remedy=REMEDY
         )
         self.end(message, error)
 
