@@ -11,8 +11,8 @@ from __future__ import annotations
 import itertools
 import math
 import time
-from collections import OrderedDict
-from collections.abc import Hashable, Iterator, Sequence
+from collections import Counter, OrderedDict, deque
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -27,7 +27,7 @@ from zmesh.patterns.machine.driver import LOG_AGAIN_S, logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, Listener, PollableHandle
 from zmesh.patterns.machine.protocol import BACKLOG_BYTES, DeliverItem, Effect, Frames, PatternMachine
-from zmesh.patterns.machine.settings import endpoints_of, topics_of
+from zmesh.patterns.machine.settings import endpoints_of, options_by_endpoint, options_of, topics_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig, prefers_ipv4
 
 
@@ -44,6 +44,7 @@ class _PlainSubscriber(Listener[bool]):
         codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
+        endpoint_options: Mapping[str, Options] | None = None,
         context: Context | None = None,
     ) -> None:
         """Subscribe to one or several publishers.
@@ -55,7 +56,8 @@ class _PlainSubscriber(Listener[bool]):
             bind: Whether to listen at ``endpoint``, for publishers that connect.
             codec: How to decode the last frame: ``"json"``, ``"msgpack"``, a type, or ``Json(type)``.
             max_frame_bytes: A message with a longer frame is logged and dropped.
-            options: ZeroMQ socket options, such as CURVE keys.
+            options: ZeroMQ socket options, such as CURVE keys. With ``zmq.RCVHWM``, the subscriber drops nothing.
+            endpoint_options: Further options for single endpoints, such as each publisher's CURVE key.
             context: Your own ZeroMQ context. By default, the subscriber creates one.
 
         Raises:
@@ -63,7 +65,9 @@ class _PlainSubscriber(Listener[bool]):
         """
         topics = topics_of(topics)
         self._codec = codec_of(codec, max_frame_bytes)
-        self._machine = PlainSubscriberMachine(topics, newest, max(BACKLOG_BYTES, 2 * max_frame_bytes))
+        is_lossless = zmq.RCVHWM in options_of(options) and not newest
+        machine_class = LosslessSubscriberMachine if is_lossless else PlainSubscriberMachine
+        self._machine = machine_class(topics, newest, max(BACKLOG_BYTES, 2 * max_frame_bytes))
         self._logged_drops = 0
         self._log_at = -math.inf
         self._binds = bind
@@ -74,19 +78,27 @@ class _PlainSubscriber(Listener[bool]):
             max_frame_bytes=max_frame_bytes,
             zero_copy_receive=self._codec.encodes_values,
         )
-        configs = {address: self._config_for(address) for address in endpoints_of(endpoint)}
+        self._own_options = options_by_endpoint(endpoints_of(endpoint), None, endpoint_options)
+        configs = {address: self._config_for(address, own) for address, own in self._own_options.items()}
         if not configs:
             raise ConfigurationError("a subscriber needs the endpoint of at least one publisher")
         # Each socket is named after its endpoint. The method ``endpoint`` describes the one that was added last.
         self._listening_socket = list(configs)[-1]
         self._drive(self._machine, configs, context)
 
-    def _config_for(self, endpoint: str) -> SocketConfig:
-        config = replace(self._config, subscriptions=self._machine.topics)
+    def _config_for(self, endpoint: str, own_options: Options) -> SocketConfig:
+        if zmq.RCVHWM in own_options:
+            raise ConfigurationError("zmq.RCVHWM applies to all endpoints: pass it in the subscriber's options=")
+        options = {**options_of(self._config.options), **own_options}
+        config = replace(self._config, options=options, subscriptions=self._machine.topics)
         return replace(config, bind=endpoint) if self._binds else replace(config, connect=endpoint)
 
-    def _add_endpoint(self, endpoint: str) -> None:
-        self._driver.add_socket(endpoint, self._config_for(endpoint))
+    def _add_endpoint(self, endpoint: str, options: Options | None) -> None:
+        own_options = dict(options_of(options))
+        if own_options and own_options != self._own_options.get(endpoint, own_options):
+            raise ConfigurationError(f"{endpoint} has already been added with other options: create a new subscriber")
+        self._driver.add_socket(endpoint, self._config_for(endpoint, own_options))
+        self._own_options.setdefault(endpoint, own_options)
         self._listening_socket = endpoint
 
     def _subscribe(self, topics: bytes | Sequence[bytes]) -> None:
@@ -102,7 +114,8 @@ class _PlainSubscriber(Listener[bool]):
             self._driver.receive_all()
         if self._machine.dropped > self._logged_drops and time.monotonic() >= self._log_at:
             logger.warning(
-                "%s dropped the oldest %d message(s), because its buffer was full: read faster, or pass newest=True",
+                "%s dropped the oldest %d message(s), because its buffer was full: read faster, pass newest=True to "
+                "skip messages, or pass options={zmq.RCVHWM: 0} to keep all",
                 type(self).__name__,
                 self._machine.dropped - self._logged_drops,
             )
@@ -151,11 +164,14 @@ class PlainSubscriber(_PlainSubscriber, PollableHandle[bool]):
         with self._driver.socket_lock():
             self._subscribe(topics)
 
-    def add_endpoint(self, endpoint: str) -> None:
-        """Connect to a further publisher or, with ``bind=True``, listen at a further address."""
+    def add_endpoint(self, endpoint: str, *, options: Options | None = None) -> None:
+        """Connect to a further publisher or, with ``bind=True``, listen at a further address.
+
+        ``options``, such as that publisher's CURVE key, override the subscriber's options for this endpoint.
+        """
         with self._driver.socket_lock():
             for address in endpoints_of(endpoint):
-                self._add_endpoint(address)
+                self._add_endpoint(address, options)
 
     def __iter__(self) -> Iterator[list[Any]]:
         """Yield every message, until ``stop`` is called."""
@@ -171,6 +187,8 @@ class AsyncPlainSubscriber(_PlainSubscriber, AsyncHandle[bool]):
         while True:
             await self._driver.next()
             message = self._take()
+            if self._machine.applies_backpressure:
+                self._driver.resume_reading()
             if message:
                 return message
 
@@ -178,12 +196,15 @@ class AsyncPlainSubscriber(_PlainSubscriber, AsyncHandle[bool]):
         """Subscribe to one or several further prefixes, at every endpoint."""
         self._subscribe(topics)
 
-    async def add_endpoint(self, endpoint: str) -> None:
-        """Connect to a further publisher or, with ``bind=True``, listen at a further address."""
+    async def add_endpoint(self, endpoint: str, *, options: Options | None = None) -> None:
+        """Connect to a further publisher or, with ``bind=True``, listen at a further address.
+
+        ``options``, such as that publisher's CURVE key, override the subscriber's options for this endpoint.
+        """
         for address in endpoints_of(endpoint):
             # This caches the result of the DNS lookup, which would otherwise block the event loop.
             await in_thread(prefers_ipv4, address)
-            self._add_endpoint(address)
+            self._add_endpoint(address, options)
 
     def __aiter__(self) -> AsyncPlainSubscriber:
         return self
@@ -244,4 +265,31 @@ class PlainSubscriberMachine(PatternMachine[bool]):
         _, frames = self._unread.popitem(last=False)
         if not self.skips_messages:
             self._unread_bytes -= held_bytes(frames)
+        return frames
+
+
+class LosslessSubscriberMachine(PlainSubscriberMachine):
+    """Stops reading a socket whose buffer is full, so that ``zmq.RCVHWM`` works as it does on a SUB socket.
+
+    Each socket has its own limit, so that one publisher's backlog does not keep the others from being read.
+    """
+
+    applies_backpressure = True
+
+    def __init__(self, topics: Sequence[bytes], newest: bool, limit_bytes: int) -> None:
+        super().__init__(topics, newest, limit_bytes)
+        self._queue: deque[tuple[str, Frames]] = deque()
+        self._bytes_by_socket: Counter[str] = Counter()
+
+    def is_full(self, socket: str) -> bool:
+        return self._bytes_by_socket[socket] >= self._limit_bytes
+
+    def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[bool]]:
+        self._queue.append((socket, frames))
+        self._bytes_by_socket[socket] += held_bytes(frames)
+        return [DeliverItem(True)]
+
+    def take(self) -> Frames:
+        socket, frames = self._queue.popleft()
+        self._bytes_by_socket[socket] -= held_bytes(frames)
         return frames

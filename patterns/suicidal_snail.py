@@ -17,7 +17,8 @@ import math
 import os
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import zmq
@@ -38,7 +39,7 @@ from zmesh.patterns.machine.protocol import (
     SendMessage,
     StateTable,
 )
-from zmesh.patterns.machine.settings import check_counts, check_times
+from zmesh.patterns.machine.settings import check_counts, check_times, endpoints_of, options_by_endpoint
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 
 MAX_DELAY_S: Final = 1.0
@@ -122,6 +123,7 @@ class _SnailSubscriber(Handle[TimedMessage]):
         codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
+        endpoint_options: Mapping[str, Options] | None = None,
         context: Context | None = None,
     ) -> None:
         """Subscribe to one or several publishers.
@@ -135,6 +137,7 @@ class _SnailSubscriber(Handle[TimedMessage]):
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
+            endpoint_options: Further options for single endpoints, such as each publisher's CURVE key.
             context: Your own ZeroMQ context. By default, this object creates one.
         """
         self._machine = SnailSubscriberMachine(max_delay_s=max_delay_s, waiting=waiting, newest=newest)
@@ -148,7 +151,12 @@ class _SnailSubscriber(Handle[TimedMessage]):
             max_frame_bytes=max_frame_bytes,
             zero_copy_receive=self._codec.encodes_values,
         )
-        self._drive(self._machine, {FEED: config}, context)
+        configs = {FEED: config}
+        if endpoint_options:
+            # Options belong to a socket, so each endpoint needs its own.
+            by_endpoint = options_by_endpoint(endpoints_of(endpoint), options, endpoint_options)
+            configs = {address: replace(config, connect=address, options=own) for address, own in by_endpoint.items()}
+        self._drive(self._machine, configs, context)
 
     def _decode(self, frames: list[bytes]) -> list[Any] | None:
         """Decode a message to ``[topic, value]``, or return None if the codec rejects it."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import zmq
@@ -27,7 +27,7 @@ from zmesh.patterns.gap_detection.subscriber_machine import (
 from zmesh.patterns.machine.codec import codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, Listener, PollableHandle
-from zmesh.patterns.machine.settings import Pulse, endpoints_of, topics_of
+from zmesh.patterns.machine.settings import Pulse, endpoints_of, options_by_endpoint, topics_of
 from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Options, SocketConfig
 
 # The publisher queues at most this many messages per subscriber, and drops the rest. The subscriber requests the
@@ -130,6 +130,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
         codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
+        endpoint_options: Mapping[str, Options] | None = None,
         context: Context | None = None,
     ) -> None:
         """Subscribe to one or several publishers.
@@ -144,6 +145,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
             codec: How to encode values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. Omit it for raw frames.
             max_frame_bytes: The size limit of a frame.
             options: ZeroMQ socket options, such as CURVE keys.
+            endpoint_options: Further options for single endpoints, such as each publisher's CURVE key.
             context: Your own ZeroMQ context. By default, this object creates one.
         """
         endpoints = endpoints_of(endpoint)
@@ -157,7 +159,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
         topics = topics_of(prefixes)
         machines: dict[str, NumberedSubscriberMachine] = {}
         configs: dict[str, SocketConfig] = {}
-        for address in endpoints:
+        for address, own_options in options_by_endpoint(endpoints, options, endpoint_options).items():
             name = PUBLISHER if len(endpoints) == 1 else address
             identity = secrets.token_bytes(IDENTITY_BYTES)
             machines[name] = machine_class(
@@ -166,7 +168,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
             configs[name] = SocketConfig(
                 zmq.XSUB,
                 [address],
-                options=options,
+                options=own_options,
                 defaults={zmq.TCP_MAXRT: STALL_TIMEOUT_MS},
                 max_frame_bytes=max_frame_bytes,
                 zero_copy_receive=self._codec.encodes_values,

@@ -155,6 +155,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
 
     read_ahead = READ_AHEAD
 
+    backlog_advice = "pass a larger window_bytes"
+
     def __init__(
         self,
         prefixes: bytes | Sequence[bytes],
@@ -509,6 +511,8 @@ class NewestSubscriberMachine(NumberedSubscriberMachine):
 
 class SeveralPublishersMachine(PatternMachine[Published | Missed]):
     """Runs one subscriber and socket per publisher, so that a silent publisher does not affect the others."""
+
+    backlog_advice = NumberedSubscriberMachine.backlog_advice
 
     def __init__(self, subscribers: Mapping[str, NumberedSubscriberMachine]) -> None:
         self._subscribers = subscribers  # The keys are socket names.

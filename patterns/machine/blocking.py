@@ -180,7 +180,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """Interrupt other threads' calls, and close the sockets.
 
         If given, ``farewell(now)`` returns the messages to send before closing, such as a worker's DISCONNECT. Closing
-        waits up to ``SocketConfig.linger_ms`` for unsent messages.
+        waits up to ``SocketConfig.linger_s`` for unsent messages.
         """
         if not self.is_open and self._is_inherited:
             # This forked child has not opened sockets of its own. Keep it from doing so at a later call.

@@ -32,7 +32,7 @@ from zmesh.patterns.machine.protocol import (
     SendMessage,
 )
 from zmesh.patterns.machine.settings import endpoints_of, with_host
-from zmesh.patterns.machine.sockets import Context, Socket, SocketConfig, SocketConfigs
+from zmesh.patterns.machine.sockets import LINGER_MS, Context, Socket, SocketConfig, SocketConfigs
 
 logger = logging.getLogger("zmesh.patterns")
 
@@ -217,11 +217,7 @@ class Driver(ABC, Generic[Item]):
                 elif type(effect) is DeliverItem:
                     self._hand_over(effect)
                 elif isinstance(effect, ReopenSocket):
-                    if effect.unless_connected and self._sockets[effect.socket].is_connected():
-                        continue
-                    linger_ms = None if effect.lingers else 0  # None keeps the configured time.
-                    self._close_socket(effect.socket, linger_ms)
-                    self._open_socket(effect.socket)
+                    self._reopen_socket(effect)
                 elif isinstance(effect, ReportError):
                     self._add_likely_cause(effect.error)
                     self._hand_over(effect)
@@ -386,15 +382,25 @@ class Driver(ABC, Generic[Item]):
         if opened.can_receive:
             self._watch(name, opened.socket)
 
-    def _close_socket(self, name: str, linger_ms: int | None) -> None:
-        closed = self._sockets.pop(name)
-        if closed.can_receive:
-            self._unwatch(name, closed.socket)
-        closed.close(linger_ms)
+    def _reopen_socket(self, effect: ReopenSocket) -> None:
+        if effect.unless_connected and self._sockets[effect.socket].is_connected():
+            return
+        closed = self._remove_socket(effect.socket)
+        if effect.lingers:
+            # The user's ``zmq.LINGER`` does not apply to this wait, because it stops the protocol.
+            closed.flush_for(LINGER_MS / 1000)
+        closed.close(None if effect.lingers else 0)
+        self._open_socket(effect.socket)
+
+    def _remove_socket(self, name: str) -> PatternSocket:
+        removed = self._sockets.pop(name)
+        if removed.can_receive:
+            self._unwatch(name, removed.socket)
+        return removed
 
     def _close_sockets(self) -> None:
         for name in list(self._sockets):
-            self._close_socket(name, None)
+            flush_and_close(self._remove_socket(name))
 
     def _end_context(self) -> None:
         """Release the context. Terminating a private context blocks for up to ``linger_ms`` to flush messages."""
@@ -404,6 +410,8 @@ class Driver(ABC, Generic[Item]):
         _open_drivers.discard(self)
         if context is not None and self._given_context is None:
             context.term()
+            for pattern_socket in self._all_sockets.values():
+                pattern_socket.finish_lingering()
 
     # -- forks ---------------------------------------------------------------------------------------------------------
 
@@ -451,11 +459,12 @@ class Driver(ABC, Generic[Item]):
             self._log_overflow_at = now + LOG_AGAIN_S
             logger.warning(
                 "%s dropped the oldest %d message(s) on %s, because more than %d MiB arrived between two calls: call "
-                "it more often",
+                "it more often, or %s",
                 self._owner,
                 overflow.messages,
                 self.endpoint(name),
                 overflow.limit_bytes / 2**20,
+                self._machine.backlog_advice,
             )
         self.perform(self._machine.overflowed(now, name))
 
@@ -493,6 +502,14 @@ class _OversizedMessages:
         reason = self._last_reason
         self._last_reason = None
         return reason if now < self._last_dropped_at + RECENT_S else None
+
+
+def flush_and_close(socket: PatternSocket) -> None:
+    """Close a socket. This blocks for up to its linger period if it has buffered messages."""
+    try:
+        socket.flush_for(socket.config.linger_s)
+    finally:
+        socket.close(None)
 
 
 # Garbage collection of a ZeroMQ context with open sockets blocks forever, and ignores Ctrl-C. ``weakref.finalize``

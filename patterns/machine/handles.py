@@ -40,7 +40,7 @@ class BlockingHandle(Handle[Item]):
     _driver: BlockingDriver[Item]
 
     def close(self) -> None:
-        """Close the sockets. This waits up to a second for unsent messages."""
+        """Close the sockets. This waits up to a second, or ``zmq.LINGER``, for unsent messages."""
         self._driver.close()
 
     def __enter__(self) -> Self:

@@ -110,6 +110,10 @@ class PatternMachine(Generic[Item]):
     # If true, a blocking driver also runs the machine between the user's calls. Such a machine limits its unread
     # messages itself.
     is_two_way = False
+    # If true, the driver reads a socket only while ``is_full`` is false. The socket's options must have ``zmq.RCVHWM``.
+    applies_backpressure = False
+    # The warning about messages that exceed ``backlog_bytes`` gives this advice.
+    backlog_advice = "remove the limit with the socket option {zmq.RCVHWM: 0}"
 
     def start(self, now: float) -> Iterable[Effect[Item]]:
         """Start the protocol. The driver calls this after it has opened the sockets."""
@@ -138,6 +142,10 @@ class PatternMachine(Generic[Item]):
 
     def has_unread(self) -> bool:
         """Whether the machine's own buffers hold data that the user has not read."""
+        return False
+
+    def is_full(self, socket: str) -> bool:
+        """Whether further messages must wait in this socket's queue, until the user has read some."""
         return False
 
     def backlog_bytes(self, socket: str) -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import UnionType
@@ -77,6 +77,30 @@ def endpoints_of(given: object) -> list[str]:
                 f"invalid endpoint {endpoint!r}: it must be a string, such as 'tcp://127.0.0.1:5555'"
             )
     return endpoints
+
+
+def options_by_endpoint(endpoints: list[str], options: object, endpoint_options: object) -> dict[str, dict[Any, Any]]:
+    """Return the socket options of each endpoint: ``options``, overridden by its entry in ``endpoint_options``.
+
+    Raises ``ConfigurationError`` for a wrong type, or for an entry of an unknown endpoint.
+    """
+    overrides = endpoint_options or {}
+    if not isinstance(overrides, Mapping):
+        raise ConfigurationError("endpoint_options must be a dictionary from endpoints to their options")
+    for endpoint in overrides:
+        if endpoint not in endpoints:
+            raise ConfigurationError(
+                f"endpoint_options has the key {endpoint!r}, which is not among the endpoints {endpoints}"
+            )
+    return {endpoint: {**options_of(options), **options_of(overrides.get(endpoint))} for endpoint in endpoints}
+
+
+def options_of(given: object) -> Mapping[Any, Any]:
+    """Return the socket options, which may be None. Raises ``ConfigurationError`` unless they are a mapping."""
+    options = given or {}
+    if not isinstance(options, Mapping):
+        raise ConfigurationError("options must be a dictionary, for example {zmq.SNDHWM: 1000}")
+    return options
 
 
 def with_host(endpoint: str, host: object) -> str:

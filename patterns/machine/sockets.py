@@ -25,7 +25,7 @@ from zmesh.errors import AddressInUse, ConfigurationError, UsageError
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS
 from zmesh.patterns.machine.listeners import claiming, register_listener
-from zmesh.patterns.machine.settings import endpoints_of, topics_of
+from zmesh.patterns.machine.settings import endpoints_of, options_of, topics_of
 
 Socket = zmq.Socket[bytes]
 # Any context will do, also one of ``zmq.asyncio``, because the patterns choose the class of their sockets.
@@ -60,6 +60,8 @@ _DEFAULT_OPTIONS: Final[Options] = {
 # With ``zmq.TCP_MAXRT`` set to this value, the kernel closes a connection that accepts no data for so long. That drops
 # the queue of a slow peer too, so it suits only sockets whose messages are sent again. See connections/stalls.py.
 STALL_TIMEOUT_MS: Final = 5000
+# Closing waits this long for unsent messages. ZeroMQ's default has no limit, so a program could hang on exit.
+LINGER_MS: Final = 1000
 # An Ironhouse server uses CURVE, and has an authenticator check its clients' keys. Without one, handshakes can stall.
 # Its clients must time out first, because a handshake that the server closes looks like a wrong server key.
 IRONHOUSE_HANDSHAKE_MS: Final = 5000
@@ -78,7 +80,7 @@ class SocketConfig:
     options: Options | None = None
     defaults: Options = field(default_factory=dict)
     subscriptions: bytes | Sequence[bytes] = ()
-    linger_ms: int = 1000  # Closing waits this long for unsent messages.
+    linger_ms: int = LINGER_MS  # The user's ``zmq.LINGER`` overrides this.
     max_frame_bytes: int = MAX_FRAME_BYTES
     # If true, the socket's routing id gets a prefix which tells servers that this client understands error replies.
     accepts_errors: bool = False
@@ -94,12 +96,21 @@ class SocketConfig:
     def __post_init__(self) -> None:
         if not isinstance(self.max_frame_bytes, int):
             raise ConfigurationError(f"max_frame_bytes={self.max_frame_bytes!r} must be a whole number")
-        if not isinstance(self.options or {}, Mapping):
-            raise ConfigurationError("options must be a dictionary, for example {zmq.SNDHWM: 1000}")
+        options_of(self.options)
 
     @property
     def can_receive(self) -> bool:
         return self.kind not in (zmq.PUB, zmq.PUSH)
+
+    @property
+    def publishes(self) -> bool:
+        return self.kind in (zmq.PUB, zmq.XPUB)
+
+    @property
+    def linger_s(self) -> float:
+        """How long closing may wait for unsent messages."""
+        linger_ms: int = (self.options or {}).get(zmq.LINGER, self.linger_ms)
+        return linger_ms / 1000 if linger_ms >= 0 else math.inf
 
     @property
     def authenticates(self) -> bool:

@@ -1,6 +1,11 @@
-"""Everything that listens tells its address, in a form that a default pyzmq socket can reach."""
+"""Everything that listens tells its address, in a form that a default pyzmq socket can reach.
+
+A subscriber can have options for each of its endpoints.
+"""
 
 from __future__ import annotations
+
+import asyncio
 
 import pytest
 import zmq
@@ -8,7 +13,7 @@ import zmq.asyncio
 
 from tests.patterns.peers import endpoint_of, free_endpoint, free_endpoint_of_four, on_event_loop, raw_socket
 from tests.patterns.table import ANYWHERE, PATIENCE_S, staged
-from zmesh.patterns import PlainPublisher, PlainSubscriber, UsageError
+from zmesh.patterns import Certificate, ConfigurationError, PlainPublisher, PlainSubscriber, UsageError
 
 both_forms = pytest.mark.parametrize("is_async", [False, True], ids=["blocking", "asyncio"])
 
@@ -77,3 +82,66 @@ def test_a_blocking_object_works_with_an_asyncio_context():
         publisher.recv()
         publisher.send(b"news")
         assert subscriber.receive(PATIENCE_S) == [b"news"]
+
+
+@both_forms
+@pytest.mark.parametrize("pattern", ["Plain", "Numbered", "Snail"])
+@on_event_loop
+async def test_each_publisher_has_its_own_key(is_async, pattern, tmp_path):
+    own = Certificate.generate()
+    first = Certificate.generate()
+    second = Certificate.generate()
+    async with staged(is_async, tmp_path) as stage:
+        publishers = {
+            topic: await stage.open(f"{pattern}Publisher", ANYWHERE, options=key.stonehouse_options())
+            for topic, key in ((b"first", first), (b"second", second))
+        }
+        endpoints = [publisher.endpoint() for publisher in publishers.values()]
+        subscriber = await stage.open(
+            f"{pattern}Subscriber",
+            endpoints,
+            options=own.client_options(first.public),
+            endpoint_options={endpoints[1]: {zmq.CURVE_SERVERKEY: second.public}},
+            **({"max_delay_s": PATIENCE_S} if pattern == "Snail" else {}),
+        )
+        receive = subscriber.next if pattern == "Snail" else subscriber.receive
+        heard = set()
+        while heard != set(publishers):
+            receiving = stage.background(stage.call(receive))
+            while not receiving.done():
+                for topic in set(publishers) - heard:
+                    publishers[topic].publish(topic, b"news")
+                await asyncio.wait([receiving], timeout=0.05)
+            heard.add(receiving.result()[0])
+
+
+@both_forms
+@on_event_loop
+async def test_an_added_endpoint_has_its_own_key(is_async, tmp_path):
+    server = Certificate.generate()
+    options = Certificate.generate().client_options(server.public)
+    async with staged(is_async, tmp_path) as stage:
+        plain = await stage.open("PlainPublisher", ANYWHERE)
+        encrypted = await stage.open("PlainPublisher", ANYWHERE, options=server.stonehouse_options())
+        subscriber = await stage.open("PlainSubscriber", plain.endpoint())
+        for _ in range(2):
+            await stage.call(lambda: subscriber.add_endpoint(encrypted.endpoint(), options=options))
+        for publisher in (encrypted, plain):
+            await stage.call(publisher.wait, None, 1, PATIENCE_S)
+        with pytest.raises(ConfigurationError, match="already been added with other options"):
+            await stage.call(lambda: subscriber.add_endpoint(plain.endpoint(), options=options))
+
+
+@pytest.mark.parametrize(
+    ("endpoint_options", "message"),
+    [
+        ({"ipc://other": {}}, "not among the endpoints"),
+        ({zmq.LINGER: 0}, "not among the endpoints"),
+        ([{zmq.LINGER: 0}], "must be a dictionary"),
+        ({"ipc://feed": b"key"}, "must be a dictionary"),
+        ({"ipc://feed": {zmq.RCVHWM: 0}}, "applies to all endpoints"),
+    ],
+)
+def test_options_that_would_have_no_effect_are_refused(endpoint_options, message):
+    with pytest.raises(ConfigurationError, match=message):
+        PlainSubscriber("ipc://feed", endpoint_options=endpoint_options)

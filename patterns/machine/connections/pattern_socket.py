@@ -21,6 +21,7 @@ from zmesh.base.system import reports_unanswered_probes
 from zmesh.patterns.machine.connections.backlog import Backlog
 from zmesh.patterns.machine.connections.losses import LossCounter
 from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, logger, status_of
+from zmesh.patterns.machine.connections.publishers import LingerWatch, OutageWarner
 from zmesh.patterns.machine.connections.send_buffer import SendBuffer
 from zmesh.patterns.machine.connections.stalls import StallDetector
 from zmesh.patterns.machine.connections.traffic import PeerMeters, TrafficMeter
@@ -118,6 +119,9 @@ class PatternSocket:
         self._send_buffer: SendBuffer | None = None
         self._warn_of_drops_at = 0.0
         self._owner = owner  # Warnings name this as the user of the socket.
+        # These two warn of the messages that a publisher loses when it closes, and while it reconnects.
+        self._linger_watch: LingerWatch | None = None
+        self._outage_warner: OutageWarner | None = None
 
         self._duplicate_ids: _DuplicateIdWarner | None = None
         # A machine *meters* the peers of a ROUTER if it wants to know about their large messages in transit.
@@ -148,6 +152,14 @@ class PatternSocket:
         if self._duplicate_ids is not None or wants_stall_detector or has_outgoing_connections:
             self._monitor = SocketMonitor.attach(socket)  # The result is None if sockets are scarce.
 
+        if config.publishes and any(not endpoint.startswith("inproc:") for endpoint in endpoints_of(config.bind)):
+            self._monitor = self._monitor or SocketMonitor.attach(socket)
+        if config.publishes and self._monitor is not None:
+            self._linger_watch = LingerWatch(self._owner)
+            # A user who sets ``IMMEDIATE`` has chosen what happens during an outage.
+            if has_outgoing_connections and socket.get(zmq.IMMEDIATE) and zmq.IMMEDIATE not in (config.options or {}):
+                self._outage_warner = OutageWarner(self._owner, self._endpoint_statuses)
+
         if wants_stall_detector and self._monitor is not None:
             self._stall_detector = StallDetector(config.kind, int(socket.get(zmq.SNDHWM)))
             self._loss_counter = LossCounter() if config.kind == zmq.PUSH else None
@@ -157,6 +169,8 @@ class PatternSocket:
 
     def _prepare_sending(self) -> None:
         self._send_to_socket = sender_of(self.socket)
+        if self._outage_warner is not None:
+            self._send_to_socket = self._outage_warner.checking(self._send_to_socket, self.read_events)
         # A user who sets ``SNDHWM`` has chosen the queue's limit, so no buffer is added to it.
         if self.config.send_buffer_bytes and zmq.SNDHWM not in (self.config.options or {}):
             is_router = self.config.kind == zmq.ROUTER
@@ -174,6 +188,8 @@ class PatternSocket:
             # A higher frame limit also raises the backlog limit, so that two of the largest messages fit.
             excess_bytes = max(self.config.max_frame_bytes - MAX_FRAME_BYTES, 0)
             self._backlog = Backlog(self._machine.backlog_bytes(self.name) + 2 * excess_bytes)
+        elif self._machine.applies_backpressure:
+            self.receive = self._receive_unless_full
 
     def _new_receiver(self) -> Callable[[int], list[bytes]]:
         """Return the fastest receive function that provides all that this socket needs."""
@@ -196,18 +212,24 @@ class PatternSocket:
         self.config = replace(self.config, subscriptions=[*topics_of(self.config.subscriptions), topic])
 
     def close(self, linger_ms: int | None) -> None:
+        """Close the socket without blocking. With None, ZeroMQ sends its queue for the configured time."""
         # Reading fails if the context has been terminated.
         with suppress(zmq.ZMQError):
             self.read_events()
-            if self._send_buffer is not None and linger_ms != 0:
-                self._send_buffer.flush_for(self.config.linger_ms / 1000)
         for status in self._endpoint_statuses:
             if self._monitor is not None and not status.endpoint.startswith("inproc:"):
                 status.record_unfinished_attempt()
             status.reset()
         self._close_monitor()
         self._backlog = None
+        if self._linger_watch is not None and linger_ms is None:
+            self._linger_watch.start(self.config.linger_s)
         self.socket.close(linger_ms)
+
+    def finish_lingering(self) -> None:
+        """Wait for the warning about unsent messages, if there is one. The context must have been terminated."""
+        if self._linger_watch is not None:
+            self._linger_watch.finish()
 
     def _close_monitor(self) -> None:
         if self._loss_counter is not None:
@@ -233,6 +255,8 @@ class PatternSocket:
                     observer.accepted(value)
                 elif event == zmq.Event.DISCONNECTED:
                     observer.closed(value)
+            if self._linger_watch is not None:
+                self._linger_watch.receive_event(event, value)
             status = status_of(self._endpoint_statuses, address)
             if status is not None:
                 status.receive_event(event, value)
@@ -326,6 +350,17 @@ class PatternSocket:
             self._choose_sender()
         return is_buffered
 
+    @property
+    def has_buffered_messages(self) -> bool:
+        return self._send_buffer is not None and not self._send_buffer.is_empty
+
+    def flush_for(self, timeout_s: float) -> None:
+        """Block until ZeroMQ has taken the buffered messages, for at most ``timeout_s``."""
+        if self._send_buffer is not None:
+            # Sending fails if the context has been terminated.
+            with suppress(zmq.ZMQError):
+                self._send_buffer.flush_for(timeout_s)
+
     def _flush_send_buffer(self, now: float, buffer: SendBuffer) -> None:
         buffer.flush()
         self._choose_sender()
@@ -357,6 +392,16 @@ class PatternSocket:
             self._loss_counter.sent(frames)
         elif self._stall_detector is not None:
             self._stall_detector.sent(frames)
+
+    # -- receiving -----------------------------------------------------------------------------------------------------
+
+    def _receive_unless_full(self, flags: int) -> list[bytes]:
+        """Leave the messages in ZeroMQ's queue while the machine has no room for them."""
+        if self._machine.is_full(self.name):
+            # This resets ZeroMQ's descriptor, which would otherwise keep waking the event loop.
+            self.socket.get(EVENTS)
+            raise zmq.Again
+        return self._receive_from_socket(flags)
 
     # -- between the calls of a blocking driver ------------------------------------------------------------------------
 

@@ -57,14 +57,30 @@ class TrafficMeter:
         except (OSError, ValueError):
             return None
         try:
-            peer_address = borrowed.getpeername()
-            if self._peer_address is None:
-                self._peer_address = peer_address
-            return tcp_counters(borrowed) if peer_address == self._peer_address else None
+            return tcp_counters(borrowed) if self._is_same_connection(borrowed) else None
         except OSError:
             return None
         finally:
             borrowed.detach()
+
+    def is_open(self) -> bool:
+        """Whether the descriptor still belongs to the connection. This also works for ipc, and without counters."""
+        try:
+            borrowed = socket.SocketType(fileno=self._descriptor)
+        except (OSError, ValueError):
+            return False
+        try:
+            return self._is_same_connection(borrowed)
+        except OSError:
+            return False
+        finally:
+            borrowed.detach()
+
+    def _is_same_connection(self, borrowed: socket.SocketType) -> bool:
+        peer_address = borrowed.getpeername()
+        if self._peer_address is None:
+            self._peer_address = peer_address
+        return bool(peer_address == self._peer_address)
 
     def duplicate(self) -> socket.socket:
         """Return a socket for the connection, which the caller must close. Raises ``OSError`` if it has ended."""
